@@ -11,13 +11,11 @@ narad_wire::runtime_hooks!();
 
 mod api;
 pub mod cli;
-mod consumers;
 mod http;
 mod ready;
 mod rpc;
 pub mod salvage;
 pub mod serve;
-pub mod shard;
 mod sqs;
 
 // These modules keep the paths under which earlier releases exported them.
@@ -26,4 +24,5 @@ pub use narad_base::{
 };
 pub use narad_control as control;
 pub use narad_mover as mover;
+pub use narad_shard as shard;
 pub use narad_text::{time_parsing, units, user_input};

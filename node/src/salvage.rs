@@ -5,7 +5,6 @@
 //! is deleted; a cluster that neither removed this node nor lost it in a quorum recovery gets nothing, because it may
 //! be the wrong cluster; an interrupted salvage resumes from the disk, and may send some records twice.
 
-use crate::shard::limits::{LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS};
 pub use narad_base::context::SalvageScope;
 use narad_base::data_dir::DataDir;
 use narad_base::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_RETRY_PAUSE_MS};
@@ -15,6 +14,7 @@ use narad_core::ids::{
 };
 use narad_core::restore::may_salvage_into_cluster;
 use narad_raft::rescue;
+use narad_shard::limits::{LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS};
 use narad_storage::{Log, Options, Record, StorageError, Wal, WalEntry, WalOptions, layout};
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::credentials::Credentials;

@@ -3,11 +3,6 @@
 //! Invariants: a change is computed from leader-confirmed metadata, and is recomputed after a concurrent change.
 
 use super::Api;
-use crate::consumers::owners;
-use crate::shard::limits::{
-    LIST_RESPONSE_ITEM_BYTES, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
-};
-use crate::shard::sleep_ms;
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
@@ -18,6 +13,11 @@ use narad_core::features::Feature;
 use narad_core::ids::{NodeId, TopicId};
 use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
 use narad_core::retention::Retention;
+use narad_shard::consumers::owners;
+use narad_shard::limits::{
+    LIST_RESPONSE_ITEM_BYTES, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
+};
+use narad_shard::sleep_ms;
 use narad_sqs::attributes::Draft;
 use narad_sqs::received::message_id;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -101,7 +101,7 @@ impl Api {
             .reserve_memory(MemoryShare::Answers, max as u64 * LIST_RESPONSE_ITEM_BYTES)
             .await;
         let state = self.ctx().applied_metadata();
-        let all = crate::shard::upkeep::describe::topics_sorted_by_name(&state);
+        let all = narad_shard::upkeep::describe::topics_sorted_by_name(&state);
         let shown = all.filter(|topic| {
             topic.name.as_str() > after
                 && is_wanted(topic)

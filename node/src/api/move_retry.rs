@@ -2,16 +2,14 @@
 //!
 //! Invariants: only a move makes a call wait here, and for a bounded time.
 
-use crate::consumers::owners;
-use crate::shard::limits::{
-    LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, PEER_STATS_TIMEOUT_MS,
-};
-use crate::shard::{Shard, sleep_ms};
 use narad_base::context::NodeContext;
 use narad_base::lookup::topic_in_local_metadata;
 use narad_base::messages::{ReplayBatch, ReplayRange};
 use narad_core::ids::PartitionKey;
 use narad_core::meta::{EpochEndCause, MetaState};
+use narad_shard::consumers::owners;
+use narad_shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, PEER_STATS_TIMEOUT_MS};
+use narad_shard::{Shard, sleep_ms};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::time::{Duration, Instant};
 

@@ -3,9 +3,6 @@
 //! Invariants: a move is shown even when its target cannot be asked, from the metadata alone; an operator's move names
 //! the state it was decided on, so that it cannot undo what happened since.
 
-use crate::shard::Shard;
-use crate::shard::limits::PEER_STATS_TIMEOUT_MS;
-use crate::shard::peers;
 use futures::future::join_all;
 use narad_base::context::NodeContext;
 use narad_base::faults;
@@ -15,6 +12,9 @@ use narad_base::messages::MoverStatusRequest;
 use narad_core::access::Operation;
 use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
+use narad_shard::Shard;
+use narad_shard::limits::PEER_STATS_TIMEOUT_MS;
+use narad_shard::peers;
 use narad_wire::client::{FullMovesView, MoveView};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::HashSet;

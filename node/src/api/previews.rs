@@ -53,7 +53,7 @@ fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
             || [topic.parent.as_ref(), dead_letter].contains(&Some(&other.name))
             || sends_to.is_some_and(|to| *to == topic.name || Some(to) == dead_letter)
     };
-    crate::shard::upkeep::describe::topics_sorted_by_name(state)
+    narad_shard::upkeep::describe::topics_sorted_by_name(state)
         .filter(|other| is_related(other))
         .map(|other| other.id)
         .collect()

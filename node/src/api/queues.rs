@@ -5,9 +5,6 @@
 
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
-use crate::shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
-use crate::shard::upkeep::commands;
-use crate::shard::{peers, sleep_ms};
 use futures::future::join_all;
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_with_timeout, resolve_topic};
@@ -21,6 +18,9 @@ use narad_core::meta::{Command, EpochEndCause, PurgedDedupRange, Setting, Topic,
 use narad_core::plural::count_with_noun;
 use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
+use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
+use narad_shard::upkeep::commands;
+use narad_shard::{peers, sleep_ms};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
 use serde_json::json;

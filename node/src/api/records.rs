@@ -4,15 +4,6 @@
 
 use super::Api;
 use super::gate::LargeResponseKind;
-use crate::consumers::{
-    LeasedRecords, found_nothing, local,
-    owners::{self, SettleResults},
-};
-use crate::shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
-use crate::shard::partition::stall::POST_STALL_WINDOW_MS;
-use crate::shard::placed::ProducedRecordOutcome;
-pub(crate) use crate::shard::produce::ParsedProduceRequest;
-use crate::shard::produce::validate_and_store_records;
 use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
 use narad_base::faults;
@@ -29,6 +20,13 @@ use narad_core::features::Feature;
 use narad_core::ids::MonoMs;
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_core::record::Sender;
+use narad_shard::consumers::owners::{self, SettleResults};
+use narad_shard::consumers::{LeasedRecords, found_nothing, local};
+use narad_shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
+use narad_shard::partition::stall::POST_STALL_WINDOW_MS;
+use narad_shard::placed::ProducedRecordOutcome;
+pub(crate) use narad_shard::produce::ParsedProduceRequest;
+use narad_shard::produce::validate_and_store_records;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_RECORDS, CALL_COST_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
 use narad_wire::rpc::{MemoryReservation, MemoryShare};

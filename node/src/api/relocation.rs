@@ -6,8 +6,6 @@
 //! waits for a connection in transit, and a login that ends meanwhile is found on arrival.
 
 use super::{Api, Frontend};
-use crate::shard::limits::SHARD_LOAD_TICK_MS;
-use crate::shard::sleep_ms;
 use futures::future::{join, select};
 use narad_base::accept::{self, AcceptedStream};
 use narad_base::caller::Caller;
@@ -17,6 +15,8 @@ use narad_core::access::Principal;
 use narad_core::affinity::{ConnectionAffinity, Host, ShardLoad};
 use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
 use narad_core::ids::{PartitionIndex, PartitionKey, ShardIndex, TopicId};
+use narad_shard::limits::SHARD_LOAD_TICK_MS;
+use narad_shard::sleep_ms;
 use narad_wire::tls::rustls;
 use nix::time::ClockId;
 use std::cell::{Cell, RefCell};

@@ -2,11 +2,6 @@
 
 use super::Api;
 use super::move_retry::retry_during_moves;
-use crate::shard::limits::LIST_RESPONSE_ITEM_BYTES;
-use crate::shard::upkeep::describe::{
-    TopicViewBuilder, topic_view_from_metadata, topics_sorted_by_name,
-    view_without_dead_letter_sources,
-};
 use futures::StreamExt;
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
@@ -19,6 +14,11 @@ use narad_core::ids::{
 use narad_core::meta::{Command, NodePartitionCounts, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
+use narad_shard::limits::LIST_RESPONSE_ITEM_BYTES;
+use narad_shard::upkeep::describe::{
+    TopicViewBuilder, topic_view_from_metadata, topics_sorted_by_name,
+    view_without_dead_letter_sources,
+};
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc::{MemoryReservation, MemoryShare};
@@ -248,7 +248,7 @@ impl Api {
                 max_bytes: 1,
                 waiting_only: false,
             };
-            let batch = crate::consumers::owners::replay_from_owner(
+            let batch = narad_shard::consumers::owners::replay_from_owner(
                 self.shard(),
                 &topic.name,
                 range,

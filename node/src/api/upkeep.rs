@@ -1,12 +1,12 @@
 //! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug report.
 
 use super::Api;
-use crate::shard::placed::ProducedRecordOutcome;
-use crate::shard::upkeep::describe::local_partition_stats;
 use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
 use narad_base::messages::ShardAdminRequest;
 use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_shard::upkeep::describe::local_partition_stats;
 use narad_wire::error::{ErrorCode, WireFault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

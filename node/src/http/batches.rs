@@ -5,7 +5,7 @@ use super::call::HttpCall;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::HandlerResult;
-use crate::shard::placed::ProducedRecordOutcome;
+use narad_shard::placed::ProducedRecordOutcome;
 use narad_text::json::line::{DecodedJsonRecord, NewRecord};
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -6,7 +6,6 @@ use super::call::HttpCall;
 use super::query::{parse_duration_ms, parse_lease_ms};
 use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
-use crate::shard::placed::ProducedRecordOutcome;
 use futures::future::Either;
 use hyper::body::Bytes;
 use narad_base::faults;
@@ -14,6 +13,7 @@ use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplayBatch,
 use narad_base::metrics::Call as Counted;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Extras, Fields};
+use narad_shard::placed::ProducedRecordOutcome;
 use narad_storage::RecordRef;
 use narad_text::json::extras::{self, HeaderValue};
 use narad_text::json::input_error::quote_truncated;

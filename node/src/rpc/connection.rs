@@ -1,13 +1,13 @@
 //! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections over them.
 
 use crate::api::{Api, Frontend};
-use crate::shard::Shard;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use glommio::net::{TcpListener, TcpStream};
 use narad_base::accept::{self, AcceptedStream};
 use narad_base::messages::ControlPlaneRequest;
 use narad_core::access::Principal;
+use narad_shard::Shard;
 use narad_wire::rpc::{Endpoint, RpcServer, Suspended, SuspendedRpc, new_shared_client};
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd as _, BorrowedFd, RawFd};

@@ -7,9 +7,6 @@ mod copy_session;
 
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
-use crate::shard::Shard;
-use crate::shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
-use crate::shard::upkeep::{commands, describe::local_partition_stats};
 use narad_base::faults::check_size_limit;
 use narad_base::messages::{
     MoveStepRequest, PartitionStat, PeerIdentity, ShardAppendRequest, WalSequencedBatch,
@@ -23,6 +20,10 @@ use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::plural::count_with_noun;
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
+use narad_shard::Shard;
+use narad_shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
+use narad_shard::upkeep::commands;
+use narad_shard::upkeep::describe::local_partition_stats;
 use narad_wire::convert::{
     full_record_refs, list_len, read_partition_key, write_backlog, write_expiring,
 };

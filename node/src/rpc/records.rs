@@ -4,8 +4,6 @@
 
 use crate::api::Api;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
-use crate::consumers::{LeasedRecords, owners::SettleResults};
-use crate::shard::placed::ProducedRecordOutcome;
 use narad_base::faults;
 use narad_base::messages::{
     LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
@@ -14,6 +12,9 @@ use narad_base::methods::RpcResult;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
+use narad_shard::consumers::LeasedRecords;
+use narad_shard::consumers::owners::SettleResults;
+use narad_shard::placed::ProducedRecordOutcome;
 use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;

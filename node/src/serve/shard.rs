@@ -2,8 +2,6 @@
 
 use crate::api::relocation::{self, Arrivals, Hosts};
 use crate::api::{Frontend, redrive};
-use crate::consumers::ConsumeRouter;
-use crate::shard::{ShardError, lifecycle};
 use crate::{http, rpc};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -11,6 +9,8 @@ use glommio::net::TcpListener;
 use narad_base::context::NodeContext;
 use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
+use narad_shard::consumers::ConsumeRouter;
+use narad_shard::{ShardError, lifecycle};
 use std::os::fd::{FromRawFd, IntoRawFd};
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -2,11 +2,11 @@
 
 use super::{Done, LeaseRecordsFn, SqsCall, attempts};
 use crate::api::records::ConsumeCallParams;
-use crate::shard::sleep_ms;
 use narad_base::clock::wall_ms;
 use narad_base::messages::{DeliveredRecord, LeaseRequest, ReplayRange, Settle};
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
+use narad_shard::sleep_ms;
 use narad_sqs::answer::Answer;
 use narad_sqs::handles::Receipt;
 use narad_sqs::limits::{BATCH_MAX, VISIBILITY_S, WAIT_S};

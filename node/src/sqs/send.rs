@@ -2,11 +2,11 @@
 
 use super::{Done, SqsCall, error};
 use crate::api::records::ParsedProduceRequest;
-use crate::shard::placed::ProducedRecordOutcome;
 use narad_base::messages::commands::RecordPosition;
 use narad_base::metrics::Call as Counted;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
+use narad_shard::placed::ProducedRecordOutcome;
 use narad_sqs::answer::Answer;
 use narad_sqs::error::{Error, Kind};
 use narad_sqs::handles::uuid;

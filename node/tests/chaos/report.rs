@@ -98,8 +98,8 @@ fn what_was_not_reached_is_printed() {
 fn every_failpoint_has_its_row() {
     let quoted = |source: &'static str| source.split('"').skip(1).step_by(2);
     let shard = [
-        include_str!("../../src/shard/moves/requests.rs"),
-        include_str!("../../src/shard/moves/retire.rs"),
+        include_str!("../../shard/src/moves/requests.rs"),
+        include_str!("../../shard/src/moves/retire.rs"),
     ];
     let names: std::collections::BTreeSet<_> =
         quoted(include_str!("../../base/src/failpoint/steps.rs"))

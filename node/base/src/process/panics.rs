@@ -90,7 +90,7 @@ mod tests {
         std::panic::set_hook(before);
         assert!(is_late_helper(&file, &what), "{file}: {what}");
         assert!(!is_late_helper(
-            "node/src/shard/mod.rs",
+            "node/shard/src/lib.rs",
             "failed to send response"
         ));
         assert!(!is_late_helper(&file, "another one"));

@@ -5,9 +5,6 @@
 use super::limits::{REDRIVE_ACK_RETRY_MAX_MS, REDRIVE_IDLE_PAUSE_MS};
 use crate::api::Api;
 use crate::api::records::ParsedProduceRequest;
-use crate::consumers::owners::SettleResults;
-use crate::shard::placed::ProducedRecordOutcome;
-use crate::shard::sleep_ms;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::{DeliveredRecord, LeaseRef, Settle};
@@ -15,6 +12,9 @@ use narad_core::ids::PartitionIndex;
 use narad_core::meta::{MetaState, Redrive, Topic};
 use narad_core::record::Record;
 use narad_core::redrive::{RedriveRecord, source_topic};
+use narad_shard::consumers::owners::SettleResults;
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_shard::sleep_ms;
 use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
 use std::collections::BTreeMap;
 

@@ -8,13 +8,14 @@ use super::limits::{
     REDRIVE_EMPTY_POLLS_MAX, REDRIVE_HELD_LEASES_MAX, REDRIVE_LEASE_MS, REDRIVE_SKIP_REASONS_MAX,
     UNCERTAIN_EMPTY_POLLS_MAX,
 };
-use crate::consumers::{guard::LeaseGuard, owners};
-use crate::shard::Shard;
 use narad_base::clock::mono_ms;
 use narad_base::messages::{DeliveredRecord, LeaseRef, Settle};
 use narad_core::ids::{MonoMs, Offset, PartitionIndex};
 use narad_core::leases::Block;
 use narad_core::meta::Topic;
+use narad_shard::Shard;
+use narad_shard::consumers::guard::LeaseGuard;
+use narad_shard::consumers::owners;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use narad_wire::view::PartitionView;
 use std::collections::BTreeMap;

@@ -1,0 +1,145 @@
+//! Routes consumers to records: first this node's shards (`local`), then other owners (`remote`), then a long poll of
+//! both. While this node has a backlog, the other owners get turns to go first.
+//!
+//! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it back on drop.
+
+pub mod guard;
+mod hedge;
+pub mod local;
+pub mod owners;
+mod polls;
+pub mod receipts;
+mod remote;
+mod turns;
+
+use crate::Shard;
+use crate::consumers::guard::LeaseGuard;
+use crate::consumers::remote::RemotePolls;
+use crate::consumers::turns::RemotePollSchedule;
+use crate::limits::RENEW_PREFETCHED_LEASES_AFTER_MS;
+use crate::partition::read_failures::is_unreadable_partition_error;
+use futures::future::{Either, select};
+use narad_base::messages::{DeliveredRecord, LeaseRequest, Settle};
+use narad_core::ids::TopicId;
+use narad_wire::error::WireFault;
+use narad_wire::rpc::deliveries_message_bytes;
+use std::cell::RefCell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// Routes one shard's consume requests. Holds the polls of other nodes, which all of the shard's connections share.
+#[derive(Clone)]
+pub struct ConsumeRouter {
+    pub shard: Rc<Shard>,
+    polls: Rc<RemotePolls>,
+    turns: Rc<RefCell<RemotePollSchedule>>,
+}
+
+impl ConsumeRouter {
+    pub fn new(shard: Rc<Shard>) -> Self {
+        Self {
+            shard,
+            polls: Rc::default(),
+            turns: Rc::default(),
+        }
+    }
+
+    /// Waits for the first records from this node's shards and, unless `local_only`, from the other owners.
+    pub async fn long_poll(
+        &self,
+        spec: &LeaseRequest,
+        user: Option<&str>,
+        until: Instant,
+    ) -> Result<LeasedRecords, WireFault> {
+        let here = pin!(local::long_poll(&self.shard, *spec, until));
+        if spec.local_only {
+            return here.await;
+        }
+        match select(here, pin!(self.long_poll_others(spec, user, until))).await {
+            Either::Left((leased, _)) => leased,
+            Either::Right((leased, _)) => Ok(leased),
+        }
+    }
+}
+
+/// Whether a consume is to look further. Unreadable records cause an error only if no others can be delivered.
+pub fn found_nothing(leased: &Result<LeasedRecords, WireFault>) -> bool {
+    (leased.as_ref()).map_or_else(is_unreadable_partition_error, |got| got.records.is_empty())
+}
+
+/// Leased records, their topic's id, and the guard that releases the leases if the records are not delivered.
+pub struct LeasedRecords {
+    pub topic: TopicId,
+    pub records: Vec<DeliveredRecord>,
+    pub guard: LeaseGuard,
+    /// The start time of the remote poll that returned these records.
+    polled_at: Option<Instant>,
+}
+
+impl LeasedRecords {
+    fn guarded(shard: &Rc<Shard>, topic: TopicId, records: Vec<DeliveredRecord>) -> Self {
+        Self {
+            topic,
+            guard: LeaseGuard::new(shard, topic, &records, None),
+            records,
+            polled_at: None,
+        }
+    }
+
+    fn nothing(shard: &Rc<Shard>, topic: TopicId) -> Self {
+        Self::guarded(shard, topic, Vec::new())
+    }
+
+    /// Makes the leases last `visibility_ms` from the call that `began`. A remote poll started by an earlier call may
+    /// return leases that have nearly expired, or have gone to another consumer.
+    pub async fn renew_if_stale(
+        self,
+        shard: &Rc<Shard>,
+        began: Instant,
+        visibility_ms: u32,
+    ) -> Self {
+        let head_start = Duration::from_millis(RENEW_PREFETCHED_LEASES_AFTER_MS);
+        if self.polled_at.is_none_or(|at| at + head_start >= began) {
+            return self;
+        }
+        let Some(topic) = shard
+            .ctx
+            .applied_metadata()
+            .topics
+            .get(&self.topic)
+            .cloned()
+        else {
+            return self;
+        };
+        let visibility_ms = topic.effective_lease_ms(visibility_ms);
+        let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
+        let verdict = Settle::Extend { visibility_ms }.into();
+        let results = Box::pin(owners::settle_following_moves(
+            shard, &topic, &verdict, &leases,
+        ))
+        .await;
+        match results.iter().all(Result::is_ok) {
+            true => self,
+            false => Self::nothing(shard, self.topic),
+        }
+    }
+
+    fn join(&mut self, other: Self) {
+        if self.records.is_empty() {
+            return *self = other;
+        }
+        self.records.extend(other.records);
+        self.guard.merge(other.guard);
+    }
+
+    pub(crate) fn record_bytes(&self) -> usize {
+        let sizes = self.records.iter();
+        sizes.map(|one| one.record.bytes()).sum()
+    }
+
+    /// The bytes that these records take in an RPC answer.
+    pub fn rpc_response_bytes(&self) -> usize {
+        deliveries_message_bytes(self.records.len(), self.record_bytes())
+    }
+}

@@ -1,0 +1,279 @@
+//! Routes `ack`, `nack`, `extend` and `replay` to the owner of the partition.
+//!
+//! Invariants: each lease gets one result, in request order; a call is forwarded at most once
+//! (`localOnly`), so nodes with different views never send it in a loop; a lease is called
+//! stale only by its partition's owner, and every other error invites a retry.
+
+use crate::Shard;
+use crate::limits::{PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, SETTLE_HOPS_MAX};
+use crate::peers;
+use futures::future::join_all;
+use narad_base::faults;
+use narad_base::lookup::{read_barrier_with_timeout, resolve_topic_with_partition};
+use narad_base::messages::{
+    LeaseRef, ReplayBatch, ReplayRange, SettleAction, ShardConsumerRequest,
+};
+use narad_core::ids::{PartitionKey, ShardIndex};
+use narad_core::meta::{Member, Topic};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// One result for each lease.
+pub type SettleResults = Vec<Result<(), WireFault>>;
+
+/// The owner of a lease's partition: a shard of this node, or an index into a list of other
+/// members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Owner {
+    Shard(ShardIndex),
+    Node(usize),
+}
+
+/// Settles each lease at the owner of its partition.
+pub async fn settle_leases_at_owners(
+    shard: &Rc<Shard>,
+    name: &str,
+    settle: &SettleAction,
+    leases: &[LeaseRef],
+    local_only: bool,
+) -> Result<SettleResults, WireFault> {
+    let topic = shard
+        .resolve_topic(name, leases.iter().map(|lease| lease.partition).max())
+        .await?;
+    if local_only {
+        return Ok(at_owners(shard, &topic, settle, leases, true).await);
+    }
+    Ok(settle_following_moves(shard, &topic, settle, leases).await)
+}
+
+/// Settles leases as [`settle_leases_at_owners`] does, and retries at the new owner if a partition has moved.
+pub(super) async fn settle_following_moves(
+    shard: &Rc<Shard>,
+    topic: &Arc<Topic>,
+    settle: &SettleAction,
+    leases: &[LeaseRef],
+) -> SettleResults {
+    let mut topic = topic.clone();
+    let mut results = at_owners(shard, &topic, settle, leases, false).await;
+    for hops in 0..=SETTLE_HOPS_MAX {
+        let is_misdirected = |index: &usize| matches!(&results[*index], Err(fault) if fault.code == ErrorCode::NotOwner);
+        let indexes: Vec<usize> = (0..leases.len()).filter(is_misdirected).collect();
+        if indexes.is_empty() {
+            break;
+        }
+        let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
+        let current = || shard.ctx.applied_metadata().topics.get(&topic.id).cloned();
+        let epoch = |topic: &Topic| {
+            topic
+                .partitions
+                .get(again[0].partition.0 as usize)
+                .map(|a| a.epoch)
+        };
+        let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
+        let settled = if hops < SETTLE_HOPS_MAX
+            && (has_moved
+                || Box::pin(read_barrier_with_timeout(&shard.ctx))
+                    .await
+                    .is_ok())
+        {
+            topic = current().unwrap_or(topic);
+            at_owners(shard, &topic, settle, &again, false).await
+        } else {
+            let fault = WireFault::new(
+                ErrorCode::Unavailable,
+                "the lease's partition is changing its owner",
+            );
+            vec![
+                Err(fault
+                    .hint("the lease still counts; ask again shortly")
+                    .retry_after_ms(100));
+                again.len()
+            ]
+        };
+        for (index, result) in indexes.into_iter().zip(settled) {
+            results[index] = result;
+        }
+    }
+    results
+}
+
+async fn at_owners(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    settle: &SettleAction,
+    leases: &[LeaseRef],
+    local_only: bool,
+) -> SettleResults {
+    let is_here = |lease: &LeaseRef| {
+        let (partition, topic_id) = (lease.partition, topic.id);
+        let owner = topic
+            .partitions
+            .get(partition.0 as usize)
+            .map(|one| &one.owner);
+        owner == Some(&shard.ctx.id)
+            && shard.hashes_to_this_shard(PartitionKey {
+                topic: topic_id,
+                partition,
+            })
+    };
+    match leases.iter().all(is_here) {
+        true => shard.settle_leases(topic.id, settle, leases).await,
+        // Boxed, so that the future of every call stays small.
+        false => Box::pin(at_several(shard, topic, settle, leases, local_only)).await,
+    }
+}
+
+async fn at_several(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    settle: &SettleAction,
+    leases: &[LeaseRef],
+    local_only: bool,
+) -> SettleResults {
+    let (name, state) = (topic.name.0.as_str(), shard.applied_metadata());
+    let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
+    let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
+    let mut members: Vec<Arc<Member>> = Vec::new();
+    for (index, lease) in leases.iter().enumerate() {
+        let key = PartitionKey {
+            topic: topic.id,
+            partition: lease.partition,
+        };
+        let Some(assignment) = topic.partitions.get(lease.partition.0 as usize) else {
+            let count = topic.partitions.len();
+            results[index] = Some(Err(faults::unknown_partition(name, lease.partition, count)));
+            continue;
+        };
+        // A caller that names this node as the owner may have seen the ownership change first.
+        if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key))
+        {
+            let place = Owner::Shard(shard.ctx.shard_index_for_partition(key));
+            groups.entry(place).or_default().push(index);
+            continue;
+        }
+        let owner = state.members.get(&assignment.owner);
+        match owner.filter(|_| !local_only) {
+            None => results[index] = Some(Err(faults::not_owner(&state, key))),
+            Some(owner) => {
+                let place = members.iter().position(|m| m.id == owner.id);
+                let place = place.unwrap_or_else(|| {
+                    members.push(owner.clone());
+                    members.len() - 1
+                });
+                groups.entry(Owner::Node(place)).or_default().push(index);
+            }
+        }
+    }
+    let asked = groups.into_iter().map(|(place, indexes)| {
+        let part: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
+        let members = &members;
+        async move {
+            let settled = match place {
+                Owner::Shard(to) => settle_local(shard, to, topic, settle, part).await,
+                Owner::Node(to) => {
+                    Box::pin(settle_remote(shard, &members[to], topic, settle, part)).await
+                }
+            };
+            (indexes, settled)
+        }
+    });
+    for (indexes, settled) in join_all(asked).await {
+        for (index, result) in indexes.into_iter().zip(settled) {
+            results[index] = Some(result);
+        }
+    }
+    results
+        .into_iter()
+        .map(|result| {
+            result.unwrap_or_else(|| Err(faults::internal("settle", "no result for a lease")))
+        })
+        .collect()
+}
+
+async fn settle_local(
+    shard: &Rc<Shard>,
+    to: ShardIndex,
+    topic: &Topic,
+    settle: &SettleAction,
+    leases: Vec<LeaseRef>,
+) -> SettleResults {
+    if to == shard.index {
+        shard.settle_leases(topic.id, settle, &leases).await
+    } else {
+        shard
+            .shard_handle(to)
+            .send_and_await_reply(|answer| ShardConsumerRequest::Settle {
+                topic: topic.id,
+                settle: settle.clone(),
+                leases: leases.clone(),
+                answer,
+            })
+            .await
+            .unwrap_or_else(|stopped| vec![Err(stopped.into()); leases.len()])
+    }
+}
+
+async fn settle_remote(
+    shard: &Rc<Shard>,
+    member: &Member,
+    topic: &Topic,
+    settle: &SettleAction,
+    leases: Vec<LeaseRef>,
+) -> SettleResults {
+    let count = leases.len();
+    let deadline = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
+    match peers::forward_settle(
+        &shard.pool,
+        member,
+        &topic.name.0,
+        settle,
+        &leases,
+        deadline,
+    )
+    .await
+    {
+        Ok(answers) => answers,
+        // A partition owner refuses this node only after this node's removal from the cluster, so this node will shut
+        // down soon.
+        Err(error) if error.code() == Some(ErrorCode::Refused) => {
+            vec![Err(faults::shutting_down()); count]
+        }
+        Err(error) => vec![Err(error.into_fault()); count],
+    }
+}
+
+/// Reads a range of records from the partition's owner, without leasing them.
+pub async fn replay_from_owner(
+    shard: &Shard,
+    name: &str,
+    range: ReplayRange,
+    local_only: bool,
+) -> Result<ReplayBatch, WireFault> {
+    let topic = resolve_topic_with_partition(&shard.ctx, name, Some(range.partition)).await?;
+    let key = PartitionKey {
+        topic: topic.id,
+        partition: range.partition,
+    };
+    let assignment = topic
+        .partitions
+        .get(range.partition.0 as usize)
+        .ok_or_else(|| faults::unknown_partition(name, range.partition, topic.partitions.len()))?;
+    let state = shard.ctx.applied_metadata();
+    if assignment.owner == shard.ctx.id {
+        let request = |answer| ShardConsumerRequest::Replay { key, range, answer };
+        return shard
+            .ctx
+            .shard_for_partition(key)
+            .send_and_await_reply(request)
+            .await?;
+    }
+    let owner = state.members.get(&assignment.owner).filter(|_| !local_only);
+    let owner = owner.ok_or_else(|| faults::not_owner(&state, key))?;
+    let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    peers::forward_replay(&shard.pool, owner, name, range, deadline)
+        .await
+        .map_err(WireError::into_fault)
+}

@@ -1,0 +1,283 @@
+//! Polls a topic's other owners for a consumer.
+//!
+//! Invariants: a poll is never cancelled while it may have leased records; a node that hangs or cannot read does not
+//! hold back the records of other nodes; of the consumers that wait in one line, only the head polls an idle owner.
+
+use super::{ConsumeRouter, LeasedRecords};
+use crate::consumers::guard::LeaseGuard;
+use crate::consumers::hedge::first_nonempty_response;
+use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
+use crate::limits::{
+    PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS, REMOTE_READ_ERROR_TTL_MS,
+    REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_SHORT_POLLS_MAX,
+};
+use crate::partition::read_failures::is_unreadable_partition_error;
+use crate::{Shard, peers, sleep_ms};
+use futures::FutureExt;
+use futures::future::{OptionFuture, pending, select};
+use futures::stream::{FuturesUnordered, StreamExt};
+use narad_base::boards::lines::{Cue, LineKey};
+use narad_base::clock::mono_ms;
+use narad_base::messages::LeaseRequest;
+use narad_base::task;
+use narad_core::ids::{NodeId, TopicId};
+use narad_core::meta::{Member, MemberStatus, MetaState};
+use narad_wire::error::WireFault;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Identifies interchangeable polls: the same request to the same node.
+pub(super) type RemotePollKey = (NodeId, LeaseRequest);
+
+/// The consume requests that one shard has outstanding at other nodes.
+pub(super) type RemotePolls = SharedRemotePolls<RemotePollKey, LeasedRecords>;
+
+fn key(member: &Member, spec: &LeaseRequest) -> RemotePollKey {
+    (member.id.clone(), *spec)
+}
+
+fn line_key(spec: &LeaseRequest, user: Option<&str>) -> LineKey {
+    LineKey {
+        user: user.map(str::to_owned),
+        partition: spec.partition,
+        runs: spec.runs,
+        redrive: spec.redrive,
+    }
+}
+
+/// The owners of the requested partitions, other than the node `here`.
+fn other_owners<'a>(
+    state: &'a MetaState,
+    here: &'a NodeId,
+    spec: &'a LeaseRequest,
+) -> impl Iterator<Item = &'a NodeId> {
+    let topic = state.topics.get(&spec.topic).filter(|_| !spec.local_only);
+    (0..)
+        .zip(topic.into_iter().flat_map(|topic| topic.partitions.iter()))
+        .filter(|(index, _)| spec.partition.is_none_or(|only| only.0 == *index))
+        .map(|(_, assignment)| &assignment.owner)
+        .filter(move |owner| *owner != here)
+}
+
+/// The other living owners, in rotating order.
+fn living_owners(shard: &Shard, spec: &LeaseRequest) -> Vec<Arc<Member>> {
+    let state = shard.applied_metadata();
+    let ids: BTreeSet<_> = other_owners(&state, &shard.ctx.id, spec).collect();
+    let mut members: Vec<_> = (ids.into_iter())
+        .filter_map(|id| state.members.get(id))
+        .filter(|member| member.status == MemberStatus::Alive)
+        .cloned()
+        .collect();
+    let first = shard.next_rotating_index(members.len());
+    members.rotate_left(first);
+    members
+}
+
+/// Waits until the applied metadata satisfies `shows`.
+async fn until_applied(shard: &Shard, shows: impl Fn(&MetaState) -> bool) {
+    let mut meta = shard.ctx.meta.clone();
+    if meta.wait_for(|state| shows(state)).await.is_err() {
+        pending().await
+    }
+}
+
+/// Waits until the topic's owners may have changed. Its metadata does not show that an owner has come back to life.
+async fn until_owners_may_change(shard: &Shard, topic: TopicId) {
+    let known = shard.applied_metadata().topics.get(&topic).cloned();
+    let changed = until_applied(shard, |state| {
+        state.topics.get(&topic).map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr)
+    });
+    select(pin!(changed), pin!(sleep_ms(REMOTE_LONG_POLL_MS.into()))).await;
+}
+
+impl ConsumeRouter {
+    /// Polls another node, in a task of its own.
+    fn start_poll(
+        &self,
+        member: Arc<Member>,
+        spec: &LeaseRequest,
+        wait_ms: u32,
+    ) -> RemotePollWaiter<RemotePollKey, LeasedRecords> {
+        let began = Instant::now();
+        let deadline = began + Duration::from_millis(u64::from(wait_ms));
+        let (poll, completer) = self.polls.register_poll(key(&member, spec), deadline);
+        let (shard, spec) = (self.shard.clone(), *spec);
+        task::spawn("a poll of another node", async move {
+            let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
+            let Some(topic) = shard.applied_metadata().topics.get(&spec.topic).cloned() else {
+                return;
+            };
+            let wanted = (topic.name.as_str(), &spec);
+            let polled = peers::forward_consume(&shard.pool, &member, wanted, wait_ms, timeout);
+            let fault = match polled.await {
+                Ok((records, receipt)) if !records.is_empty() => {
+                    return completer.complete(LeasedRecords {
+                        topic: spec.topic,
+                        guard: LeaseGuard::new(&shard, spec.topic, &records, receipt),
+                        records,
+                        polled_at: Some(began),
+                    });
+                }
+                Ok(_) => None,
+                Err(error) => {
+                    tracing::debug!(node = %member.id, %error, "another node could not be polled");
+                    (error.fault().cloned()).filter(is_unreadable_partition_error)
+                }
+            };
+            let (now, signals) = (mono_ms(), shard.topic_signals(spec.topic));
+            let error = fault.map(|fault| (now.plus_ms(REMOTE_READ_ERROR_TTL_MS), fault));
+            let asked = (spec.partition, member.id.clone());
+            signals.board.remote_errors.set_or_clear(asked, now, error);
+        });
+        poll
+    }
+
+    /// The read error that another owner has returned lately. A consumer gets it instead of an empty answer.
+    pub fn recent_remote_error(&self, spec: &LeaseRequest) -> Option<WireFault> {
+        let signals = self.shard.topic_signals(spec.topic);
+        let errors = Some(&signals.board.remote_errors).filter(|errors| !errors.is_empty())?;
+        (living_owners(&self.shard, spec).iter())
+            .find_map(|owner| errors.recent_error(&(spec.partition, owner.id.clone()), mono_ms()))
+    }
+
+    /// Polls the other owners before the local shards if it is their turn, so their records are not starved.
+    pub async fn poll_others_if_due(&self, spec: &LeaseRequest) -> Option<LeasedRecords> {
+        let is_due = || (self.turns.borrow_mut()).count_and_check_due(spec.topic, mono_ms);
+        if spec.local_only || spec.partition.is_some() || !is_due() {
+            return None;
+        }
+        let got = Box::pin(self.short_poll(spec, true, || false)).await;
+        if got.is_none() {
+            (self.turns.borrow_mut()).pause_remote_first_polls(spec.topic, mono_ms());
+        }
+        got
+    }
+
+    /// Asks the other owners for the records that they have now. A consumer that will wait long does not ask while the
+    /// head of its line is waiting at them.
+    pub async fn poll_others(
+        &self,
+        spec: &LeaseRequest,
+        user: Option<&str>,
+        wait_ms: u32,
+    ) -> Option<LeasedRecords> {
+        let are_idle = || {
+            wait_ms >= REMOTE_LONG_POLL_MS
+                && (self.shard.topic_signals(spec.topic).board).has_line(&line_key(spec, user))
+        };
+        self.short_poll(spec, wait_ms > 0, are_idle).await
+    }
+
+    /// A caller that will long-poll next (`waits`) waits only briefly, and skips owners that have a standby poll. For any
+    /// other caller, every owner is polled before an empty result is returned.
+    async fn short_poll(
+        &self,
+        spec: &LeaseRequest,
+        waits: bool,
+        are_idle: impl FnOnce() -> bool,
+    ) -> Option<LeasedRecords> {
+        self.turns.borrow_mut().reset(spec.topic);
+        let owners = living_owners(&self.shard, spec);
+        let cached = |member: &Arc<Member>| self.polls.take_cached_result(&key(member, spec));
+        if let Some(got) = owners.iter().find_map(cached) {
+            return Some(got);
+        }
+        if owners.is_empty() || are_idle() {
+            return None;
+        }
+        let hedge_delay = Duration::from_millis(REMOTE_POLL_HEDGE_MS);
+        let (most, timeout) = match waits {
+            true => (REMOTE_SHORT_POLLS_MAX, hedge_delay),
+            false => (
+                usize::MAX,
+                Duration::from_millis(REMOTE_SHORT_POLL_TIMEOUT_MS),
+            ),
+        };
+        let polls = (owners.into_iter())
+            .filter(|member| !(waits && self.polls.has_unclaimed_poll(&key(member, spec))))
+            .take(most)
+            .map(|member| async move { self.start_poll(member, spec, 0).await });
+        first_nonempty_response(polls, hedge_delay, timeout).await
+    }
+
+    /// Stands in line until another owner has records, and never returns if none has any `until` then. Polls are short
+    /// and the owners are looked up each time, because partitions move.
+    pub(super) async fn long_poll_others(
+        &self,
+        spec: &LeaseRequest,
+        user: Option<&str>,
+        until: Instant,
+    ) -> LeasedRecords {
+        let shard = &*self.shard;
+        let has_others =
+            |state: &MetaState| other_owners(state, &shard.ctx.id, spec).next().is_some();
+        until_applied(shard, has_others).await;
+        let (signals, line) = (shard.topic_signals(spec.topic), line_key(spec, user));
+        let left_ms = until.saturating_duration_since(Instant::now()).as_millis();
+        let mut member = (signals.board).join_line(&line, mono_ms().plus_ms(left_ms as u64));
+        let (mut polls, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut to_ask = living_owners(shard, spec);
+        // The polls that this consumer's last call has left running would get the next records first.
+        to_ask.retain(|owner| self.polls.has_unclaimed_poll(&key(owner, spec)));
+        loop {
+            if member.is_head() {
+                to_ask = living_owners(shard, spec);
+            }
+            for owner in to_ask.drain(..) {
+                if asked.insert(owner.id.clone()) {
+                    polls.push(self.long_poll_one(owner, spec, until));
+                }
+            }
+            let changed =
+                (member.is_head()).then(|| until_owners_may_change(shard, spec.topic).fuse());
+            let ended = futures::select_biased! {
+                ended = polls.select_next_some() => ended,
+                cue = member.next_cue().fuse() => {
+                    if let Cue::Scout(owner) = cue {
+                        to_ask.extend(shard.applied_metadata().members.get(&owner).cloned());
+                    }
+                    continue;
+                }
+                _ = pin!(OptionFuture::from(changed)) => continue,
+            };
+            match ended {
+                (owner, Some(got)) => {
+                    member.send_scouts(&owner);
+                    return got;
+                }
+                (owner, None) => drop(asked.remove(&owner)),
+            }
+        }
+    }
+
+    /// Polls one owner, through a standby poll if there is one. An early empty answer still waits for the poll's
+    /// deadline, to avoid a busy loop.
+    async fn long_poll_one(
+        &self,
+        member: Arc<Member>,
+        spec: &LeaseRequest,
+        until: Instant,
+    ) -> (NodeId, Option<LeasedRecords>) {
+        let key = key(&member, spec);
+        // A result may have been cached since the last check.
+        if let Some(got) = self.polls.take_cached_result(&key) {
+            return (key.0, Some(got));
+        }
+        let left = until.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return pending().await;
+        }
+        let most_ms = narad_base::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
+        let wait_ms = left.as_millis().clamp(1, most_ms.into()) as u32;
+        let standby = self.polls.adopt_unclaimed_poll(&key);
+        let poll = standby.unwrap_or_else(|| self.start_poll(member, spec, wait_ms));
+        let deadline = poll.deadline();
+        let got = poll.await;
+        if got.is_none() {
+            glommio::timer::sleep(deadline.saturating_duration_since(Instant::now())).await;
+        }
+        (key.0, got)
+    }
+}

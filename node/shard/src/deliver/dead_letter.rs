@@ -1,0 +1,295 @@
+//! Moves exhausted records, which have been delivered as often as their topic allows, to the dead-letter topic.
+//!
+//! Invariants: a record leaves its partition only after it is durable in the dead-letter topic or in
+//! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
+//! this, for which no delivery waits.
+
+use crate::limits::{DEAD_LETTER_BATCH, LOG_SCAN_BATCH_BYTES, RECONCILE_RETRY_MS};
+use crate::partition::Partition;
+use crate::placed::ProducedRecordOutcome;
+use crate::produce::store_accepted_records;
+use crate::{Shard, sleep_ms};
+use futures::future::select;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::task;
+use narad_core::features::Feature;
+use narad_core::ids::{MonoMs, Offset};
+use narad_core::leases::{OffsetRange, UnfinishedJob};
+use narad_core::meta::Topic;
+use narad_core::record::DeadLetterHeaders;
+use narad_storage::Record;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+/// Why exhausted records cannot be moved to the dead-letter topic yet.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Obstacle {
+    #[error("it does not exist; they wait until it is created or the setting is altered")]
+    TopicMissing,
+    #[error("this node is leaving; the partition's next owner moves them")]
+    Leaving,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Shard {
+    /// Starts the partition's dead-letter task if exhausted records are due.
+    pub(crate) fn start_dead_letter_task(self: &Rc<Self>, partition: &Rc<Partition>, now: MonoMs) {
+        let due = partition.leases.borrow().next_dead_letter_time();
+        if due.is_some_and(|due| due <= now) && !partition.is_moving_exhausted.replace(true) {
+            let work = self.clone().move_all_spent(Rc::downgrade(partition));
+            task::spawn("moving dead letters", work);
+        }
+    }
+
+    /// Dead-letters the exhausted records of these partitions of one topic. Returns whether any moved before `until`.
+    pub(super) async fn dead_letter_exhausted_records(
+        self: &Rc<Self>,
+        partitions: &[Rc<Partition>],
+        until: MonoMs,
+    ) -> bool {
+        let now = mono_ms();
+        // Do not wait if the dead-letter topic is missing.
+        let may_move = |one: &&Rc<Partition>| {
+            let due = one.leases.borrow().next_dead_letter_time();
+            due.is_some_and(|due| due <= now)
+                && one.may_consume()
+                && self.dead_letter_route(one).is_ok()
+        };
+        let moving: Vec<_> = partitions.iter().filter(may_move).collect();
+        for partition in &moving {
+            self.start_dead_letter_task(partition, now);
+        }
+        for partition in &moving {
+            loop {
+                let ended = partition.signals.topic.changes.notified();
+                match until.since(mono_ms()) {
+                    0 => return false,
+                    _ if !partition.is_moving_exhausted.get() => break,
+                    left_ms => _ = select(pin!(ended), pin!(sleep_ms(left_ms))).await,
+                }
+            }
+        }
+        !moving.is_empty()
+    }
+
+    async fn move_all_spent(self: Rc<Self>, partition: Weak<Partition>) {
+        let mut logged = None;
+        while let Some(partition) = partition.upgrade() {
+            let moved = self.move_spent_batch(&partition).await;
+            partition.is_moving_exhausted.set(moved != Ok(false));
+            partition.on_lease_table_changed();
+            match moved {
+                Ok(false) => return partition.signals.topic.changes.notify_waiters(),
+                Ok(true) => glommio::yield_if_needed().await,
+                Err(obstacle) => {
+                    if logged.as_ref() != Some(&obstacle) {
+                        tracing::warn!(copy = %partition.copy, %obstacle, "exhausted records wait: they cannot go to the dead-letter topic yet");
+                    }
+                    logged = Some(obstacle);
+                    drop(partition);
+                    sleep_ms(RECONCILE_RETRY_MS).await;
+                }
+            }
+        }
+    }
+
+    /// Dead-letters records that have reached their delivery limit, and returns whether there were any.
+    async fn move_spent_batch(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+    ) -> Result<bool, Obstacle> {
+        let tells_story = self.may_tell_stories().await?;
+        let _moving = partition.dead_lettering.lock().await;
+        if !partition.may_consume() || partition.leases.borrow().next_dead_letter_time().is_none() {
+            return Ok(false);
+        }
+        let topics = self.dead_letter_route(partition)?;
+        partition.trim_leases_to_log_start();
+        let now = mono_ms();
+        partition.expire_leases(now);
+        let runs = partition
+            .leases
+            .borrow_mut()
+            .reserve_for_dead_letter(now, DEAD_LETTER_BATCH);
+        if runs.is_empty() {
+            return Ok(false);
+        }
+        // A raised delivery limit may make a record deliverable again during the read.
+        let failure = |offset| {
+            let table = partition.leases.borrow();
+            let (deliveries, reason) = table.last_failure(offset)?;
+            Some((deliveries, reason.map(String::from)))
+        };
+        let sent = self.send_dead_letters(partition, &topics, runs, tells_story, failure);
+        sent.await.map(|()| true)
+    }
+
+    /// Makes a dead letter of an unfinished record. The caller holds the partition's lock for dead letters.
+    pub(crate) async fn dead_letter_by_operator(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        job: &UnfinishedJob,
+        by: &str,
+    ) -> Result<(), WireFault> {
+        let sent = async {
+            let topics = self.dead_letter_route(partition)?;
+            let failure = |_| Some((job.deliveries, Some(format!("ordered by {by}"))));
+            let (runs, tells_story) = (
+                vec![OffsetRange::single_offset(job.offset)],
+                self.may_tell_stories().await?,
+            );
+            self.send_dead_letters(partition, &topics, runs, tells_story, failure)
+                .await
+        };
+        let named = || {
+            self.ctx
+                .applied_metadata()
+                .topics
+                .get(&partition.key().topic)?
+                .settings
+                .dead_letter
+                .clone()
+        };
+        sent.await.map_err(|obstacle| match obstacle {
+            Obstacle::TopicMissing if let Some(name) = named() => WireFault::new(ErrorCode::Refused, format!("the dead-letter topic {name} does not exist"))
+                .hint("create it, or discard the record"),
+            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic")
+                .hint("name one with narad topic alter --dead-letter and --max-deliveries, or discard the record"),
+            other => WireFault::new(ErrorCode::Unavailable, format!("the record cannot go to the dead-letter topic: {other}"))
+                .hint("try again shortly"),
+        })
+    }
+
+    /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are sent without them.
+    async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
+        let is_known = self
+            .ctx
+            .applied_metadata()
+            .all_members_support(Feature::Extras);
+        if is_known {
+            let allowed = self.ensure_record_extras_enabled().await;
+            allowed.map_err(|fault| Obstacle::Other(fault.message))?;
+        }
+        Ok(is_known)
+    }
+
+    /// The partition's topic, and that one's dead-letter topic.
+    fn dead_letter_route(
+        &self,
+        partition: &Partition,
+    ) -> Result<(Arc<Topic>, Arc<Topic>), Obstacle> {
+        let state = self.ctx.applied_metadata();
+        let source = state.topics.get(&partition.key().topic);
+        let name = source.and_then(|source| source.settings.dead_letter.as_ref());
+        let topic = name.and_then(|name| state.topic_by_name(name));
+        let topics = source
+            .cloned()
+            .zip(topic.cloned())
+            .ok_or(Obstacle::TopicMissing)?;
+        if self.is_node_leaving() {
+            return Err(Obstacle::Leaving);
+        }
+        Ok(topics)
+    }
+
+    /// Dead-letters each record of `runs` for which `failure` returns a delivery count and reason.
+    async fn send_dead_letters(
+        self: &Rc<Self>,
+        partition: &Partition,
+        (source, topic): &(Arc<Topic>, Arc<Topic>),
+        runs: Vec<OffsetRange>,
+        tells_story: bool,
+        failure: impl Fn(Offset) -> Option<(u32, Option<String>)>,
+    ) -> Result<(), Obstacle> {
+        let (letters, mut result) = partition.read_spent(runs).await;
+        let letters = letters.into_iter().filter_map(|(offset, record)| {
+            let (deliveries, reason) = failure(offset)?;
+            let story = DeadLetterHeaders {
+                topic: source.name.as_str(),
+                partition: partition.key().partition,
+                offset,
+                deliveries,
+                dead_at: wall_ms(),
+                reason: reason.as_deref(),
+            };
+            Some((
+                offset,
+                if tells_story {
+                    record.with_dead_letter_headers(story)
+                } else {
+                    record
+                },
+            ))
+        });
+        let (read, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
+        let mut offsets = Vec::with_capacity(read.len());
+        for (index, placed) in store_accepted_records(self, topic, records)
+            .await
+            .into_iter()
+            .enumerate()
+        {
+            match placed {
+                ProducedRecordOutcome::Refused(fault) => {
+                    result = Err(Obstacle::Other(fault.message))
+                }
+                ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
+                    offsets.push(read[index])
+                }
+            }
+        }
+        offsets.sort_unstable();
+        let moved = &partition.signals.flow.dead_letters;
+        moved.update(|sum| sum + offsets.len() as u64);
+        for run in OffsetRange::from_sorted_offsets(offsets) {
+            partition.leases.borrow_mut().mark_done(run);
+        }
+        // Dead-lettering a record unblocks the next record with the same key.
+        partition.publish_readiness();
+        result
+    }
+}
+
+impl Partition {
+    /// Reads one write's worth of records for the dead-letter topic. If a read fails, the records read so far are
+    /// returned too.
+    async fn read_spent(
+        &self,
+        runs: Vec<OffsetRange>,
+    ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
+        let (mut letters, mut bytes) = (Vec::new(), 0);
+        for OffsetRange { mut from, to } in runs {
+            while from < to && bytes < LOG_SCAN_BATCH_BYTES {
+                let count = (to.0 - from.0) as usize;
+                let batch = match self
+                    .read_for_delivery(from, count, LOG_SCAN_BATCH_BYTES - bytes)
+                    .await
+                {
+                    Ok(batch) if batch.next > from => batch,
+                    Ok(_) => {
+                        return (
+                            letters,
+                            Err(Obstacle::Other(format!("no record at {from}"))),
+                        );
+                    }
+                    Err(error) => {
+                        self.record_read_failure(from, &error);
+                        return (letters, Err(Obstacle::Other(error.to_string())));
+                    }
+                };
+                for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {
+                    self.skip_missing_offsets(&batch, from, *offset);
+                    from = offset.plus(1);
+                    bytes += record.bytes();
+                    letters.push((*offset, record.to_record()));
+                }
+                let next = batch.next.min(to);
+                self.skip_missing_offsets(&batch, from, next);
+                from = from.max(next);
+            }
+        }
+        (letters, Ok(()))
+    }
+}

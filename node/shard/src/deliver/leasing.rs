@@ -1,0 +1,385 @@
+//! Leases records to consumers.
+//!
+//! Invariants: every reserved offset is granted, deferred, skipped or given back, even if its consumer goes
+//! away during the read; a failed read is retried after a pause and holds no other record back; no answer is
+//! empty while records cannot be read; a
+//! record's own due time is read from the log before every lease.
+
+use crate::Shard;
+use crate::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
+use crate::partition::Partition;
+use crate::partition::read_failures::unreadable_partition_error;
+use crate::partition::scheduling::due_time_of_record;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::faults;
+use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
+use narad_core::ids::{MonoMs, Offset, PartitionKey};
+use narad_core::leases::{LeaseTable, OffsetRange, Readiness};
+use narad_core::meta::Topic;
+use narad_core::reclaim::partition_log_was_created;
+use narad_storage::{ReadBatch, StorageError};
+use narad_wire::error::WireFault;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The result of reading and leasing one set of reserved offsets.
+#[derive(Default)]
+struct Taken {
+    delivered: Vec<DeliveredRecord>,
+    /// Some records were not due yet.
+    has_deferred: bool,
+    /// Some records are damaged, or were removed by compaction.
+    has_skipped: bool,
+}
+
+/// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
+struct ReservedRuns<'a> {
+    partition: &'a Partition,
+    /// The reserved offset ranges. Each range's `from` advances as its offsets are handled.
+    runs: Vec<OffsetRange>,
+}
+
+impl Drop for ReservedRuns<'_> {
+    fn drop(&mut self) {
+        for run in self.runs.iter_mut().filter(|run| run.from < run.to) {
+            self.partition.give_back(run, mono_ms());
+        }
+        self.partition.on_lease_table_changed();
+    }
+}
+
+impl Partition {
+    /// Skips offsets for which a read has found no record.
+    pub(super) fn skip_missing_offsets(&self, read: &ReadBatch, from: Offset, to: Offset) {
+        if from >= to {
+            return;
+        }
+        // Records that retention has deleted count as expired. Neither they nor acked ones count as damaged.
+        self.trim_leases_to_log_start();
+        let run = OffsetRange { from, to };
+        let unfinished = self.leases.borrow().unfinished_count_within(run);
+        let damaged = read.stored_within(run).min(unfinished);
+        if damaged > 0 {
+            tracing::error!(copy = %self.copy, %from, %to, "corrupt records are passed over; narad verify lists them");
+            self.ctx.metrics.skipped_records.inc_by(damaged);
+        }
+        self.leases.borrow_mut().mark_done(run);
+    }
+
+    /// Leases ready records, passing over those that are damaged, not due, or blocked by an earlier record with the
+    /// same key.
+    async fn deliver(
+        self: &Rc<Self>,
+        request: &LeaseRequest,
+        topic: &Topic,
+    ) -> Vec<DeliveredRecord> {
+        let mut until = None;
+        while self.may_consume() {
+            let has_reviewed = self.recompute_due_times().await;
+            let has_indexed = self
+                .index_ordering_keys(self.log.hwm(), request.max_records)
+                .await;
+            let taken = self.take(request, topic).await;
+            let has_advanced =
+                taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
+            if !has_advanced || !taken.delivered.is_empty() {
+                return taken.delivered;
+            } else if taken.has_deferred && !has_indexed {
+                self.scan_due_times().await;
+            }
+            glommio::yield_if_needed().await;
+            if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
+                // The partition stays ready, so a waiting consumer continues the search.
+                break;
+            }
+        }
+        Vec::new()
+    }
+
+    async fn take(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Taken {
+        let clock = self.ctx.clock.time_for_lease_table();
+        let now = clock.mono;
+        self.leases.borrow_mut().set_clock(clock);
+        self.trim_leases_to_log_start();
+        self.expire_leases(now);
+        self.check_lease_table_limits();
+        let (hwm, max) = (
+            self.log
+                .hwm()
+                .min(request.below.unwrap_or(Offset(u64::MAX))),
+            request.max_records,
+        );
+        let take = if request.runs {
+            LeaseTable::reserve_same_key_batches
+        } else if request.redrive {
+            LeaseTable::reserve_for_redrive
+        } else {
+            LeaseTable::reserve_for_delivery
+        };
+        let runs = take(
+            &mut self.leases.borrow_mut(),
+            now,
+            hwm,
+            max,
+            !request.has_records,
+        );
+        let mut reserved = ReservedRuns {
+            partition: self,
+            runs,
+        };
+        let mut taken = Taken::default();
+        let mut bytes = 0usize;
+        for run in &mut reserved.runs {
+            while run.from < run.to && (bytes < request.max_bytes || taken.delivered.is_empty()) {
+                let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
+                let left = request.max_bytes.saturating_sub(bytes).max(1);
+                match self.read_for_delivery(run.from, count, left).await {
+                    Ok(batch) if batch.next <= run.from => break,
+                    Ok(batch) => bytes += self.grant(run, batch, request, topic, &mut taken),
+                    Err(error) => {
+                        self.set_consumer_read_error(run.from, &error);
+                        self.give_back(run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
+                    }
+                }
+            }
+        }
+        taken
+    }
+
+    /// Leases the records read from the front of a reserved offset range, and returns their bytes.
+    fn grant(
+        &self,
+        run: &mut OffsetRange,
+        mut batch: ReadBatch,
+        request: &LeaseRequest,
+        topic: &Topic,
+        taken: &mut Taken,
+    ) -> usize {
+        let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
+        let visibility_ms = topic.effective_lease_ms(request.visibility_ms);
+        // SQS queues track the time of each message's first delivery.
+        let noted_at = topic.sqs_queue().is_some().then(wall_ms);
+        taken.delivered.reserve(batch.records.len());
+        taken.has_skipped |= batch.skipped > 0 || !batch.removed.is_empty();
+        let mut hole_end = batch.next;
+        for (offset, record) in std::mem::take(&mut batch.records) {
+            if offset >= run.to {
+                hole_end = offset;
+                break;
+            }
+            self.skip_missing_offsets(&batch, run.from, offset);
+            run.from = offset.plus(1);
+            let mut leases = self.leases.borrow_mut();
+            if let Some(at) = due_time_of_record(&leases, offset, &record)
+                && leases.defer_if_not_due(
+                    offset,
+                    at,
+                    *clock.get_or_insert_with(|| self.ctx.clock.time_for_lease_table()),
+                )
+            {
+                taken.has_deferred = true;
+                continue;
+            }
+            bytes += record.bytes();
+            let Some(grant) = leases.grant_to_holder(request.holder, offset, now, visibility_ms)
+            else {
+                // Retention deleted the record during the read, the partition was handed over, or a key's run has ended.
+                continue;
+            };
+            taken.delivered.push(DeliveredRecord {
+                lease: LeaseRef {
+                    partition: self.key().partition,
+                    offset,
+                    nonce: grant.nonce,
+                },
+                record,
+                deliveries: grant.deliveries,
+                alone: grant.alone,
+                first: noted_at
+                    .and_then(|now| leases.track_first_lease_time(offset, grant.deliveries, now)),
+            });
+        }
+        let next = batch.next.min(run.to);
+        self.skip_missing_offsets(&batch, run.from, next);
+        run.from = run.from.max(next);
+        // Skip the whole gap in the log, or a consumer of single records would need one read per lost record.
+        if hole_end > run.to {
+            let rest = self.leases.borrow().undelivered_range_from(run.to);
+            self.skip_missing_offsets(&batch, run.to, rest.to.min(hole_end));
+        }
+        bytes
+    }
+
+    /// Releases the rest of a reserved offset range, to become deliverable again at `at`.
+    fn give_back(&self, run: &mut OffsetRange, at: MonoMs) {
+        let mut leases = self.leases.borrow_mut();
+        for offset in run.from.0..run.to.0 {
+            leases.release_reservation(Offset(offset), at);
+        }
+        run.from = run.to;
+    }
+
+    /// Reads records for consumers, skipping disk blocks whose reads have failed for too long. Reads of the following
+    /// records do not retry those blocks.
+    pub(crate) async fn read_for_delivery(
+        &self,
+        at: Offset,
+        count: usize,
+        left: usize,
+    ) -> Result<ReadBatch, StorageError> {
+        let lost = self
+            .read_failures
+            .borrow()
+            .has_failed_too_long(mono_ms(), at);
+        if lost {
+            return self.log.read_skipping_bad_blocks(at, count, left).await;
+        }
+        self.log.read_without_retry(at, count, left).await
+    }
+
+    /// Records a failed read, so that consumers get its error instead of an empty response.
+    pub(super) fn set_consumer_read_error(&self, at: Offset, error: &StorageError) {
+        self.record_read_failure(at, error);
+        let fault = unreadable_partition_error(faults::read_failed(self.key(), error));
+        self.read_failures
+            .borrow_mut()
+            .set_consumer_error(mono_ms(), at, fault);
+    }
+
+    /// The read error that a consumer gets instead of an empty response, while a failed read of unacked records
+    /// awaits its retry.
+    pub(crate) fn read_fault(&self) -> Option<WireFault> {
+        let failures = Some(self.read_failures.borrow()).filter(|one| one.has_consumer_error())?;
+        let now = mono_ms();
+        let (at, fault) = failures.consumer_error(now)?;
+        let from = OffsetRange {
+            from: at,
+            to: self.log.hwm(),
+        };
+        let is_unfinished = self
+            .leases
+            .borrow()
+            .list_unfinished_jobs(from, true, now)
+            .next()
+            .is_some();
+        is_unfinished.then(|| fault.clone())
+    }
+
+    /// Records that a read at `at` has failed.
+    pub(crate) fn record_read_failure(&self, at: Offset, error: &StorageError) {
+        self.ctx.metrics.failed_reads.inc();
+        let cause = error.to_string();
+        // Log each cause once, not each retry.
+        if self
+            .read_failures
+            .borrow_mut()
+            .record(mono_ms(), at, &cause)
+        {
+            tracing::error!(copy = %self.copy, %error, "records cannot be read; the others are delivered, these are tried every second for a minute and then passed over");
+        }
+    }
+}
+
+impl Shard {
+    /// Leases records of this shard's open partitions. The future must not be dropped, but it begins no read once the
+    /// consumer `has_left`.
+    pub async fn lease_records(
+        self: &Rc<Self>,
+        request: LeaseRequest,
+        has_left: &dyn Fn() -> bool,
+    ) -> Result<Vec<DeliveredRecord>, WireFault> {
+        let state = self.applied_metadata();
+        let Some(topic) = state.topics.get(&request.topic) else {
+            return Err(faults::topic_id_gone(request.topic));
+        };
+        if topic.settings.feed_only {
+            return Ok(Vec::new());
+        }
+        let is_asked =
+            |key: PartitionKey| request.partition.is_none_or(|only| only == key.partition);
+        let mut partitions = self.open_partitions_of_topic(request.topic);
+        partitions.retain(|partition| is_asked(partition.key()));
+        let first = self.next_rotating_index(partitions.len());
+        partitions.rotate_left(first);
+        let mut delivered = deliver_from(&partitions, topic, request, has_left).await;
+        // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records that they blocked.
+        let until = delivered
+            .is_empty()
+            .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));
+        while let Some(until) =
+            until.filter(|_| delivered.is_empty() && topic.sqs_queue().is_some())
+            && Box::pin(self.dead_letter_exhausted_records(&partitions, until)).await
+        {
+            delivered = Box::pin(deliver_from(&partitions, topic, request, has_left)).await;
+        }
+        if !delivered.is_empty() || topic.settings.paused {
+            self.count_delivered(&delivered);
+            return Ok(delivered);
+        }
+        let has_records = |key| {
+            state
+                .assignment(key)
+                .is_some_and(|now| self.node_owns_partition(now) && partition_log_was_created(now))
+        };
+        let closed = self.slots_of(Some(request.topic)).iter().find_map(|slot| {
+            slot.last_open_error()
+                .filter(|_| is_asked(slot.key) && has_records(slot.key))
+        });
+        let fault = closed
+            .map(unreadable_partition_error)
+            .or_else(|| partitions.iter().find_map(|one| one.read_fault()));
+        fault.map_or(Ok(delivered), Err)
+    }
+
+    fn count_delivered(&self, records: &[DeliveredRecord]) {
+        let metrics = &self.ctx.metrics;
+        metrics.delivered_records.inc_by(records.len() as u64);
+        for again in records.iter().filter(|one| one.deliveries > 1) {
+            metrics.redelivered_records.inc();
+            let age = Duration::from_millis(wall_ms().0.saturating_sub(again.record.get().time.0));
+            metrics.redelivery_age_seconds.observe(age.as_secs_f64());
+        }
+    }
+}
+
+/// Leases from one partition after another. One that cannot be read does not hold back the others.
+async fn deliver_from(
+    partitions: &[Rc<Partition>],
+    topic: &Topic,
+    mut request: LeaseRequest,
+    has_left: &dyn Fn() -> bool,
+) -> Vec<DeliveredRecord> {
+    let (mut delivered, now) = (Vec::new(), mono_ms());
+    for partition in partitions {
+        partition.apply_latest_metadata();
+        if partition
+            .leases
+            .borrow()
+            .has_nothing_to_deliver(now, partition.log.hwm())
+        {
+            // A handover closes the table without telling its partition.
+            if partition.mark.published() != Readiness::Empty {
+                partition.publish_readiness();
+            }
+            continue;
+        }
+        let _guard = partition.delivery.lock().await;
+        // On a slow disk, reads for consumers that have given up would make their next calls time out too.
+        if has_left() {
+            break;
+        }
+        let got = partition.deliver(&request, topic).await;
+        if got.is_empty() {
+            partition.publish_readiness();
+        }
+        let wants_more = request.subtract_delivered_from_limits(&got);
+        match delivered.is_empty() {
+            true => delivered = got,
+            false => delivered.extend(got),
+        }
+        if !wants_more {
+            break;
+        }
+    }
+    delivered
+}

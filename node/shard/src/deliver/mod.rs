@@ -1,0 +1,72 @@
+//! Hands stored records out: to consumers, to the dead-letter topic and to child topics.
+//!
+//! `leasing` reads records and leases them, and `settling` applies acks. `dead_letter` takes records that have used up
+//! their deliveries, `reading_ahead` learns keys and due times from the log, and `saving` writes lease tables.
+//!
+//! `children` runs one `feeder` for each child of an open partition's topic. A feeder reads through
+//! the same path as a consumer, but follows a cursor and takes no leases.
+
+pub(super) mod children;
+mod dead_letter;
+mod feeder;
+pub(super) mod leasing;
+mod reading_ahead;
+mod requests;
+pub(super) mod saving;
+mod settling;
+
+pub(crate) use requests::handle_delivery_request;
+
+use crate::Shard;
+use crate::partition::deadlines::LeaseExpiryTimers;
+use crate::partition::readiness::TopicSignals;
+use children::ChildBatchPermits;
+use narad_core::consumers::ConsumerActivityTable;
+use narad_core::ids::TopicId;
+use narad_core::leases::ClockSnapshot;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tokio::sync::Notify;
+
+/// A shard's state for consumers and child topics.
+#[derive(Default)]
+pub struct ShardDeliveryState {
+    pub deadlines: Rc<LeaseExpiryTimers>,
+    /// Wakes the task that saves the partitions' ack positions to disk.
+    pub(super) flush: Rc<Notify>,
+    feed_permits: ChildBatchPermits,
+    pub consumers: RefCell<ConsumerActivityTable>,
+    topics: RefCell<BTreeMap<TopicId, Rc<TopicSignals>>>,
+    /// The clocks as all lease tables last got them.
+    pub(super) clock: Cell<Option<ClockSnapshot>>,
+}
+
+impl ShardDeliveryState {
+    /// The topics for which consumers wait, on any shard.
+    pub(super) fn topics_with_waiters(&self) -> Vec<(TopicId, Rc<TopicSignals>)> {
+        let topics = self.topics.borrow();
+        let waited_for = topics.iter().filter(|(_, one)| one.board.has_waiters());
+        waited_for.map(|(id, one)| (*id, one.clone())).collect()
+    }
+
+    pub(super) fn drop_deleted_topics(&self, keep: impl Fn(TopicId) -> bool) {
+        let mut topics = self.topics.borrow_mut();
+        topics.retain(|topic, signals| keep(*topic) || Rc::strong_count(signals) > 1);
+    }
+}
+
+impl Shard {
+    /// What this shard's partitions and consumers of a topic share.
+    pub fn topic_signals(&self, topic: TopicId) -> Rc<TopicSignals> {
+        let (ctx, mut topics) = (&self.ctx, self.deliver.topics.borrow_mut());
+        let create = || TopicSignals {
+            board: (ctx.boards).get_or_create(topic, ctx.config.shards, &ctx.metrics.work.messages),
+            changes: Notify::new(),
+        };
+        topics
+            .entry(topic)
+            .or_insert_with(|| create().into())
+            .clone()
+    }
+}

@@ -1,0 +1,157 @@
+//! Reads what a lease table has to learn from the log: the keys of an ordered topic, and the due times of a FIFO queue
+//! whose delay may have changed.
+//!
+//! Consumers do this as they go. A task does it where they would otherwise wait long: after an opening, a handover or a
+//! change of the settings.
+//!
+//! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
+
+use crate::limits::{
+    DUE_SCAN_RECORDS, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES, SENT_TIMESTAMP_TOLERANCE_MS,
+};
+use crate::partition::Partition;
+use crate::partition::scheduling::due_time_of_record;
+use narad_base::task;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::routing;
+use narad_storage::{ReadBatch, StorageError};
+use std::rc::{Rc, Weak};
+
+impl Partition {
+    /// Starts the read-ahead task, if the lease table needs keys or due times from the log before it can deliver.
+    pub(crate) fn start_lease_table_indexing(self: &Rc<Self>) {
+        let table = self.leases.borrow();
+        let is_needed = table.due_time_review_offset().is_some() || table.has_unindexed_job();
+        drop(table);
+        if is_needed && !self.reads_ahead.replace(true) {
+            let work = Self::read_until_ready(Rc::downgrade(self));
+            task::spawn("reading ahead of consumers", work);
+        }
+    }
+
+    async fn read_until_ready(partition: Weak<Self>) {
+        // A new task runs at once, while its spawner may be halfway through a change of the partition.
+        glommio::executor().yield_now().await;
+        // Fix the end offset now, so that new records cannot prolong this task and with it the node's startup.
+        let Some(end) = partition.upgrade().map(|one| one.log.hwm()) else {
+            return;
+        };
+        while let Some(partition) = partition.upgrade() {
+            let _permit = partition.signals.opens.acquire().await;
+            let _guard = partition.delivery.lock().await;
+            partition.check_lease_table_limits();
+            let has_advanced = partition.may_consume()
+                && (partition.recompute_due_times().await
+                    || partition.index_ordering_keys(end, 1).await);
+            partition.on_lease_table_changed();
+            if !has_advanced {
+                return partition.reads_ahead.set(false);
+            }
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// Finishes recomputing due times after a change of the queue's delay, so that the message counts reflect the new
+    /// delay.
+    pub(crate) async fn finish_recomputing_due_times(self: &Rc<Self>) {
+        if self.was_reviewed_in_doubt.get() && self.ctx.clock.time_for_lease_table().is_trusted {
+            self.was_reviewed_in_doubt.set(false);
+            self.leases.borrow_mut().restart_due_time_review();
+        }
+        while self.may_consume() && self.leases.borrow().due_time_review_offset().is_some() {
+            let _guard = self.delivery.lock().await;
+            if !self.recompute_due_times().await {
+                return;
+            }
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// In an ordered topic, reads and indexes the keys of more records below `end`, if fewer than `wanted` are
+    /// deliverable. Returns whether it did.
+    pub(super) async fn index_ordering_keys(&self, end: Offset, wanted: usize) -> bool {
+        let Some(first) = self.leases.borrow().next_key_index_offset(end, wanted) else {
+            return false;
+        };
+        let read = self
+            .read_for_delivery(first, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .await;
+        let Ok(batch) = read.inspect_err(|error| self.set_consumer_read_error(first, error)) else {
+            return false;
+        };
+        self.trim_leases_to_log_start();
+        let mut at = first;
+        for (offset, record) in &batch.records {
+            self.skip_missing_offsets(&batch, at, *offset);
+            self.leases
+                .borrow_mut()
+                .index_key(*offset, record.get().key.map(routing::stable_hash));
+            at = offset.plus(1);
+        }
+        self.skip_missing_offsets(&batch, at, batch.next);
+        self.schedule_due_times_of(&batch);
+        batch.next > first
+    }
+
+    /// Corrects the due times of further messages, if the queue's delay may have changed. Returns whether it made
+    /// progress.
+    pub(super) async fn recompute_due_times(&self) -> bool {
+        let standing = || {
+            let table = self.leases.borrow();
+            table
+                .due_time_review_offset()
+                .zip(table.policy().queue_delay_ms)
+        };
+        let Some(began @ (from, delay_ms)) = standing() else {
+            return false;
+        };
+        let hwm = self.log.hwm();
+        let read = Box::pin(self.read_to_review(delay_ms, hwm)).await;
+        let Ok(batch) = read.inspect_err(|error| {
+            let frontier = self.leases.borrow().ack_frontier();
+            self.set_consumer_read_error(from.max(frontier), error);
+        }) else {
+            return false;
+        };
+        // The queue's delay setting may have changed once more during the read.
+        if standing() == Some(began) {
+            self.check_lease_table_limits();
+            let (clock, mut table) = (
+                self.ctx.clock.time_for_lease_table(),
+                self.leases.borrow_mut(),
+            );
+            self.was_reviewed_in_doubt
+                .update(|was| was || !clock.is_trusted);
+            for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
+                let at = due_time_of_record(&table, *offset, record);
+                table.reschedule(*offset, at, clock);
+            }
+            let next = batch.map(|batch| batch.next);
+            table.set_due_time_review_offset(next.filter(|next| from < *next && *next < hwm));
+            drop(table);
+            self.on_lease_table_changed();
+        }
+        true
+    }
+
+    async fn read_to_review(
+        &self,
+        delay_ms: u64,
+        hwm: Offset,
+    ) -> Result<Option<ReadBatch>, StorageError> {
+        let now = self.ctx.clock.time_for_lease_table().wall;
+        let since = WallMs(now.0.saturating_sub(delay_ms + SENT_TIMESTAMP_TOLERANCE_MS));
+        let recent = match delay_ms {
+            0 => hwm,
+            _ => self.log.offset_at(since).await?,
+        };
+        let next = self.leases.borrow().next_due_time_to_review(recent);
+        match next < hwm {
+            true => self
+                .read_for_delivery(next, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .await
+                .map(Some),
+            false => Ok(None),
+        }
+    }
+}

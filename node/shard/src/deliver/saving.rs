@@ -1,0 +1,97 @@
+//! Writes lease tables and frontiers to the disk.
+//!
+//! Invariants: an idle shard writes nothing; a change is in the next round of saves, unless its table has very many;
+//! saves run concurrently, so one partition's slow write does not delay the rest of its round; the
+//! log's frontier follows the acks and never runs ahead of them.
+
+use crate::limits::{CONCURRENT_LEASE_SAVES_MAX, LEASE_SAVE_INTERVAL_MS, LEASE_SAVES_PER_ROUND};
+use crate::partition::Partition;
+use crate::{Shard, sleep_ms};
+use futures::stream::{self, StreamExt};
+use narad_core::leases::LeaseUpdateReceiver;
+use narad_storage::StorageError;
+use std::rc::Rc;
+
+impl Partition {
+    /// Call after every change of the lease table: passes the frontier to the log, requests a save, counts its memory
+    /// and schedules the next deadline.
+    pub(crate) fn on_lease_table_changed(&self) {
+        let table = self.leases.borrow();
+        if table.has_unsent_changes(LeaseUpdateReceiver::Journal) {
+            self.log.set_frontier(table.ack_frontier());
+            self.request_lease_table_save();
+        }
+        let bytes = table.memory_bytes() + self.ids.memory_bytes();
+        let grown = bytes as i64 - self.counted_bytes.replace(bytes) as i64;
+        if grown != 0 {
+            self.ctx.metrics.memory.delivery_bytes.inc_by(grown);
+        }
+        self.publish_readiness();
+    }
+
+    pub(crate) fn request_lease_table_save(&self) {
+        self.dirty_frontier.mark_dirty();
+        self.signals.flush.notify_one();
+    }
+}
+
+impl Shard {
+    /// Saves up to `updates` updates of a partition's lease table. Returns whether more is to be saved.
+    pub(crate) async fn save_leases(
+        &self,
+        partition: &Partition,
+        updates: usize,
+    ) -> Result<bool, StorageError> {
+        let Partition { log, leases, .. } = partition;
+        for _ in 0..updates {
+            leases
+                .borrow_mut()
+                .set_clock(self.ctx.clock.time_for_lease_table());
+            let pinned = self.upkeep.journal_pins.get() > 0;
+            let saved = log.save_leases(leases, pinned, || self.ctx.clock.mono_and_trusted_wall());
+            let saved = saved.await;
+            // A failed save of the lease table must not block the removal of the partition's previous owner.
+            let is_over = !leases.borrow().awaits_handover();
+            if saved.as_ref().map_or(is_over, |saved| saved.whole) {
+                partition.needs_source.set(false);
+            }
+            if !saved?.more {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn flush_partition(&self, partition: Rc<Partition>) {
+        let flushing = partition.dirty_frontier.begin_flush();
+        match self.save_leases(&partition, LEASE_SAVES_PER_ROUND).await {
+            Ok(false) => flushing.mark_durable(),
+            Ok(true) => self.deliver.flush.notify_one(),
+            // Closing a log writes its state, if the disk allows.
+            Err(StorageError::Closed { reason, .. }) => {
+                tracing::debug!(copy = %partition.copy, reason, "the delivery state of a closed log");
+            }
+            Err(error) => {
+                if !partition.save_failed.replace(true) {
+                    tracing::warn!(copy = %partition.copy, %error, "the delivery state is not written; tried again");
+                }
+                return self.deliver.flush.notify_one();
+            }
+        }
+        partition.save_failed.set(false);
+    }
+}
+
+/// The background loop that saves changed lease tables to disk.
+pub(crate) async fn run_lease_save_loop(shard: Rc<Shard>) {
+    loop {
+        shard.deliver.flush.notified().await;
+        sleep_ms(LEASE_SAVE_INTERVAL_MS).await;
+        let mut dirty = shard.all_open_partitions();
+        dirty.retain(|one| one.log.meta_dirty() || one.dirty_frontier.is_dirty());
+        dirty.retain(|one| one.log.failed().is_none());
+        stream::iter(dirty)
+            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |one| shard.flush_partition(one))
+            .await;
+    }
+}

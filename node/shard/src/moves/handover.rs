@@ -1,0 +1,343 @@
+//! Moves a lease table with its partition: the I/O layer around [`narad_core::leases::LeaseHandoverSource`].
+//!
+//! Invariants: the target's standby table comes from one session of the source, so it describes the
+//! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
+//! table until its copy is reclaimed, which waits until the target has saved the handover.
+
+use crate::limits::{
+    LEASE_HANDOVER_RETRY_MS, LEASE_SYNC_UPDATES_MAX, PEER_CALL_TIMEOUT_MS, SETTLE_PARTITION_WAIT_MS,
+};
+use crate::partition::Partition;
+use crate::{Shard, peers, sleep_ms};
+use narad_base::clock::mono_ms;
+use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
+use narad_core::features::Feature;
+use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
+use narad_core::leases::{
+    LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
+    LeaseUpdateReceiver,
+};
+use narad_core::meta::Assignment;
+use narad_storage::Log;
+use narad_storage::format::update::encode_update;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// A move target's replica of the source's lease table.
+struct Standby {
+    source: CopyId,
+    bulk_token: u64,
+    stream: LeaseSyncCursor,
+    table: LeaseTable,
+}
+
+/// The lease table of a partition that has moved away, with its dead-letter lock.
+type Leaving = (Rc<RefCell<LeaseTable>>, Rc<Mutex<()>>);
+
+/// A shard's lease tables that belong to no open partition.
+#[derive(Default)]
+pub(crate) struct HandoverLeaseTables {
+    standbys: RefCell<HashMap<PartitionKey, Standby>>,
+    left: RefCell<HashMap<CopyId, Leaving>>,
+}
+
+impl HandoverLeaseTables {
+    /// Drops the lease table of a partition that has moved away, once its local copy is deleted.
+    pub(super) fn remove_table(&self, copy: CopyId) {
+        self.left.borrow_mut().remove(&copy);
+    }
+}
+
+/// The previous owner, from which a new owner fetches the lease table.
+pub(crate) struct HandoverSource {
+    node: NodeId,
+    source: CopyId,
+    stream: LeaseSyncCursor,
+}
+
+fn no_table(copy: CopyId) -> WireFault {
+    let message = format!(
+        "this node has no lease table of {} for that call",
+        narad_base::names::partition_display_name(copy.key)
+    );
+    WireFault::new(ErrorCode::Refused, message).hint("go on without it")
+}
+
+impl Shard {
+    async fn ask_for_update(
+        &self,
+        (node, source): (&NodeId, CopyId),
+        bulk_token: u64,
+        call: LeaseSyncRequest,
+    ) -> Result<LeaseTableUpdate, WireFault> {
+        let state = self.ctx.applied_metadata();
+        let member = state.members.get(node).filter(|_| state.is_alive(node));
+        let member = member.ok_or_else(|| no_table(source))?;
+        let deadline =
+            Duration::from_millis(PEER_CALL_TIMEOUT_MS.min(LEASE_HANDOVER_TIMEOUT_MS / 2));
+        let asked =
+            peers::fetch_lease_changes(&self.pool, member, source, bulk_token, call, deadline);
+        asked
+            .await
+            .map_err(narad_wire::error::WireError::into_fault)
+    }
+
+    /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final handover just has
+    /// more to fetch.
+    pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
+        let (state, standbys) = (self.ctx.applied_metadata(), &self.moves.tables.standbys);
+        let is_ours =
+            |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
+        if !standbys.borrow().get(&source.key).is_some_and(is_ours) {
+            let standby = Standby {
+                source,
+                bulk_token,
+                stream: LeaseSyncCursor::new(rand::random()),
+                table: self.new_table(source.key, Offset(0)),
+            };
+            standbys.borrow_mut().insert(source.key, standby);
+        }
+        let assignment = state.assignment(source.key);
+        let Some(assignment) =
+            assignment.filter(|_| state.all_members_support(Feature::DeliveryState))
+        else {
+            return;
+        };
+        // The partition may open here, or a new copy session begin, while the request for lease changes is in flight.
+        let with_standby = |work: &mut dyn FnMut(&mut Standby)| {
+            let mut standbys = standbys.borrow_mut();
+            standbys
+                .get_mut(&source.key)
+                .filter(|one| is_ours(one))
+                .map(work);
+        };
+        for _ in 0..LEASE_SYNC_UPDATES_MAX {
+            let (mut call, mut more) = (None, false);
+            with_standby(&mut |standby| call = Some(standby.stream.next_request(false)));
+            let Some(call) = call else { return };
+            match self
+                .ask_for_update((&assignment.owner, source), bulk_token, call)
+                .await
+            {
+                Ok(update) => with_standby(&mut |standby| {
+                    if standby.stream.accept_response(call) {
+                        standby
+                            .table
+                            .apply_sync_update(&update, Offset(u64::MAX), mono_ms(), 0);
+                        more = update.more;
+                    }
+                }),
+                Err(fault) => tracing::debug!(%source, %fault, "the lease table is not copied now"),
+            }
+            if !more {
+                return;
+            }
+        }
+    }
+
+    /// Drops the lease table replicas of partitions that are no longer moving to this node.
+    pub(crate) fn drop_stale_standby_leases(&self) {
+        let state = self.ctx.applied_metadata();
+        self.moves
+            .tables
+            .standbys
+            .borrow_mut()
+            .retain(|key, standby| {
+                state.assignment(*key).is_some_and(|now| {
+                    let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
+                    is_target
+                        || (self.node_owns_partition(now)
+                            && now.epoch == standby.source.epoch.next())
+                })
+            });
+    }
+
+    fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
+        let mut table = LeaseTable::new(frontier, Self::random_lease_nonce());
+        if let Some(topic) = self.ctx.applied_metadata().topics.get(&key.topic) {
+            table.set_policy(topic.delivery_policy());
+        }
+        table
+    }
+
+    /// Builds the lease table of a log that is being opened. If that table awaits a handover, the caller runs
+    /// [`Shard::take_over_leases`].
+    pub(crate) async fn load_lease_table(
+        &self,
+        log: &Log,
+        assignment: &Assignment,
+    ) -> (LeaseTable, Option<HandoverSource>) {
+        let (copy, handover) = (log.copy(), LeaseHandoverSource::from_assignment(assignment));
+        let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
+        let standby = standby.filter(|one| {
+            handover != LeaseHandoverSource::Nothing && one.source.epoch.next() == copy.epoch
+        });
+        let (mut table, stream) = match standby {
+            Some(standby) => (standby.table, standby.stream),
+            None => (
+                self.new_table(copy.key, log.frontier()),
+                LeaseSyncCursor::new(rand::random()),
+            ),
+        };
+        table.truncate_to(log.hwm());
+        table.set_clock(self.ctx.clock.time_for_lease_table());
+        let was_whole = log
+            .restore_leases(&mut table, self.ctx.clock.mono_and_trusted_wall())
+            .await;
+        log.set_frontier(table.ack_frontier());
+        match handover {
+            LeaseHandoverSource::Ask { from, epoch, end }
+                if !was_whole
+                    && self
+                        .ctx
+                        .applied_metadata()
+                        .all_members_support(Feature::DeliveryState) =>
+            {
+                table.suspend_until_handover(end.min(log.hwm()));
+                let source = CopyId { epoch, ..copy };
+                return (
+                    table,
+                    Some(HandoverSource {
+                        node: from,
+                        source,
+                        stream,
+                    }),
+                );
+            }
+            LeaseHandoverSource::Ask { .. } | LeaseHandoverSource::Promoted if !was_whole => {
+                self.ctx.metrics.handovers_unanswered.inc();
+            }
+            LeaseHandoverSource::Ask { .. }
+            | LeaseHandoverSource::Promoted
+            | LeaseHandoverSource::Nothing => {}
+        }
+        table.extend_leases_by_grace(mono_ms());
+        (table, None)
+    }
+
+    /// Asks the previous owner for the last changes of its lease table.
+    pub(crate) async fn take_over_leases(
+        self: Rc<Self>,
+        partition: Rc<Partition>,
+        mut asking: HandoverSource,
+    ) {
+        let (mut answered_at, mut failures, mut updates) = (mono_ms(), 0, 0);
+        while partition.leases.borrow().awaits_handover() {
+            let call = asking.stream.next_request(true);
+            let answer = self
+                .ask_for_update((&asking.node, asking.source), 0, call)
+                .await;
+            let now = mono_ms();
+            match answer {
+                Ok(update)
+                    if updates < LEASE_SYNC_UPDATES_MAX && asking.stream.accept_response(call) =>
+                {
+                    partition
+                        .leases
+                        .borrow_mut()
+                        .apply_handover_update(&update, now);
+                    (answered_at, failures, updates) = (now, 0, updates + 1);
+                    self.ctx
+                        .metrics
+                        .handovers_answered
+                        .inc_by((!update.more).into());
+                }
+                // Always retry once: the timeout may have been caused by a stall of this process.
+                Err(fault)
+                    if fault.code != ErrorCode::Refused
+                        && (failures == 0
+                            || now.since(answered_at) < LEASE_HANDOVER_TIMEOUT_MS) =>
+                {
+                    failures += 1;
+                    sleep_ms(LEASE_HANDOVER_RETRY_MS).await;
+                }
+                answer => {
+                    let cause = answer.err().map(|fault| fault.message);
+                    tracing::warn!(copy = %partition.copy, from = %asking.node, cause, "the handover is not answered: some records may be delivered again");
+                    partition.leases.borrow_mut().give_up_handover(now);
+                    self.ctx.metrics.handovers_unanswered.inc();
+                }
+            }
+        }
+        partition.start_lease_table_indexing();
+        partition.request_lease_table_save();
+        partition.on_lease_table_changed();
+        partition.signals.topic.changes.notify_waiters();
+    }
+
+    /// Keeps the lease table of a partition that is being closed, if its next owner may ask for it.
+    pub(crate) fn keep_leases_for_handover(&self, partition: &Partition) {
+        let state = self.ctx.applied_metadata();
+        let now = state.assignment(partition.key());
+        if now.is_some_and(|now| now.epoch > partition.copy.epoch) {
+            let leaving = (partition.leases.clone(), partition.dead_lettering.clone());
+            self.moves
+                .tables
+                .left
+                .borrow_mut()
+                .insert(partition.copy, leaving);
+        }
+    }
+
+    /// Handles the `leaseUpdate` RPC: returns a moving partition's next lease changes to the move's target.
+    pub(crate) async fn lease_changes_for_target(
+        &self,
+        copy: CopyId,
+        bulk_token: u64,
+        call: LeaseSyncRequest,
+    ) -> Result<Vec<u8>, WireFault> {
+        let open = self
+            .existing_partition_slot(copy.key)
+            .and_then(|slot| slot.partition_if_open());
+        let open = open.filter(|open| open.copy == copy);
+        let may_ask = if call.handover {
+            self.ctx
+                .applied_metadata()
+                .assignment(copy.key)
+                .is_some_and(|now| {
+                    now.epoch > copy.epoch
+                        || now.target.as_ref().is_some_and(|t| t.handoff.is_some())
+                })
+        } else {
+            open.as_ref()
+                .is_some_and(|open| open.sessions.borrow().token() == Some(bulk_token))
+        };
+        let found = match open {
+            Some(open) => Some((open.leases.clone(), open.dead_lettering.clone())),
+            None => self.moves.tables.left.borrow().get(&copy).cloned(),
+        };
+        let (table, dead_lettering) = found.filter(|_| may_ask).ok_or_else(|| no_table(copy))?;
+        // Wait for dead letters in flight, or the partition's next owner would send them again.
+        let _idle = match call.handover {
+            true => Some(dead_lettering.lock().await),
+            false => None,
+        };
+        let mut table = table.borrow_mut();
+        if !table.accept_sync_request(call) {
+            return Err(narad_base::faults::log_still_opening(copy.key));
+        }
+        Ok(encode_update(
+            &table.next_sync_update(LeaseUpdateReceiver::Target, mono_ms()),
+        ))
+    }
+
+    /// Handles the `serves` RPC, by which a previous owner checks that it may delete its copy. Waits briefly for the
+    /// handed-over leases to be saved, since a refusal delays that deletion by a second.
+    pub(crate) async fn is_serving_partition(&self, copy: CopyId) -> bool {
+        let until = mono_ms().plus_ms(SETTLE_PARTITION_WAIT_MS);
+        loop {
+            let open = self
+                .existing_partition_slot(copy.key)
+                .and_then(|slot| slot.partition_if_open());
+            match open.filter(|open| open.copy == copy && open.may_consume()) {
+                Some(open) if !open.needs_source.get() => return true,
+                Some(_) if mono_ms() < until => sleep_ms(LEASE_HANDOVER_RETRY_MS).await,
+                _ => return false,
+            }
+        }
+    }
+}

@@ -1,0 +1,418 @@
+//! Retires copies that this node does not own any more: salvages the records that only they hold,
+//! then deletes them.
+//!
+//! Invariants: a barrier precedes every deletion; a copy is deleted by its identity (R2), after its records above the
+//! salvage point are durable in the ingress WAL (R9) and the new owner has confirmed that it serves; a copy with
+//! damage in those records is set aside instead; an installed copy whose ownership change is unknown is left to the
+//! mover (R3).
+
+use crate::Shard;
+use crate::limits::{
+    LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS,
+};
+use narad_base::barrier::RaftReadBarrier;
+use narad_base::failpoint::steps;
+use narad_base::faults;
+use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};
+use narad_core::manifest::InstallMark;
+use narad_core::meta::EpochEndCause;
+use narad_core::meta::{Assignment, Command, MetaState, Reply};
+use narad_core::reclaim::{
+    PartitionCopyStatus, ReclaimProgress, ReclaimStep, classify_partition_copy,
+    first_offset_to_salvage, next_reclaim_step, unreported_reclaimed_epochs,
+};
+use narad_storage::{Log, WalEntry, layout};
+use narad_wire::error::{WireError, WireFault};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Why the local copy of a partition that this node no longer owns cannot be deleted yet.
+#[derive(Debug, thiserror::Error)]
+enum RetireError {
+    #[error("{0}")]
+    Storage(#[from] narad_storage::StorageError),
+    #[error("its records cannot be put into the ingress WAL yet: {0}")]
+    Wal(#[from] narad_storage::AppendError),
+    #[error("it cannot be confirmed with the leader: {0}")]
+    Unconfirmed(#[from] narad_base::messages::ProposeError),
+    #[error("its new owner could not be asked: {0}")]
+    Owner(#[from] WireError),
+    #[error("its new owner does not serve yet")]
+    NotServed,
+    #[error("the leader's view is another one: {0:?}")]
+    Changed(PartitionCopyStatus),
+    #[error("{0}")]
+    Fault(WireFault),
+    #[error("{}", steps::INJECTED_FAILURE_MESSAGE)]
+    Failpoint,
+}
+
+impl Shard {
+    /// Starts cleaning up this shard's copies of partitions that have changed owner or whose topic is deleted.
+    pub(crate) fn retire_unowned_copies(self: &Rc<Self>) {
+        let copies = self.logs.copies.borrow().clone();
+        self.retire_these(copies.into_iter());
+    }
+
+    /// Starts cleaning up one partition's obsolete local copies; see [`Shard::retire_unowned_copies`].
+    pub(crate) fn retire_copies_of_partition(self: &Rc<Self>, key: PartitionKey) {
+        let copy = |epoch| CopyId {
+            key,
+            epoch: Epoch(epoch),
+        };
+        let all = copy(0)..=copy(u64::MAX);
+        let known = self.logs.copies.borrow();
+        let copies: Vec<_> = known.range(all).map(|(c, i)| (*c, *i)).collect();
+        drop(known);
+        self.retire_these(copies.into_iter());
+    }
+
+    fn retire_these(self: &Rc<Self>, copies: impl Iterator<Item = (CopyId, Option<InstallMark>)>) {
+        let state = self.ctx.applied_metadata();
+        for (copy, install) in copies {
+            match classify_partition_copy(&self.ctx.id, &state, copy, install) {
+                PartitionCopyStatus::Ours => {}
+                PartitionCopyStatus::Ended(_) | PartitionCopyStatus::TopicGone => {
+                    self.spawn_exclusive_partition_task(copy, async move |shard| {
+                        shard.retire(copy).await
+                    });
+                }
+                PartitionCopyStatus::Unknown => self.forget_moved_away(copy),
+                PartitionCopyStatus::Stray => {
+                    if self.moves.strays.borrow_mut().insert(copy) {
+                        tracing::error!(%copy, "this copy is not accounted for by the metadata; it is kept and not served");
+                    }
+                }
+            }
+        }
+    }
+
+    /// After a restore, sets aside the copies of partitions that have moved away since the backup.
+    /// They would block every move to this node, and its drain.
+    pub(crate) async fn set_aside_moved_partitions(&self) {
+        let state = self.ctx.applied_metadata();
+        let copies: Vec<CopyId> = self.logs.copies.borrow().keys().copied().collect();
+        for copy in copies
+            .into_iter()
+            // The newest copy of a partition comes first.
+            .rev()
+            .filter(|copy| {
+                narad_core::restore::partition_moved_since_backup(&self.ctx.id, &state, *copy)
+            })
+        {
+            let back = narad_core::restore::epoch_if_moved_back(&self.ctx.id, &state, copy);
+            let is_free = |epoch: &_| {
+                !self.logs.copies.borrow().contains_key(&CopyId {
+                    epoch: *epoch,
+                    ..copy
+                })
+            };
+            if let Some(epoch) = back.filter(is_free) {
+                match layout::adopt_copy(&self.root, copy, epoch).await {
+                    Ok(adopted) => {
+                        tracing::warn!(%adopted, "this partition has moved away and back since the restored copy was made; it is served as it was then");
+                        self.forget_copy(copy);
+                        self.logs.copies.borrow_mut().insert(adopted, None);
+                        continue;
+                    }
+                    Err(error) => {
+                        tracing::error!(%copy, %error, "the restored records cannot be served")
+                    }
+                }
+            }
+            match layout::set_copy_aside(&self.root, copy).await {
+                Ok(path) => {
+                    tracing::warn!(%copy, kept = %path.display(), "this partition has moved away since the restored copy was made; its old files may be deleted if its owner has the records");
+                    self.forget_copy(copy);
+                }
+                Err(error) => {
+                    tracing::error!(%copy, %error, "an outdated copy stays; start with --restored to try again")
+                }
+            }
+        }
+    }
+
+    /// Stops tracking a partition copy whose directory is gone, as after a move was rolled back.
+    fn forget_moved_away(&self, copy: CopyId) {
+        if !layout::partition_dir(&self.root, copy).exists() {
+            self.logs.copies.borrow_mut().remove(&copy);
+        }
+    }
+
+    /// Reports to Raft that no data remains here from this node's past ownerships of the partition.
+    pub(crate) fn report_deleted_copies(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        assignment: &Assignment,
+    ) {
+        let here = |epoch| {
+            self.logs
+                .copies
+                .borrow()
+                .contains_key(&CopyId { key, epoch })
+        };
+        for epoch in unreported_reclaimed_epochs(&self.ctx.id, assignment, here) {
+            let copy = CopyId { key, epoch };
+            self.spawn_exclusive_partition_task(copy, async move |shard| {
+                if let Err(stays) = shard.report_gone(copy).await {
+                    tracing::debug!(%copy, %stays, "not reported as reclaimed yet");
+                    glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
+                }
+            });
+        }
+    }
+
+    async fn report_gone(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
+        let slot = self.get_or_create_slot(copy.key);
+        {
+            let _guard = slot.mutex.lock().await;
+            self.close_partition_locked(&slot, copy).await;
+        }
+        if layout::partition_dir(&self.root, copy).exists() {
+            self.logs.copies.borrow_mut().entry(copy).or_insert(None);
+            return Ok(());
+        }
+        self.ctx.raft_read_barrier().await?;
+        match classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None) {
+            PartitionCopyStatus::Ended(_) => self.mark_reclaimed(copy).await,
+            other => Err(RetireError::Changed(other)),
+        }
+    }
+
+    async fn mark_reclaimed(&self, copy: CopyId) -> Result<(), RetireError> {
+        if steps::should_fail_move_source("source_report", copy.key).await {
+            return Err(RetireError::Failpoint);
+        }
+        Self::await_report_tick().await;
+        let (_, reply) = self
+            .ctx
+            .propose_metadata_command(Command::MarkReclaimed {
+                key: copy.key,
+                epoch: copy.epoch,
+                owner: self.ctx.id.clone(),
+            })
+            .await?;
+        self.moves.salvaged.borrow_mut().remove(&copy);
+        match reply {
+            Reply::Done { .. } => tracing::info!(%copy, "copy reclaimed"),
+            Reply::Refused { refusal } => {
+                tracing::info!(%copy, ?refusal, "the copy was reported as reclaimed before");
+            }
+        }
+        Ok(())
+    }
+
+    async fn retire(self: &Rc<Self>, copy: CopyId) {
+        if let Err(stays) = self.try_retire(copy).await {
+            tracing::info!(%copy, %stays, "the copy of an ended epoch stays for now");
+            glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
+        }
+    }
+
+    async fn try_retire(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
+        let slot = self.get_or_create_slot(copy.key);
+        let _guard = slot.mutex.lock().await;
+        self.close_partition_locked(&slot, copy).await;
+        let install = self.logs.copies.borrow().get(&copy).copied().flatten();
+        let mut done = ReclaimProgress {
+            salvaged: self.moves.salvaged.borrow().get(&copy).copied(),
+            ..ReclaimProgress::default()
+        };
+        let mut barrier = None;
+        loop {
+            done.damaged = self.moves.damaged.borrow().contains(&copy);
+            let state = self.ctx.applied_metadata();
+            let now = classify_partition_copy(&self.ctx.id, &state, copy, install);
+            let step = next_reclaim_step(&now, done);
+            if steps::should_fail_copy_deletion(copy.key, &step).await {
+                return Err(RetireError::Failpoint);
+            }
+            match step {
+                ReclaimStep::Stay => return Err(RetireError::Changed(now)),
+                ReclaimStep::Salvage { end } => {
+                    self.salvage(copy, end).await?;
+                    self.moves.salvaged.borrow_mut().insert(copy, end);
+                    done = ReclaimProgress {
+                        salvaged: Some(end),
+                        ..ReclaimProgress::default()
+                    };
+                }
+                ReclaimStep::Confirm => {
+                    Self::await_report_tick().await;
+                    barrier = Some(self.ctx.raft_read_barrier().await?);
+                    done.confirmed = true;
+                }
+                ReclaimStep::AskOwner => {
+                    self.owner_serves(&state, copy).await?;
+                    done.served = true;
+                }
+                ReclaimStep::Delete { report } => {
+                    let barrier = barrier.expect("`Confirm` comes before `Delete`");
+                    self.delete(barrier, copy).await?;
+                    if report {
+                        return self.mark_reclaimed(copy).await;
+                    }
+                    tracing::info!(%copy, "copy of a deleted topic removed");
+                    self.remove_partition_slot(copy.key);
+                    return Ok(());
+                }
+                ReclaimStep::SetAside => {
+                    self.set_aside(copy).await?;
+                    return self.mark_reclaimed(copy).await;
+                }
+            }
+        }
+    }
+
+    async fn delete(&self, barrier: RaftReadBarrier, copy: CopyId) -> Result<(), RetireError> {
+        match barrier.delete_partition_copy(&self.root, copy).await {
+            Ok(()) => {}
+            // An interrupted deletion renamed the partition's directory (the next start removes the rest), or its
+            // move was rolled back.
+            Err(narad_storage::StorageError::NoSuchCopy { .. }) => {
+                tracing::info!(%copy, "the copy to delete is gone already");
+            }
+            Err(error) => return Err(error.into()),
+        }
+        self.forget_copy(copy);
+        Ok(())
+    }
+
+    async fn set_aside(&self, copy: CopyId) -> Result<(), RetireError> {
+        match layout::set_copy_aside(&self.root, copy).await {
+            Ok(path) => {
+                tracing::error!(%copy, kept = %path.display(), "records that only this copy held are damaged; it is kept, narad verify shows what is damaged");
+            }
+            // An interrupted attempt has already moved the partition's directory aside.
+            Err(narad_storage::StorageError::NoSuchCopy { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        self.forget_copy(copy);
+        Ok(())
+    }
+
+    fn forget_copy(&self, copy: CopyId) {
+        self.logs.copies.borrow_mut().remove(&copy);
+        self.moves.salvage_at.borrow_mut().remove(&copy);
+        self.moves.handed_over.borrow_mut().remove(&copy);
+        self.moves.damaged.borrow_mut().remove(&copy);
+        self.moves.tables.remove_table(copy);
+    }
+
+    /// Puts the copy's unacked records above the salvage point into the ingress WAL, durably and
+    /// without gaps. After an interruption, such as a full WAL, the next attempt resumes where this
+    /// one stopped. Only a restart of the node can put records there twice.
+    async fn salvage(&self, copy: CopyId, end: EpochEndCause) -> Result<(), RetireError> {
+        if self.moves.handed_over.borrow().get(&copy) == Some(&end) {
+            return Ok(());
+        }
+        let (log, report) = Log::open(&self.root, copy, &self.options).await?;
+        let state = self.ctx.applied_metadata();
+        log.restore_acked().await;
+        let children = state.child_topics(copy.key.topic).iter();
+        log.unack_for_children(
+            children.map(|child| (child.topic, child.epoch, child.earliest_record_time())),
+        )
+        .await?;
+        let from = first_offset_to_salvage(end, log.frontier());
+        tracing::info!(%copy, %from, end = %log.end(), ?report, "salvage of an ended copy begins");
+        let result = self.salvage_log(&log, end, from).await;
+        if let Err(error) = log.close().await {
+            tracing::warn!(%copy, %error, "a salvaged copy did not close cleanly");
+        }
+        let (records, skipped) = result?;
+        if skipped > 0 {
+            tracing::error!(%copy, skipped, "records above the salvage point are corrupt and could not be saved");
+        }
+        tracing::info!(%copy, records, "salvage done: the records are in the ingress WAL");
+        Ok(())
+    }
+
+    async fn salvage_log(
+        &self,
+        log: &Log,
+        end: EpochEndCause,
+        from: Offset,
+    ) -> Result<(u64, u64), RetireError> {
+        let copy = log.copy();
+        let reached = self.moves.salvage_at.borrow().get(&copy).copied();
+        let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
+        let mut at = reached.unwrap_or(from).max(from).max(log.start());
+        let (mut saved, mut skipped) = (0, 0);
+        let is_ordered = (self.ctx.applied_metadata().topics.get(&copy.key.topic))
+            .is_some_and(|topic| topic.settings.ordered);
+        // A promoted owner may run a key's older record again, so the newer ones must follow it (J6).
+        let skips_acked = !(is_ordered && matches!(end, EpochEndCause::Promoted { .. }));
+        while at < log.hwm() {
+            let batch = log
+                .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .await?;
+            skipped += batch.skipped;
+            if batch.skipped > 0 {
+                self.moves.damaged.borrow_mut().insert(copy);
+            }
+            let entries: Vec<WalEntry> = batch
+                .records
+                .iter()
+                .filter(|(offset, _)| !(skips_acked && log.is_acked_ahead(*offset)))
+                .map(|(_, record)| WalEntry {
+                    topic: copy.key.topic,
+                    partition: copy.key.partition,
+                    pinned: is_ordered || record.get().extras.has_dedup_id(),
+                    record: record.to_record().salvaged(is_ordered),
+                })
+                .collect();
+            saved += entries.len() as u64;
+            if !entries.is_empty() {
+                self.put_into_wal(entries).await?;
+            }
+            if batch.next <= at {
+                return Err(RetireError::Fault(faults::internal(
+                    "salvage makes no progress",
+                    format!(
+                        "at {at} of {}",
+                        narad_base::names::partition_display_name(copy.key)
+                    ),
+                )));
+            }
+            at = batch.next;
+            self.moves.salvage_at.borrow_mut().insert(copy, (end, at));
+        }
+        Ok((saved, skipped))
+    }
+
+    async fn owner_serves(&self, state: &MetaState, copy: CopyId) -> Result<(), RetireError> {
+        let assignment = state
+            .assignment(copy.key)
+            .ok_or(RetireError::Changed(PartitionCopyStatus::TopicGone))?;
+        let current = CopyId {
+            key: copy.key,
+            epoch: assignment.epoch,
+        };
+        if assignment.owner == self.ctx.id {
+            let open = self
+                .existing_partition_slot(copy.key)
+                .and_then(|slot| slot.partition_if_open());
+            return match open {
+                Some(partition) if partition.copy == current => Ok(()),
+                _ => Err(RetireError::NotServed),
+            };
+        }
+        let member = state
+            .members
+            .get(&assignment.owner)
+            .ok_or(RetireError::NotServed)?;
+        let serves = crate::peers::ask_if_serving_partition(
+            &self.pool,
+            member,
+            current,
+            Duration::from_millis(PEER_CALL_TIMEOUT_MS),
+        )
+        .await?;
+        if serves {
+            Ok(())
+        } else {
+            Err(RetireError::NotServed)
+        }
+    }
+}

@@ -1,0 +1,471 @@
+//! Opens and closes the logs of owned partitions, and records in Raft that a log exists.
+//!
+//! Invariants: no log is opened before a read barrier has confirmed this start of the node; an empty log is created
+//! only for an epoch that Raft says never had one, or after a restore; no append to a new log is acknowledged before
+//! Raft knows that the log exists.
+
+use crate::limits::{PARTITION_OPEN_WAIT_MS, RECONCILE_RETRY_MS};
+use crate::partition::Partition;
+use crate::{PartitionOpenState, PartitionSlot, Shard};
+use futures::future::Either;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::task;
+use narad_core::ids::{CopyId, MoveId, PartitionKey};
+use narad_core::leases::Readiness;
+use narad_core::meta::{Assignment, Command, Reply};
+use narad_core::reclaim::{
+    classify_partition_copy, copy_lacks_final_records, owner_may_open_copy,
+    partition_log_was_created,
+};
+use narad_storage::{Log, layout};
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+impl Shard {
+    /// Returns the partition for an append or a copy session, and creates its log if it never had
+    /// one. The wait is bounded; the open continues in its own task after a timeout. A partition
+    /// has at most one such task.
+    pub(crate) async fn get_or_open_partition(
+        self: &Rc<Self>,
+        key: PartitionKey,
+    ) -> Result<Rc<Partition>, WireFault> {
+        if let Some(partition) = self
+            .existing_partition_slot(key)
+            .and_then(|slot| slot.partition_if_no_waiters())
+        {
+            return Ok(partition);
+        }
+        let state = self.ctx.applied_metadata();
+        match state.assignment(key) {
+            None => return Err(faults::partition_not_in_metadata(&state, key)),
+            Some(assignment) if !self.node_owns_partition(assignment) => {
+                return Err(faults::not_owner(&state, key));
+            }
+            Some(_) => {}
+        }
+        let slot = self.get_or_create_slot(key);
+        let ended = slot.open_finished.notified();
+        let must_wait = slot.partition_if_ready().is_none();
+        if must_wait && !slot.opening.replace(true) {
+            let (shard, slot) = (self.clone(), slot.clone());
+            task::spawn("opening a partition", async move {
+                let attempt = OpenGuard(slot);
+                let outcome = shard.open_usable(&attempt.0).await;
+                attempt.0.open_error.replace(outcome.err());
+            });
+        }
+        let waited =
+            glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
+                let _turn = slot.turn.lock().await;
+                if must_wait {
+                    ended.await;
+                }
+                Ok::<_, glommio::GlommioError<()>>(())
+            });
+        let in_time = waited.await.is_ok();
+        if let Some(partition) = slot.partition_if_ready() {
+            return Ok(partition);
+        }
+        let refused = slot.open_error.borrow().clone().filter(|_| in_time);
+        Err(refused.unwrap_or_else(|| faults::log_still_opening(key)))
+    }
+
+    async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
+        let partition = self.open_partition_in_slot(slot).await?;
+        if !partition.marked_opened.get() {
+            self.record_open_in_raft(slot, &partition).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens the partition's log for the current ownership epoch, unless it is open already.
+    pub(crate) async fn open_partition_in_slot(
+        self: &Rc<Self>,
+        slot: &Rc<PartitionSlot>,
+    ) -> Result<Rc<Partition>, WireFault> {
+        if !*self.ctx.confirmed.borrow() {
+            return Err(faults::log_still_opening(slot.key));
+        }
+        let _guard = slot.mutex.lock().await;
+        let state = self.ctx.applied_metadata();
+        let Some(assignment) = state.assignment(slot.key) else {
+            return Err(faults::partition_topic_deleted(slot.key));
+        };
+        if !self.node_owns_partition(assignment) {
+            return Err(faults::not_owner(&state, slot.key));
+        }
+        let copy = CopyId {
+            key: slot.key,
+            epoch: assignment.epoch,
+        };
+        if let Some(partition) = slot.partition_if_open() {
+            if partition.copy == copy {
+                return Ok(partition);
+            }
+            // The partition's log from an earlier ownership epoch is still open, and must be retired first.
+            self.upkeep.reconcile_queue.add(slot.key);
+            return Err(faults::log_still_opening(slot.key));
+        }
+        let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
+        if let Some(fault) = slot.last_open_error()
+            && mono_ms() < failed_at
+        {
+            return Err(fault);
+        }
+        let exists = self.logs.installed.borrow().contains_key(&copy)
+            || layout::partition_dir(&self.root, copy).exists();
+        if exists && !self.may_open_copy(copy, assignment).await? {
+            return Err(faults::log_still_opening(copy.key));
+        }
+        match self.open_log(copy, assignment, exists).await {
+            Ok(partition) => {
+                slot.state
+                    .replace(PartitionOpenState::Open(partition.clone()));
+                self.logs.copies.borrow_mut().insert(copy, None);
+                // The mover's description of the copied log may have arrived during the open, and is stale from now
+                // on.
+                self.logs.installed.borrow_mut().remove(&copy);
+                self.ctx.metrics.open_partitions.inc();
+                partition.publish_readiness();
+                partition.signals.topic.changes.notify_waiters();
+                self.dispatchers.notify_metadata_changed();
+                self.reconcile_child_feeders(&partition);
+                Ok(partition)
+            }
+            Err(fault) => {
+                // Log each cause once, not each retry.
+                if slot.last_open_error().is_none_or(|known| known != fault) {
+                    tracing::error!(%copy, %fault, path = %layout::partition_dir(&self.root, copy).display(), "an owned partition cannot be served");
+                }
+                slot.failed_at.set(mono_ms());
+                let mark = self.new_readiness_mark(slot.key);
+                mark.publish(Readiness::Blocked);
+                slot.state.replace(PartitionOpenState::Failed {
+                    fault: fault.clone(),
+                    _mark: mark,
+                });
+                Err(fault)
+            }
+        }
+    }
+
+    /// A node that inherits a partition waits until the mover has finished its copy or rolled it
+    /// back (R15).
+    async fn may_open_copy(
+        &self,
+        copy: CopyId,
+        assignment: &Assignment,
+    ) -> Result<bool, WireFault> {
+        if partition_log_was_created(assignment) {
+            return Ok(true);
+        }
+        let found = layout::copies_of(&self.root, copy.key)
+            .await
+            .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+        let mark = found
+            .iter()
+            .find(|found| found.copy == copy)
+            .and_then(|found| found.install);
+        Ok(owner_may_open_copy(assignment, mark))
+    }
+
+    /// Undoes a move's installation of a partition copy, making it a staging directory again. Takes the slot's mutex,
+    /// because this node may inherit and open the copy at any moment. An inherited whole copy stays, since it may be
+    /// the last one (P9).
+    pub(super) async fn roll_back_installed_copy(
+        &self,
+        copy: CopyId,
+        move_id: MoveId,
+    ) -> Result<(), WireFault> {
+        let slot = self.get_or_create_slot(copy.key);
+        let _guard = slot.mutex.lock().await;
+        self.logs.installed.borrow_mut().remove(&copy);
+        let state = self.ctx.applied_metadata();
+        if let Some(assignment) = state.assignment(copy.key)
+            && self.node_owns_partition(assignment)
+            && assignment.epoch == copy.epoch
+            && layout::partition_dir(&self.root, copy).exists()
+            && self.may_open_copy(copy, assignment).await?
+        {
+            return Err(faults::log_still_opening(copy.key));
+        }
+        narad_storage::roll_back_install(&self.root, copy, move_id)
+            .await
+            .map_err(|error| WireFault::new(ErrorCode::Closed, error.to_string()))
+    }
+
+    async fn open_log(
+        self: &Rc<Self>,
+        copy: CopyId,
+        assignment: &Assignment,
+        exists: bool,
+    ) -> Result<Rc<Partition>, WireFault> {
+        let began = Instant::now();
+        let known = self.logs.installed.borrow_mut().remove(&copy);
+        let log = if exists {
+            let opening = match known {
+                Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
+                None => Either::Right(Log::open(&self.root, copy, &self.options)),
+            };
+            let (log, report) = opening
+                .await
+                .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+            if copy_lacks_final_records(assignment, log.install_mark(), log.end()) {
+                log.abandon().await;
+                return Err(faults::outdated_partition_copy(copy));
+            }
+            tracing::info!(%copy, ?report, elapsed_us = began.elapsed().as_micros(), "log opened");
+            log
+        } else if partition_log_was_created(assignment) && !self.is_lost_to_a_restore(assignment) {
+            return Err(faults::log_missing(copy));
+        } else {
+            if partition_log_was_created(assignment) {
+                tracing::error!(%copy, "the restored copy does not have this partition: any records that it has had are lost, it begins anew");
+            }
+            let log = Log::create(&self.root, copy, &self.options)
+                .await
+                .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+            tracing::info!(%copy, "log made");
+            log
+        };
+        if crate::deliver::children::reconcile_child_cursors(&self.ctx.applied_metadata(), &log) {
+            log.persist_meta()
+                .await
+                .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+        }
+        if exists {
+            self.clear_install_mark(&log);
+        }
+        let (leases, asking) = self.load_lease_table(&log, assignment).await;
+        let partition = Partition::new(
+            self.ctx.clone(),
+            log,
+            leases,
+            self.shared_handles_for_partition(copy.key.topic),
+            self.new_readiness_mark(copy.key),
+            // Only a newly created log must be recorded in Raft before its appends are acknowledged.
+            partition_log_was_created(assignment),
+        );
+        partition.on_lease_table_changed();
+        partition.preload_dedup_ids();
+        partition.start_lease_table_indexing();
+        if let Some(asking) = asking {
+            let work = self.clone().take_over_leases(partition.clone(), asking);
+            task::spawn("a handover", work);
+        }
+        Ok(partition)
+    }
+
+    /// Whether a missing log was created after the restored backup was taken, and is given up.
+    fn is_lost_to_a_restore(&self, assignment: &Assignment) -> bool {
+        self.ctx.restored
+            && !self.upkeep.started.get()
+            && narad_core::restore::missing_partition_starts_empty(assignment)
+    }
+
+    /// Clears the mark that a move installed this copy, which is needless once the ownership change is known (R3).
+    /// The write is not awaited: after a crash the applied metadata shows again that the copy is ours.
+    fn clear_install_mark(&self, log: &Log) {
+        let log = log.clone();
+        glommio::spawn_local(async move {
+            if let Err(error) = log.clear_install_mark().await {
+                tracing::warn!(copy = %log.copy(), %error, "the install mark stays until the next open");
+            }
+        })
+        .detach();
+    }
+
+    /// Records in Raft that the log of this epoch exists.
+    pub(crate) async fn record_open_in_raft(
+        self: &Rc<Self>,
+        slot: &Rc<PartitionSlot>,
+        partition: &Rc<Partition>,
+    ) -> Result<(), WireFault> {
+        let copy = partition.copy;
+        let command = Command::MarkOpened {
+            key: copy.key,
+            owner: self.ctx.id.clone(),
+            epoch: copy.epoch,
+        };
+        match self.ctx.propose_metadata_command(command).await {
+            Ok((_, Reply::Done { .. })) => {
+                partition.marked_opened.set(true);
+                Ok(())
+            }
+            Ok((_, Reply::Refused { refusal })) => {
+                tracing::warn!(%copy, ?refusal, "a new log is not wanted any more");
+                self.upkeep.reconcile_queue.add(copy.key);
+                let state = self.ctx.applied_metadata();
+                Err(match state.assignment(slot.key) {
+                    None => faults::partition_topic_deleted(slot.key),
+                    Some(_) => faults::not_owner(&state, slot.key),
+                })
+            }
+            Err(error) => {
+                tracing::warn!(%copy, %error, "a new log is not confirmed yet");
+                Err(faults::log_still_opening(slot.key))
+            }
+        }
+    }
+
+    /// Closes a partition's log once its ownership epoch has ended. The metadata then decides what happens to its
+    /// files.
+    pub(crate) fn close_if_ownership_ended(self: &Rc<Self>, partition: &Rc<Partition>) {
+        if partition.stopped.borrow().is_none() {
+            return;
+        }
+        let copy = partition.copy;
+        self.spawn_exclusive_partition_task(copy, async move |shard| {
+            let slot = shard.get_or_create_slot(copy.key);
+            shard.close_partition(&slot, copy).await;
+        });
+    }
+
+    /// Opens a partition that this node owns and that has a log. Also retries a failed open,
+    /// recovers a failed log and repeats a missing `MarkOpened`.
+    pub(crate) fn open_if_owned(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
+        if !self.node_owns_partition(assignment) {
+            return;
+        }
+        let copy = CopyId {
+            key,
+            epoch: assignment.epoch,
+        };
+        let open = self
+            .existing_partition_slot(key)
+            .and_then(|slot| slot.partition_if_open());
+        match open {
+            Some(partition) if partition.copy == copy => {
+                partition.apply_latest_metadata();
+                self.reconcile_child_feeders(&partition);
+                if assignment.opened && partition.log.failed().is_none() {
+                    return;
+                }
+            }
+            // The partition's copy from an earlier ownership epoch is retired first, which queues the partition for
+            // reconciling again.
+            Some(_) => return,
+            None if partition_log_was_created(assignment)
+                || self.logs.copies.borrow().contains_key(&copy) => {}
+            None => return,
+        }
+        self.spawn_exclusive_partition_task(copy, async move |shard| {
+            shard.open_or_repair(copy).await
+        });
+    }
+
+    async fn open_or_repair(self: &Rc<Self>, copy: CopyId) {
+        if let Err(fault) = self.repair_and_open(copy).await {
+            tracing::debug!(%copy, %fault, "not open yet");
+            glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
+        }
+    }
+
+    async fn repair_and_open(self: &Rc<Self>, copy: CopyId) -> Result<Rc<Partition>, WireFault> {
+        let permit = self.logs.opens.acquire().await;
+        let slot = self.get_or_create_slot(copy.key);
+        if let Some(partition) = slot.partition_if_open()
+            && let Some(reason) = partition.log.failed()
+        {
+            tracing::warn!(%copy, %reason, "a stopped log is closed and recovered");
+            self.close_partition(&slot, copy).await;
+        }
+        let partition = self.open_partition_in_slot(&slot).await?;
+        drop(permit);
+        let opened = |a: &Assignment| a.opened || a.epoch != copy.epoch;
+        if !self
+            .ctx
+            .applied_metadata()
+            .assignment(copy.key)
+            .is_some_and(opened)
+        {
+            Self::await_report_tick().await;
+            self.record_open_in_raft(&slot, &partition).await?;
+        }
+        Ok(partition)
+    }
+
+    /// Stops serving a partition and closes its log, after appends in flight have finished.
+    pub(crate) async fn close_partition(self: &Rc<Self>, slot: &Rc<PartitionSlot>, copy: CopyId) {
+        let _guard = slot.mutex.lock().await;
+        self.close_partition_locked(slot, copy).await;
+    }
+
+    /// Closes a partition's log like [`Shard::close_partition`], for a caller that already holds the slot's mutex.
+    pub(crate) async fn close_partition_locked(
+        self: &Rc<Self>,
+        slot: &Rc<PartitionSlot>,
+        copy: CopyId,
+    ) {
+        let Some(partition) = slot.partition_if_open().filter(|open| open.copy == copy) else {
+            return;
+        };
+        slot.state.replace(PartitionOpenState::Idle);
+        self.ctx.metrics.open_partitions.dec();
+        partition.abort_copy_session();
+        partition.feeders.take();
+        partition.leases.borrow_mut().close();
+        partition.publish_readiness();
+        self.keep_leases_for_handover(&partition);
+        partition.wait_for_appends().await;
+        let ended = classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None)
+            .epoch_end_if_fully_moved(partition.log.end());
+        if let (Some(end), None) = (ended, partition.log.failed()) {
+            self.moves.handed_over.borrow_mut().insert(copy, end);
+            return partition.log.clone().abandon().await;
+        }
+        drop(partition.dead_lettering.lock().await);
+        if partition.log.failed().is_none()
+            && let Err(error) = self.save_leases(&partition, usize::MAX).await
+        {
+            tracing::warn!(%copy, %error, "the latest delivery state is not written; some records may be delivered again");
+        }
+        if let Err(error) = partition.log.clone().close().await {
+            tracing::warn!(%copy, %error, "the log did not close cleanly; it is recovered when it is opened again");
+        }
+    }
+
+    /// Spawns background work on a partition's local copy, unless the copy has such a task already. The partition is
+    /// reconciled again when the work ends.
+    pub(crate) fn spawn_exclusive_partition_task<W>(self: &Rc<Self>, copy: CopyId, work: W)
+    where
+        W: AsyncFnOnce(Rc<Shard>) + 'static,
+    {
+        if !self.logs.busy.borrow_mut().insert(copy) {
+            return;
+        }
+        let shard = self.clone();
+        task::spawn("work on a copy", async move {
+            let _done = BusyGuard {
+                shard: shard.clone(),
+                copy,
+            };
+            work(shard).await;
+        });
+    }
+}
+
+/// A guard that marks an attempt to open a log as ended and wakes its waiters, also after a panic.
+struct OpenGuard(Rc<PartitionSlot>);
+
+impl Drop for OpenGuard {
+    fn drop(&mut self) {
+        self.0.opening.set(false);
+        self.0.open_finished.notify_waiters();
+    }
+}
+
+/// A guard that clears a partition copy's busy mark when its background task ends or panics.
+struct BusyGuard {
+    shard: Rc<Shard>,
+    copy: CopyId,
+}
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.shard.logs.busy.borrow_mut().remove(&self.copy);
+        self.shard.upkeep.reconcile_queue.add(self.copy.key);
+    }
+}

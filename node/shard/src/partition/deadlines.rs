@@ -1,0 +1,105 @@
+//! Timers that expire leases, announce due records and dead-letter exhausted ones at the owner, whether or not a consumer
+//! polls.
+//!
+//! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or a
+//! waiting record cost nothing.
+
+use crate::Shard;
+use crate::partition::Partition;
+use crate::partition::stall::ProcessStallDetector;
+use futures::future::select;
+use narad_base::clock::mono_ms;
+use narad_core::ids::{MonoMs, PartitionKey};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The time of the next lease expiry, due record or dead letter for each partition of a shard.
+#[derive(Default)]
+pub struct LeaseExpiryTimers {
+    entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
+    added: Notify,
+    pub stalls: ProcessStallDetector,
+}
+
+impl Partition {
+    /// Schedules the partition's next deadline, unless an earlier one is scheduled.
+    pub(crate) fn arm_timer(&self, next_due: Option<MonoMs>) {
+        let table = self.leases.borrow();
+        let spent = table
+            .next_dead_letter_time()
+            .filter(|_| !self.is_moving_exhausted.get());
+        let Some(at) = [spent, table.next_expiry(), next_due]
+            .into_iter()
+            .flatten()
+            .min()
+        else {
+            return;
+        };
+        if self.deadline.get().is_some_and(|entered| entered <= at) {
+            return;
+        }
+        let deadlines = &self.signals.deadlines;
+        let mut entries = deadlines.entries.borrow_mut();
+        if let Some(entered) = self.deadline.replace(Some(at)) {
+            entries.remove(&(entered, self.key()));
+        }
+        entries.insert((at, self.key()));
+        deadlines.added.notify_one();
+    }
+
+    /// Gives the leases a grace period after this shard has stalled, since their extensions and acks are still unread.
+    pub(crate) fn extend_leases_after_stall(&self, now: MonoMs) {
+        let stalls = &self.signals.deadlines.stalls;
+        stalls.observe(now);
+        let resumed_at = stalls.resumed_at.get();
+        if self.resumed_at.replace(resumed_at) < resumed_at {
+            self.leases.borrow_mut().extend_leases_by_grace(resumed_at);
+            self.on_lease_table_changed();
+        }
+    }
+
+    /// Ends the leases whose time is over.
+    pub(crate) fn expire_leases(&self, now: MonoMs) {
+        self.extend_leases_after_stall(now);
+        let expired = self.leases.borrow_mut().expire(now);
+        if expired > 0 {
+            self.ctx.metrics.expired_leases.inc_by(expired as u64);
+            self.on_lease_table_changed();
+        }
+    }
+}
+
+/// Expires leases and starts dead-lettering as each partition's deadline arrives.
+pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
+    let deadlines = &shard.deliver.deadlines;
+    loop {
+        let (first, now) = (deadlines.entries.borrow().first().copied(), mono_ms());
+        let Some((at, key)) = first else {
+            deadlines.added.notified().await;
+            continue;
+        };
+        if at > now {
+            let timeout = glommio::timer::sleep(Duration::from_millis(at.since(now)));
+            select(pin!(deadlines.added.notified()), pin!(timeout)).await;
+            continue;
+        }
+        deadlines.entries.borrow_mut().pop_first();
+        let open = shard
+            .existing_partition_slot(key)
+            .and_then(|slot| slot.partition_if_open());
+        // The timer may be left from an earlier opening of the partition.
+        if let Some(partition) = open.filter(|open| open.deadline.get() == Some(at)) {
+            partition.deadline.set(None);
+            if partition.may_consume() {
+                partition.expire_leases(now);
+                shard.start_dead_letter_task(&partition, now);
+                partition.publish_readiness();
+            }
+        }
+        glommio::yield_if_needed().await;
+    }
+}

@@ -1,0 +1,455 @@
+//! Deduplicates records by dedup id at a partition's owner: the I/O layer around [`narad_core::dedup`].
+//!
+//! Invariants: a duplicate is answered under the same checks as an append; the id table is read from the log in a task
+//! of its own, so no freeze waits for it; a partition without ids reads and keeps nothing.
+
+mod until_done;
+
+use crate::limits::{
+    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, DELAY_AND_DEDUP_MEMORY_PERCENT,
+    LEASE_HANDOVER_RETRY_MS, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, RECONCILE_RETRY_MS,
+};
+use crate::partition::Partition;
+use crate::sleep_ms;
+use futures::future::select;
+use narad_base::faults;
+use narad_base::messages::{AppendFailure, AppendedOffsets};
+use narad_base::task;
+use narad_core::dedup::{
+    AdmitError, AdmittedBatch, AssignedOffset, DedupScope, DedupTable, EXPIRY_GRACE_MS,
+    TimestampedIdHash,
+};
+use narad_core::defaults::DEDUP_WINDOW_MS;
+use narad_core::ids::{Offset, Origin, WallMs};
+use narad_core::meta::PurgedDedupRange;
+use narad_core::retention::CLOCK_JUMP_MS;
+use narad_storage::{Batch, Pin, RecordRef, StorageError};
+use narad_wire::error::{ErrorCode, WireFault};
+use siphasher::sip128::{Hasher128, SipHasher13};
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::LazyLock;
+use tokio::sync::Notify;
+
+/// A random hash key per process, so that no producer can make two dedup ids collide.
+static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
+
+/// The error detail when a partition's owner has no memory for more dedup ids.
+pub(crate) const DEDUP_MEMORY_FULL_DETAIL: &str = "dedup_ids";
+
+/// The rule for which dedup ids are still in force. The id table is reloaded when it changes.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Rule {
+    scope: DedupScope,
+    is_until_done: bool,
+    forgotten: Option<PurgedDedupRange>,
+    /// The end offset of the records that are hidden after a move's target replaced a dead owner. The next append
+    /// makes them visible, and then they can be cancelled.
+    hidden_end: Option<Offset>,
+}
+
+impl Rule {
+    fn forgets(self, offset: Offset, accepted: WallMs) -> bool {
+        self.forgotten
+            .is_some_and(|ids| ids.contains_record(offset, accepted))
+    }
+}
+
+/// The dedup ids of one open partition.
+#[derive(Default)]
+pub(crate) struct DedupState {
+    /// The table of dedup ids; `None` until it has been read from the log.
+    table: RefCell<Option<DedupTable>>,
+    /// The deduplication rule that was in force when the ids were loaded.
+    rule: Cell<Rule>,
+    /// At the last load, the dedup ids of the unfinished records did not fit into memory.
+    is_too_large: Cell<bool>,
+    /// How many records were finished at the last full sweep for obsolete dedup ids.
+    swept_at: Cell<u64>,
+    /// The memory used by the dedup id table so far, while it is being loaded.
+    loading: Cell<Option<u64>>,
+    /// The start of the time range whose dedup ids did not all fit into memory at the last load.
+    gave_up: Cell<Option<WallMs>>,
+    /// Notified when an append or a load of the dedup id table ends.
+    changed: Notify,
+    /// The number of duplicates that were dropped.
+    pub(crate) dropped: Cell<u64>,
+}
+
+impl DedupState {
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let table = self.table.borrow();
+        table.as_ref().map_or(0, DedupTable::memory_bytes) + self.loading.get().unwrap_or(0)
+    }
+}
+
+fn id_of(record: RecordRef<'_>, scope: DedupScope) -> Option<TimestampedIdHash> {
+    let fields = record.extras.fields();
+    let accepted = fields.accepted.unwrap_or(record.time);
+    Some(hashed(scope, record.key, fields.dedup_id?, accepted))
+}
+
+fn hashed(scope: DedupScope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> TimestampedIdHash {
+    let mut hasher = SipHasher13::new_with_key(&HASH_KEY);
+    scope.hash_id(key, id, accepted, &mut hasher);
+    let hash = hasher.finish128();
+    TimestampedIdHash {
+        fingerprint: [hash.h1, hash.h2],
+        accepted,
+    }
+}
+
+impl Partition {
+    fn window_ms(&self) -> u64 {
+        let state = self.ctx.applied_metadata();
+        let topic = state.topics.get(&self.key().topic);
+        topic.map_or(DEDUP_WINDOW_MS, |topic| topic.settings.dedup_window_ms)
+    }
+
+    fn dedup_rule(&self) -> Rule {
+        let state = self.ctx.applied_metadata();
+        let Some(topic) = state.topics.get(&self.key().topic) else {
+            return Rule::default();
+        };
+        let mut rule = Rule {
+            scope: topic.dedup_scope(),
+            is_until_done: topic.settings.dedup_until_done,
+            ..Rule::default()
+        };
+        if rule.is_until_done {
+            // Records with equal dedup ids are duplicates regardless of when they were accepted.
+            rule.scope.cleared = WallMs(u64::MAX);
+            rule.hidden_end = self
+                .log
+                .fence()
+                .map(|(_, end)| end)
+                .filter(|end| self.log.hwm() < *end);
+        } else {
+            rule.forgotten = topic.purged_dedup_range(self.key().partition);
+        }
+        rule
+    }
+
+    /// The earliest time whose dedup ids are needed to check records that are accepted now.
+    fn window_start(&self) -> WallMs {
+        DedupTable::window_start(
+            self.ctx.clock.mono_and_trusted_wall().1,
+            self.window_ms() + EXPIRY_GRACE_MS,
+        )
+    }
+
+    /// Appends the records of a batch that are not duplicates.
+    pub(crate) async fn append_deduplicated(
+        self: &Rc<Self>,
+        batch: Batch,
+        origin: Option<Origin>,
+    ) -> Result<AppendedOffsets, AppendFailure> {
+        if !batch.has_ids() {
+            return Ok(AppendedOffsets::From(
+                self.append(batch, origin).await?.base,
+            ));
+        }
+        // Run to completion even if the caller is dropped: the id table must learn the append's outcome.
+        let work = self.clone().append_new(batch, origin);
+        task::finish_even_if_cancelled("an append with dedup ids", work).await
+    }
+
+    async fn append_new(
+        self: Rc<Self>,
+        batch: Batch,
+        origin: Option<Origin>,
+    ) -> Result<AppendedOffsets, AppendFailure> {
+        let (slots, ticket) = self.admit(&batch).await?;
+        let repeats = slots.iter().filter(|slot| slot.is_duplicate).count();
+        let (new, all) = match repeats {
+            0 => (batch, None),
+            _ => {
+                let new = batch
+                    .iter()
+                    .zip(&slots)
+                    .filter(|(_, slot)| !slot.is_duplicate);
+                (new.map(|(record, _)| record).collect(), Some(batch))
+            }
+        };
+        // Nothing is awaited before the batch is queued in the log, so its records get the offsets that the dedup
+        // table predicted.
+        let mut is_durable = false;
+        let appended = match new.is_empty() {
+            true => self
+                .check_may_confirm_append()
+                .map_err(|fault| AppendFailure::reroutable(fault, Vec::new())),
+            false => self
+                .append_reporting_durability(new, origin, &mut is_durable)
+                .await
+                .map(drop),
+        };
+        if let Some(table) = &mut *self.ids.table.borrow_mut() {
+            table.finish_append(ticket, is_durable);
+        }
+        self.ids.changed.notify_waiters();
+        self.on_lease_table_changed();
+        if let Err(mut failure) = appended {
+            // Reroute the duplicates too, so that the next owner checks them again.
+            if let Some(all) = all.filter(|_| failure.records.is_some()) {
+                failure.records = Some(all.to_records());
+            }
+            return Err(failure);
+        }
+        self.ids.dropped.update(|sum| sum + repeats as u64);
+        self.signals
+            .flow
+            .duplicates
+            .update(|sum| sum + repeats as u64);
+        Ok(AppendedOffsets::Each(slots))
+    }
+
+    /// Checks a batch for duplicates, after waiting for the id table to be ready.
+    async fn admit(
+        self: &Rc<Self>,
+        batch: &Batch,
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
+        let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
+        let until = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
+        loop {
+            let changed = self.ids.changed.notified();
+            self.check_append_allowed().map_err(elsewhere)?;
+            if let Some(reason) = self.log.failed() {
+                self.signals.reconcile_queue.add(self.key());
+                return Err(elsewhere(faults::log_open_failed(self.copy, &reason)));
+            }
+            let rule = self.dedup_rule();
+            let ids: Vec<Option<TimestampedIdHash>> = batch
+                .iter()
+                .map(|record| id_of(record, rule.scope))
+                .collect();
+            let oldest = ids
+                .iter()
+                .flatten()
+                .map(|id| id.accepted)
+                .min()
+                .unwrap_or_default();
+            let since = DedupTable::window_start(oldest, self.window_ms());
+            let left_ms = until.since(narad_base::clock::mono_ms());
+            if !self.knows_ids(rule, since) {
+                self.load_ids(since);
+                if rule.is_until_done && self.ids.is_too_large.get() {
+                    return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
+                }
+                if left_ms == 0 {
+                    return Err(elsewhere(faults::log_still_opening(self.key())));
+                }
+                select(pin!(changed), pin!(sleep_ms(left_ms))).await;
+                continue;
+            }
+            let admitted = match rule.is_until_done {
+                true => self.dedup_against_unfinished(&ids),
+                false => self.try_admit(&ids, (oldest, since)),
+            };
+            match admitted {
+                Ok(admitted) => return Ok(admitted),
+                Err(AdmitError::Writing) => changed.await,
+                Err(AdmitError::Uncertain) if left_ms > 0 => {
+                    sleep_ms(LEASE_HANDOVER_RETRY_MS).await
+                }
+                Err(AdmitError::Uncertain) => {
+                    return Err(elsewhere(faults::awaiting_handover(self.key())));
+                }
+                Err(AdmitError::NoRoom) => {
+                    return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
+                }
+            }
+        }
+    }
+
+    fn knows_ids(&self, rule: Rule, since: WallMs) -> bool {
+        let has_tried = self.ids.gave_up.get().is_some_and(|tried| tried <= since);
+        let table = self.ids.table.borrow();
+        self.ids.loading.get().is_none()
+            && rule == self.ids.rule.get()
+            && table
+                .as_ref()
+                .is_some_and(|table| has_tried || table.has_all_ids_since(since))
+    }
+
+    fn try_admit(
+        &self,
+        ids: &[Option<TimestampedIdHash>],
+        (oldest, since): (WallMs, WallMs),
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
+        let (clock, window_ms) = (self.ctx.clock.time_for_lease_table(), self.window_ms());
+        let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
+        let mut table = self.ids.table.borrow_mut();
+        let table = table.as_mut().expect("the ids are known");
+        let is_exact = table.has_all_ids_since(since);
+        let admitted = table.deduplicate_batch(ids, self.log.next(), window_ms, has_room);
+        if admitted.is_ok() && !is_exact {
+            self.ctx
+                .metrics
+                .unchecked_ids
+                .inc_by(ids.iter().flatten().count() as u64);
+        }
+        table.pause_expiry_if_late(oldest, clock.wall);
+        if clock.is_trusted {
+            table.expire_old_ids(clock.wall, window_ms, !has_room, 2 * ids.len());
+        }
+        admitted
+    }
+
+    fn no_room_for_ids(&self) -> WireFault {
+        self.on_lease_table_changed();
+        let shortages = &self.ctx.metrics.memory.shortages;
+        shortages.get_or_create(&[("share", "delivery")]).inc();
+        let message = format!(
+            "the owner of partition {} has no memory for more dedup ids",
+            self.key().partition
+        );
+        let hint = match self.ids.rule.get().is_until_done {
+            true => "wait until some jobs are done, or give the node more memory",
+            false => {
+                "wait until some leave their window, shorten --dedup-window, or give the node more memory"
+            }
+        };
+        WireFault::new(ErrorCode::Refused, message)
+            .hint(hint)
+            .detail(DEDUP_MEMORY_FULL_DETAIL)
+    }
+
+    /// Preloads the dedup ids that are in force, so that the first produce after a start or a move finds them.
+    pub(crate) fn preload_dedup_ids(self: &Rc<Self>) {
+        let since = match self.dedup_rule().is_until_done {
+            true => WallMs(0),
+            false => self.window_start(),
+        };
+        if !self.log.with_ids(since).is_empty() {
+            self.load_ids(since);
+        }
+    }
+
+    /// Starts reloading the dedup id table from the log, covering at least the time from `since` on.
+    fn load_ids(self: &Rc<Self>, since: WallMs) {
+        if self.ids.loading.get().is_some() {
+            return;
+        }
+        self.ids.loading.set(Some(0));
+        let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
+        let this = self.clone();
+        task::spawn("reading dedup ids", async move {
+            // Wait for appends in flight, so that their ids can be read from the log.
+            loop {
+                let changed = this.ids.changed.notified();
+                if this
+                    .ids
+                    .table
+                    .borrow()
+                    .as_ref()
+                    .is_none_or(DedupTable::has_no_pending_append)
+                {
+                    break;
+                }
+                changed.await;
+            }
+            this.ids.table.take();
+            this.ids.rule.set(this.dedup_rule());
+            let read = match this.ids.rule.get().is_until_done {
+                true => this.load_unfinished_dedup_ids().await,
+                false => this.read_ids(since).await,
+            };
+            match read {
+                Ok(table) => drop(this.ids.table.replace(table)),
+                Err(error) => {
+                    tracing::debug!(copy = %this.copy, %error, "dedup ids are read again");
+                    sleep_ms(RECONCILE_RETRY_MS).await;
+                }
+            }
+            this.ids.loading.set(None);
+            this.on_lease_table_changed();
+            this.ids.changed.notify_waiters();
+        });
+    }
+
+    /// Builds the dedup id table from the log. Returns `None` if the partition has moved away meanwhile.
+    async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
+        // The accepting node's clock may be ahead of the one that stamped the log.
+        let stored = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
+        let (mut table, runs) = (DedupTable::new(since), self.log.with_ids(stored));
+        let mut at = match runs.is_empty() {
+            true => return Ok(Some(table)),
+            false => self.log.stored_since(stored).await.unwrap_or_default(),
+        };
+        let rule = self.ids.rule.get();
+        for run in runs {
+            at = at.max(run.from);
+            while at < run.to.min(self.log.hwm()) {
+                if !self.may_consume() {
+                    return Ok(None);
+                }
+                let read = self
+                    .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .await;
+                let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
+                for (offset, record) in &batch.records {
+                    id_of(record.get(), rule.scope)
+                        .filter(|id| !rule.forgets(*offset, id.accepted))
+                        .into_iter()
+                        .for_each(|id| table.insert_from_log(id, *offset));
+                }
+                at = batch.next.max(at.plus(1));
+                if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
+                    table.expire_old_ids(
+                        self.ctx.clock.mono_and_trusted_wall().1,
+                        self.window_ms(),
+                        true,
+                        2 * LOG_SCAN_BATCH_RECORDS,
+                    );
+                }
+                self.ids.loading.set(Some(table.memory_bytes()));
+                self.on_lease_table_changed();
+                glommio::yield_if_needed().await;
+            }
+        }
+        let is_whole = table.has_all_ids_since(since);
+        self.ids.gave_up.set((!is_whole).then_some(since));
+        if !is_whole {
+            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
+        }
+        Ok(Some(table))
+    }
+
+    /// Frees the memory of expired dedup ids, also while nobody produces.
+    pub(crate) async fn expire_dedup_ids(&self) {
+        self.drop_finished_dedup_ids().await;
+        let Some(now) = self.ctx.clock.now() else {
+            return;
+        };
+        while !self.ids.rule.get().is_until_done {
+            let (before, is_short) = (
+                self.ids.memory_bytes(),
+                !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT),
+            );
+            if let Some(table) = &mut *self.ids.table.borrow_mut() {
+                table.expire_old_ids(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
+            }
+            if self.ids.memory_bytes() == before {
+                return;
+            }
+            self.on_lease_table_changed();
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// The start of the first segment with ids inside the dedup window, even if their records are acked.
+    pub(crate) fn dedup_window_start_offset(&self) -> Option<Offset> {
+        let rule = Some(self.dedup_rule()).filter(|rule| !rule.is_until_done)?;
+        let since = self.window_start();
+        let mut recent = self.log.with_ids(since).into_iter();
+        let first = recent.find(|run| !rule.forgets(Offset(run.to.0.saturating_sub(1)), since));
+        first.map(|run| run.from)
+    }
+
+    /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id table from them.
+    pub(crate) fn pin_log_for_dedup(&self) -> Option<Pin> {
+        self.dedup_window_start_offset()
+            .map(|first| self.log.pin(first))
+    }
+}

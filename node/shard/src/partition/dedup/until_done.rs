@@ -1,0 +1,213 @@
+//! Deduplication for topics with `dedup_until_done`: loading the ids, detecting duplicates, and cancelling jobs by id.
+//!
+//! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is answered after its save,
+//! under the checks of an append.
+
+use super::{DEDUP_MEMORY_FULL_DETAIL, hashed, id_of};
+use crate::limits::{
+    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS,
+    DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
+};
+use crate::partition::{InFlight, Partition};
+use crate::sleep_ms;
+use narad_base::clock::mono_ms;
+use narad_base::{faults, names};
+use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
+use narad_storage::StorageError;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::CancelOutcome;
+use std::rc::Rc;
+
+/// A full sweep of the dedup id table waits until one in this many ids may be finished, so its cost is proportional
+/// to acks.
+const SWEEP_RATIO: u64 = 8;
+
+impl Partition {
+    pub(super) fn dedup_against_unfinished(
+        &self,
+        ids: &[Option<TimestampedIdHash>],
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
+        self.trim_leases_to_log_start();
+        if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
+            self.sweep_some();
+        }
+        let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
+        let mut table = self.ids.table.borrow_mut();
+        let table = table.as_mut().expect("the ids are known");
+        table.deduplicate_against_unfinished(ids, self.log.next(), &self.leases.borrow(), has_room)
+    }
+
+    fn next_unfinished(&self, run: OffsetRange) -> Option<Offset> {
+        let to = run.to.min(self.log.hwm());
+        let leases = self.leases.borrow();
+        let next = leases
+            .list_unfinished_jobs(OffsetRange { to, ..run }, true, mono_ms())
+            .next();
+        next.map(|job| job.offset)
+    }
+
+    /// Loads the dedup ids of unfinished records. `None` if the partition has moved away, or they do not fit into
+    /// memory.
+    pub(super) async fn load_unfinished_dedup_ids(
+        self: &Rc<Self>,
+    ) -> Result<Option<DedupTable>, StorageError> {
+        let (mut table, scope) = (DedupTable::new(WallMs(0)), self.ids.rule.get().scope);
+        for mut run in self.log.with_ids(WallMs(0)) {
+            while let Some(at) = self.next_unfinished(run) {
+                if !self.may_consume() {
+                    return Ok(None);
+                }
+                // Keep loading a small dedup id table even if other partitions have used up the memory.
+                if table.ids_per_full_sweep() > LOG_SCAN_BATCH_RECORDS
+                    && !self.is_within_memory_budget(DEDUP_LOAD_MEMORY_PERCENT)
+                {
+                    drop(table);
+                    self.give_up_reading().await;
+                    return Ok(None);
+                }
+                let read = self
+                    .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .await;
+                let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
+                for (offset, record) in &batch.records {
+                    if let Some(id) = id_of(record.get(), scope) {
+                        table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
+                    }
+                }
+                run.from = batch.next.max(at.plus(1));
+                self.ids.loading.set(Some(table.memory_bytes()));
+                self.on_lease_table_changed();
+                glommio::yield_if_needed().await;
+            }
+        }
+        self.ids.is_too_large.set(false);
+        Ok(Some(table))
+    }
+
+    async fn give_up_reading(&self) {
+        if !self.ids.is_too_large.replace(true) {
+            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of the unfinished records: records with ids and cancels are refused until more are done");
+        }
+        self.ids.loading.set(Some(0));
+        self.on_lease_table_changed();
+        self.ids.changed.notify_waiters();
+        sleep_ms(DEDUP_LOAD_RETRY_MS).await;
+    }
+
+    fn sweep_some(&self) {
+        if self.ids.rule.get().is_until_done
+            && let Some(table) = &mut *self.ids.table.borrow_mut()
+        {
+            table.sweep_finished_ids(&self.leases.borrow(), DEDUP_EXPIRY_BATCH);
+        }
+        self.on_lease_table_changed();
+    }
+
+    /// Frees the memory of dedup ids whose records are finished.
+    pub(super) async fn drop_finished_dedup_ids(&self) {
+        if !self.ids.rule.get().is_until_done {
+            return;
+        }
+        let ids = self
+            .ids
+            .table
+            .borrow()
+            .as_ref()
+            .map_or(0, DedupTable::ids_per_full_sweep);
+        let done = self.leases.borrow().ack_frontier().0
+            + self.leases.borrow().done_count_above_frontier();
+        if done.saturating_sub(self.ids.swept_at.get()) < (ids as u64).div_ceil(SWEEP_RATIO) {
+            return;
+        }
+        self.ids.swept_at.set(done);
+        for _ in 0..ids.div_ceil(DEDUP_EXPIRY_BATCH) {
+            self.sweep_some();
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// Cancels the unfinished records with this key and dedup id. `save` makes the lease table durable.
+    pub(crate) async fn cancel_by_dedup_id(
+        self: &Rc<Self>,
+        key: Option<&[u8]>,
+        id: &[u8],
+        save: impl Future<Output = bool>,
+    ) -> Result<CancelOutcome, WireFault> {
+        // Wait for dead letters in flight, which would otherwise arrive after the cancel has returned.
+        let idle = self.dead_lettering.lock().await;
+        self.check_append_allowed()?;
+        let ended = self.end_by_id(key, id)?;
+        // A move's write freeze waits until this cancel is saved, so a move never leaves its outcome unknown.
+        let _in_flight = InFlight::enter(self);
+        drop(idle);
+        self.ctx
+            .metrics
+            .cancelled_records
+            .inc_by(ended.len() as u64);
+        // Save the lease table even if no job was found to cancel: that result may rest on an ack or a cancel that a
+        // crash would undo.
+        if !save.await || self.check_may_confirm_append().is_err() {
+            let message = format!(
+                "the owner of {} could not save the cancel, or may have lost the partition",
+                names::partition_display_name(self.key())
+            );
+            return Err(WireFault::new(ErrorCode::UnknownOutcome, message)
+                .hint("the job may still be delivered; cancel it again"));
+        }
+        let outcomes = ended.iter().map(|job| match job.state {
+            JobState::InFlight => CancelOutcome::Running,
+            JobState::Waiting | JobState::Delayed => CancelOutcome::Waiting,
+        });
+        Ok(outcomes.max().unwrap_or_default())
+    }
+
+    fn end_by_id(
+        self: &Rc<Self>,
+        key: Option<&[u8]>,
+        id: &[u8],
+    ) -> Result<Vec<UnfinishedJob>, WireFault> {
+        let (rule, now) = (self.dedup_rule(), mono_ms());
+        if !rule.is_until_done {
+            return Err(faults::cancel_needs_dedup_until_done());
+        }
+        if !self.knows_ids(rule, WallMs(0)) {
+            self.load_ids(WallMs(0));
+            let (is, hint, detail) = match self.ids.is_too_large.get() {
+                true => (
+                    "has no memory for",
+                    "wait until some jobs are done, or give the node more memory",
+                    DEDUP_MEMORY_FULL_DETAIL,
+                ),
+                false => ("is still reading", "try again shortly", ""),
+            };
+            let place = names::partition_display_name(self.key());
+            let message = format!("the owner of {place} {is} the ids of its unfinished jobs");
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint(hint)
+                .detail(detail));
+        }
+        self.trim_leases_to_log_start();
+        self.expire_leases(now);
+        let (mut table, mut leases) = (self.ids.table.borrow_mut(), self.leases.borrow_mut());
+        let table = table.as_mut().expect("the ids are known");
+        let id = hashed(rule.scope, key, id, WallMs(0));
+        let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
+        let ended = ended.ok_or_else(|| faults::awaiting_handover(self.key()))?;
+        let hides_ids = |run: &OffsetRange| run.to > self.log.hwm();
+        if ended.is_empty()
+            && rule.hidden_end.is_some()
+            && self.log.with_ids(WallMs(0)).iter().any(hides_ids)
+        {
+            let place = names::partition_display_name(self.key());
+            let message = format!(
+                "the job may be among the records of {place} that a forced promotion has hidden"
+            );
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint("cancel it again after the next produce to that partition, which shows them")
+                .detail("hidden_records"));
+        }
+        Ok(ended)
+    }
+}

@@ -1,0 +1,101 @@
+//! Tells a topic's consumers on all shards what each partition has for them.
+//!
+//! Whatever changes a lease table or a log's end publishes the partition's readiness, and the partition's timer does so
+//! when a record becomes due. A sweep finds what has no such event.
+//!
+//! Invariants: new records are published before their produce is answered (J11).
+
+use crate::Shard;
+use crate::partition::Partition;
+use narad_base::boards::TopicBoard;
+use narad_base::clock::mono_ms;
+use narad_core::ids::MonoMs;
+use narad_core::leases::Readiness;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// What one shard's partitions and consumers of a topic share.
+pub struct TopicSignals {
+    pub board: Arc<TopicBoard>,
+    /// Notified when a partition opens or stops, its handover ends, or its dead letters have moved.
+    pub(crate) changes: Notify,
+}
+
+impl Partition {
+    /// What the partition has for consumers, and when a due time changes that.
+    fn readiness(&self) -> (Readiness, Option<MonoMs>) {
+        if self.stopped.borrow().is_some() {
+            return (Readiness::Empty, None);
+        }
+        let (readiness, next_due) = self.leases.borrow().readiness(self.log.hwm(), mono_ms);
+        let only_feeds = || {
+            let state = self.signals.metadata.get();
+            (state.topics.get(&self.key().topic)).is_none_or(|topic| topic.settings.feed_only)
+        };
+        let is_blocked = match readiness {
+            // Consumers must get the error, but are not woken for a read that would fail again.
+            Readiness::Empty | Readiness::Unindexed if self.read_fault().is_some() => true,
+            Readiness::Ready | Readiness::Unindexed => only_feeds(),
+            Readiness::Empty | Readiness::Blocked => false,
+        };
+        match is_blocked {
+            true => (Readiness::Blocked, next_due),
+            false => (readiness, next_due),
+        }
+    }
+
+    /// Publishes the partition's readiness, and sets its timer for the next change.
+    pub(crate) fn publish_readiness(&self) {
+        let (readiness, next_due) = self.readiness();
+        self.arm_timer(next_due);
+        self.mark.publish(readiness);
+    }
+
+    /// Lets a waiting consumer try a partition whose records are held back, since no event tells that memory is free or
+    /// a disk reads again. Counts a partition that is ready without having said so.
+    fn sweep(&self) {
+        let is_behind = self.mark.is_behind(self.readiness().0);
+        let is_changing = self.delivery.try_lock().is_err()
+            || self.deadline.get().is_some_and(|at| at <= mono_ms())
+            || self.read_failures.borrow().has_consumer_error();
+        if self.mark.published() != Readiness::Empty {
+            self.mark.wake_one();
+        }
+        if is_behind && !is_changing {
+            self.ctx.metrics.work.missed_wakeups.inc_by(1);
+            tracing::warn!(copy = %self.copy, "records were ready and woke no consumer; this is a bug");
+        }
+        self.publish_readiness();
+    }
+}
+
+impl Shard {
+    /// Looks at the partitions for which consumers wait, and ends the waits for deleted topics.
+    pub(crate) fn sweep_waiting_topics(&self) {
+        let state = self.applied_metadata();
+        for (topic, signals) in self.deliver.topics_with_waiters() {
+            if !state.topics.contains_key(&topic) {
+                signals.board.dismiss_waiters();
+            }
+            for partition in self.open_partitions_of_topic(topic) {
+                partition.sweep();
+            }
+        }
+    }
+
+    /// Gives all lease tables the wall clock after it has changed, because that changes when delayed records are due.
+    pub(crate) fn follow_wall_clock(&self) {
+        let (clock, known) = (self.ctx.clock.time_for_lease_table(), &self.deliver.clock);
+        if known
+            .get()
+            .is_some_and(|known| !clock.has_changed_since(known))
+        {
+            return;
+        }
+        known.set(Some(clock));
+        for partition in self.all_open_partitions() {
+            partition.leases.borrow_mut().set_clock(clock);
+            partition.publish_readiness();
+        }
+    }
+}

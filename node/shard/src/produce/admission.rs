@@ -1,0 +1,145 @@
+//! Validates produced records. A refused record has no side effects and does not fail the rest of its batch.
+
+use super::call::{PendingProduce, ValidatedRecords};
+use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
+use super::{extras, timestamps};
+use crate::Shard;
+use narad_base::faults;
+use narad_core::ids::WallMs;
+use narad_core::leases::ClockSnapshot;
+use narad_core::meta::{MetaState, Topic};
+use narad_storage::{Batch, Record};
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+
+/// Refuses a produce to a partition that does not exist, or by a client to a delayed child topic.
+pub(super) fn check_topic_accepts_produce(
+    state: &MetaState,
+    topic: &Topic,
+    terms: ProduceCallOptions,
+) -> Result<(), WireFault> {
+    if let Some((parent, child)) = state.attached_parent(topic)
+        && child.delay_ms > 0
+        && terms.hops == 0
+    {
+        let message = format!(
+            "{} is a delay child: a record produced to it would not be delayed",
+            topic.name
+        );
+        return Err(WireFault::new(ErrorCode::Refused, message)
+            .hint(format!("produce to its parent {}", parent.name)));
+    }
+    let count = topic.partitions.len();
+    match terms.named.filter(|index| index.0 as usize >= count) {
+        Some(index) => Err(faults::unknown_partition(topic.name.as_str(), index, count)),
+        None => Ok(()),
+    }
+}
+
+/// The times and permissions against which a produce call's records are validated.
+pub(super) struct RecordValidator {
+    now: WallMs,
+    /// If a record has headers, a delay or a dedup id: the clock to check them with, or why they are refused.
+    extras: Option<Result<ClockSnapshot, Box<WireFault>>>,
+}
+
+impl RecordValidator {
+    pub(super) async fn for_request(shard: &Shard, request: &ParsedProduceRequest) -> Self {
+        let mut extras = None;
+        if request.has_extras {
+            let allowed = shard.ensure_record_extras_enabled().await.map_err(Box::new);
+            let clock = match &request.records {
+                ProduceRecords::Encoded(_) => shard.ctx.clock.time_for_lease_table(),
+                ProduceRecords::Unchecked(records) => shard.read_clock_for_delays(records).await,
+            };
+            extras = Some(allowed.map(|()| clock));
+        }
+        let now = request.arrived;
+        Self { now, extras }
+    }
+
+    /// Returns the valid records, and sets an error as the outcome of each invalid one.
+    pub(super) fn filter_valid_records(
+        &self,
+        call: Rc<PendingProduce>,
+        records: ProduceRecords,
+    ) -> ValidatedRecords {
+        let (batch, indexes) = match records {
+            ProduceRecords::Encoded(batch) if self.passes_whole(&call.topic, &batch) => {
+                (batch, None)
+            }
+            records => {
+                let (records, mut indexes) = (records.into_vec(), Vec::new());
+                let count = records.len();
+                let passed = records
+                    .into_iter()
+                    .enumerate()
+                    .filter_map(|(index, record)| {
+                        let checked = self
+                            .validate_record(&call, record)
+                            .inspect(|_| indexes.push(index));
+                        checked
+                            .map_err(|fault| call.refuse_record(index, fault))
+                            .ok()
+                    });
+                let batch = Batch::from(passed.collect::<Vec<_>>());
+                (batch, Some(indexes).filter(|passed| passed.len() < count))
+            }
+        };
+        ValidatedRecords {
+            call,
+            batch,
+            indexes,
+        }
+    }
+
+    /// Validates a whole batch by its largest record and its time range, without decoding the records.
+    fn passes_whole(&self, topic: &Topic, batch: &Batch) -> bool {
+        let (settings, (earliest, latest)) = (&topic.settings, batch.times());
+        batch.largest() <= settings.max_record_bytes as usize
+            && timestamps::is_valid_record_time(earliest, settings, self.now)
+            && timestamps::is_valid_record_time(latest, settings, self.now)
+            && self.extras.as_ref().is_none_or(Result::is_ok)
+    }
+
+    /// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras that are not allowed.
+    pub(super) fn validate_record(
+        &self,
+        call: &PendingProduce,
+        record: Record,
+    ) -> Result<Record, WireFault> {
+        let (topic, now) = (&call.topic, self.now);
+        let (size, limit) = (
+            topic
+                .record_size_for_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
+            topic.settings.max_record_bytes as usize,
+        );
+        if size > limit {
+            return Err(faults::too_large("bytes of a record", size, limit).hint(
+                "split it, or keep it elsewhere and send its name; narad topic alter \
+             --max-record-bytes raises a topic's limit, up to 1MiB",
+            ));
+        }
+        if !timestamps::is_valid_record_time(record.time, &topic.settings, now) {
+            return Err(timestamps::invalid_timestamp_error(
+                record.time,
+                &topic.settings,
+                now,
+            ));
+        }
+        match self
+            .extras
+            .as_ref()
+            .filter(|_| !record.extras.as_ref().is_empty())
+        {
+            None => Ok(record),
+            Some(Err(fault)) => Err(WireFault::clone(fault)),
+            Some(Ok(clock)) => extras::validate_and_resolve_extras(
+                record,
+                call.terms.sender,
+                &topic.settings,
+                *clock,
+            ),
+        }
+    }
+}

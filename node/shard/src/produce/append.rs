@@ -1,0 +1,120 @@
+//! Appends to a partition of this node, on whichever shard has it.
+
+use crate::Shard;
+use crate::limits::APPEND_SPLIT_BYTES;
+use narad_base::faults;
+use narad_base::messages::{AppendFailure, AppendedOffsets, ShardAppendRequest};
+use narad_core::ids::PartitionKey;
+use narad_storage::Batch;
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use std::rc::Rc;
+
+/// Appends a batch to a partition of this node. The error returns the records if they can be rerouted.
+pub(super) async fn append_to_local_partition(
+    shard: &Rc<Shard>,
+    key: PartitionKey,
+    records: Batch,
+) -> Result<AppendedOffsets, AppendFailure> {
+    if !shard.hashes_to_this_shard(key) {
+        let request = |answer| ShardAppendRequest::Append {
+            key,
+            records,
+            answer,
+        };
+        let asked = Box::pin(
+            shard
+                .shard_handle(shard.ctx.shard_index_for_partition(key))
+                .send_and_await_reply(request),
+        )
+        .await;
+        return asked
+            .unwrap_or_else(|_| Err(AppendFailure::not_reroutable(faults::shutting_down())));
+    }
+    match shard.get_or_open_partition(key).await {
+        Ok(partition) => partition.append_deduplicated(records, None).await,
+        Err(fault) => Err(AppendFailure::reroutable(fault, records.to_records())),
+    }
+}
+
+/// Handles a produce request that another of this node's threads has sent to this shard.
+pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardAppendRequest) {
+    match request {
+        ShardAppendRequest::Append {
+            key,
+            records,
+            answer,
+        } => {
+            let _ = answer.send(append_to_local_partition(&shard, key, records).await);
+        }
+        ShardAppendRequest::Dispatched {
+            key,
+            epoch,
+            wal,
+            records,
+            answer,
+        } => {
+            let _ = answer.send(match shard.get_or_open_partition(key).await {
+                Ok(partition) if partition.copy.epoch == epoch => {
+                    partition.append_from_ingress_wal(wal, records).await
+                }
+                Ok(_) => Err(faults::not_owner(&shard.applied_metadata(), key)),
+                Err(fault) => Err(fault),
+            });
+        }
+    }
+}
+
+/// Splits the records for one log into ordered parts of at most [`APPEND_SPLIT_BYTES`] of content. A larger
+/// record forms a part of its own, which the log refuses.
+pub(super) fn split_by_size<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut filled = 0;
+    for item in items {
+        let size = bytes(&item);
+        if !part.is_empty()
+            && (filled + size > APPEND_SPLIT_BYTES || part.len() >= BATCH_MAX_RECORDS)
+        {
+            parts.push(std::mem::take(&mut part));
+            filled = 0;
+        }
+        filled += size;
+        part.push(item);
+    }
+    if !part.is_empty() {
+        parts.push(part);
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_split_at_the_bounds_and_keeps_its_order() {
+        assert!(split_by_size(Vec::<usize>::new(), |n| *n).is_empty());
+        let mib = 1 << 20;
+        assert_eq!(
+            split_by_size(vec![mib; 4], |n| *n),
+            [vec![mib; 2], vec![mib; 2]]
+        );
+        let numbered: Vec<usize> = (0..10_000).collect();
+        let parts = split_by_size(numbered.clone(), |_| 408);
+        assert!(
+            parts.len() > 1
+                && parts
+                    .iter()
+                    .all(|part| part.len() * 408 <= APPEND_SPLIT_BYTES)
+        );
+        assert_eq!(parts.concat(), numbered);
+        // Empty records are bounded by their number.
+        let parts = split_by_size(vec![0; BATCH_MAX_RECORDS + 1], |n| *n);
+        assert_eq!(parts[0].len(), BATCH_MAX_RECORDS);
+        // An oversized record is isolated, so that its refusal affects no other record.
+        assert_eq!(
+            split_by_size(vec![1, APPEND_SPLIT_BYTES + 1, 1], |n| *n).len(),
+            3
+        );
+    }
+}

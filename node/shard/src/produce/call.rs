@@ -1,0 +1,117 @@
+//! The outcomes of one produce call while its records are on their way.
+//!
+//! Invariants: every task that writes some of a call's records holds a reference to the call, and the last holder's
+//! drop answers it. So a call waits only for its own partitions, and its memory stays charged until its writes end,
+//! also after a cancellation.
+
+use super::request::ProduceCallOptions;
+use crate::Shard;
+use crate::placed::ProducedRecordOutcome;
+use narad_base::fair_scheduling::UnsyncedBytesGuard;
+use narad_base::faults;
+use narad_base::metrics::ProduceOutcome;
+use narad_core::meta::Topic;
+use narad_storage::Batch;
+use narad_wire::error::WireFault;
+use narad_wire::rpc::MemoryReservation;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::oneshot;
+
+/// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard that delays
+/// shutdown.
+pub(crate) type ProduceResourceGuards = (MemoryReservation, Option<UnsyncedBytesGuard>, Rc<()>);
+
+/// The data for a produce call's metrics, which are recorded when the call ends.
+pub(super) struct ProduceCallMetrics {
+    pub(super) shard: Rc<Shard>,
+    pub(super) began: Instant,
+    pub(super) sizes: Vec<usize>,
+    pub(super) _reservation: ProduceResourceGuards,
+}
+
+pub(super) struct PendingProduce {
+    pub(super) topic: Arc<Topic>,
+    pub(super) terms: ProduceCallOptions,
+    outcomes: RefCell<Vec<Option<ProducedRecordOutcome>>>,
+    answer: Option<oneshot::Sender<Vec<ProducedRecordOutcome>>>,
+    metered: Option<ProduceCallMetrics>,
+}
+
+impl PendingProduce {
+    /// Creates a pending produce call, and a future that resolves to the outcome of each record.
+    pub(super) fn begin(
+        topic: Arc<Topic>,
+        terms: ProduceCallOptions,
+        records: usize,
+        metered: Option<ProduceCallMetrics>,
+    ) -> (Rc<Self>, impl Future<Output = Vec<ProducedRecordOutcome>>) {
+        let (answer, answered) = oneshot::channel();
+        let call = Self {
+            topic,
+            terms,
+            outcomes: RefCell::new(vec![None; records]),
+            answer: Some(answer),
+            metered,
+        };
+        (Rc::new(call), async {
+            answered.await.expect("a call answers when it is dropped")
+        })
+    }
+
+    /// Sets the outcome of the record at this index in the produce call.
+    pub(super) fn set_record_outcome(&self, index: usize, outcome: ProducedRecordOutcome) {
+        self.outcomes.borrow_mut()[index] = Some(outcome);
+    }
+
+    pub(super) fn refuse_record(&self, index: usize, fault: WireFault) {
+        self.set_record_outcome(index, ProducedRecordOutcome::Refused(fault.into()));
+    }
+}
+
+impl Drop for PendingProduce {
+    fn drop(&mut self) {
+        let missing = || {
+            ProducedRecordOutcome::Refused(
+                faults::internal("produce", "a record has no outcome").into(),
+            )
+        };
+        let outcomes = self.outcomes.take().into_iter();
+        let placed: Vec<_> = outcomes.map(|one| one.unwrap_or_else(missing)).collect();
+        if let Some(metered) = &self.metered {
+            metered.count(&placed);
+        }
+        let _ = self.answer.take().map(|answer| answer.send(placed));
+    }
+}
+
+impl ProduceCallMetrics {
+    fn count(&self, placed: &[ProducedRecordOutcome]) {
+        let ctx = &self.shard.ctx;
+        let kind = |one: &ProducedRecordOutcome| match one {
+            ProducedRecordOutcome::Committed { .. } => ProduceOutcome::Committed,
+            ProducedRecordOutcome::Accepted => ProduceOutcome::Accepted,
+            ProducedRecordOutcome::Refused(_) => ProduceOutcome::Refused,
+        };
+        for run in placed.chunk_by(|one, next| kind(one) == kind(next)) {
+            ctx.metrics.count_produced(kind(&run[0]), run.len() as u64);
+        }
+        let stored = placed.iter().zip(&self.sizes);
+        let stored = stored.filter(|(one, _)| !matches!(one, ProducedRecordOutcome::Refused(_)));
+        let (bytes, took) = (stored.map(|(_, bytes)| *bytes as u64), self.began.elapsed());
+        ctx.metrics.produced_bytes.inc_by(bytes.sum());
+        ctx.metrics.produce_seconds.observe(took);
+        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        ctx.pace.foreground.record(us);
+    }
+}
+
+/// Validated records of a produce call that are not routed to a partition yet.
+pub(super) struct ValidatedRecords {
+    pub(super) call: Rc<PendingProduce>,
+    pub(super) batch: Batch,
+    /// Each record's index in the produce call; `None` if the batch has all of the call's records.
+    pub(super) indexes: Option<Vec<usize>>,
+}

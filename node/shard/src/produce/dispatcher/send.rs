@@ -1,0 +1,124 @@
+//! Sends one batch from an ingress WAL to its partition's owner, on this node or another.
+//!
+//! Invariants: a batch is done only when the owner confirms that it is durable. A refusal, a lost
+//! answer and an unreachable owner all lead to a retry, whose duplicates the owner recognises by
+//! WAL and sequence.
+
+use crate::Shard;
+use crate::limits::PEER_APPEND_TIMEOUT_MS;
+use crate::peers;
+use crate::produce::dispatcher::IngressWalDispatcher;
+use narad_base::faults;
+use narad_base::messages::{ShardAppendRequest, WalSequencedBatch};
+use narad_core::dispatch::SendOutcome;
+use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
+use narad_storage::{Record, RecordRef};
+use narad_wire::error::WireError;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A batch of WAL records and its destination.
+pub(crate) struct WalDispatchBatch {
+    pub(crate) key: PartitionKey,
+    /// The partition's owner.
+    pub(crate) to: NodeId,
+    pub(crate) epoch: Epoch,
+    pub(crate) seqs: Vec<WalSeq>,
+}
+
+pub(crate) async fn send_batch_to_owner(
+    dispatcher: &IngressWalDispatcher,
+    shard: &Rc<Shard>,
+    batch: WalDispatchBatch,
+) -> SendOutcome {
+    let records = match dispatcher.read_records(&batch.seqs).await {
+        Ok(records) => records,
+        Err(error) => {
+            tracing::error!(%error, "the ingress WAL cannot be read; tried again");
+            return SendOutcome::Again { retry_after_ms: 0 };
+        }
+    };
+    if records.is_empty() {
+        // Every record of the batch was lost to WAL corruption, which the read has already reported.
+        return SendOutcome::Appended;
+    }
+    let count = records.len() as u64;
+    let oldest = batch.seqs.first().copied();
+    let records: Vec<_> = records
+        .iter()
+        .map(|(seq, record)| (*seq, Record::as_ref(record)))
+        .collect();
+    let copy = CopyId {
+        key: batch.key,
+        epoch: batch.epoch,
+    };
+    match shard
+        .append_at_owner(&batch.to, copy, dispatcher.wal.id(), &records)
+        .await
+    {
+        Ok((_, duplicates)) => {
+            let fresh = count.saturating_sub(u64::from(duplicates));
+            let metrics = &shard.ctx.metrics;
+            metrics.dispatched_records.inc_by(fresh);
+            if let Some(age_ms) = oldest.and_then(|seq| dispatcher.age_of_record_ms(seq)) {
+                let age = Duration::from_millis(age_ms).as_secs_f64();
+                metrics.dispatch_lag_seconds.observe(age);
+            }
+            SendOutcome::Appended
+        }
+        Err(error) => {
+            tracing::debug!(key = %batch.key, to = %batch.to, %error, "a dispatch is tried again");
+            let retry_after_ms = error
+                .fault()
+                .map_or(0, |fault| u64::from(fault.retry_after_ms));
+            SendOutcome::Again { retry_after_ms }
+        }
+    }
+}
+
+impl Shard {
+    /// Appends records of one origin at a partition's owner, which drops duplicates. Returns the
+    /// log's end and the number of duplicates.
+    pub(crate) async fn append_at_owner(
+        &self,
+        owner: &NodeId,
+        copy: CopyId,
+        wal: WalId,
+        records: &[(WalSeq, RecordRef<'_>)],
+    ) -> Result<(Offset, u32), WireError> {
+        let CopyId { key, epoch } = copy;
+        if *owner == self.ctx.id {
+            let request = |answer| ShardAppendRequest::Dispatched {
+                key,
+                epoch,
+                wal,
+                records: WalSequencedBatch::from_wal_records(records),
+                answer,
+            };
+            let answered = self
+                .ctx
+                .shard_for_partition(key)
+                .send_and_await_reply(request)
+                .await;
+            return answered
+                .unwrap_or_else(|_| Err(faults::shutting_down()))
+                .map_err(WireError::Fault);
+        }
+        let state = self.ctx.applied_metadata();
+        let member = state
+            .members
+            .get(owner)
+            .ok_or_else(|| WireError::Fault(faults::not_owner(&state, key)))?;
+        let (appended, is_full) = peers::append_wal_records(
+            &self.pool,
+            member,
+            copy,
+            wal,
+            records,
+            Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
+        )
+        .await?;
+        self.note_owners_delay_limit(key, member, is_full);
+        Ok(appended)
+    }
+}

@@ -1,0 +1,127 @@
+//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge, a cancel and a short poll need.
+//!
+//! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under its new sequence.
+
+use crate::limits::{WAL_DISPATCH_READ_BYTES, WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS};
+use crate::{Shard, sleep_ms};
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_core::dispatch::RECORDS_PER_WAL_READ;
+use narad_core::ids::{MonoMs, PartitionIndex, TopicId, WalSeq};
+use narad_storage::{StorageError, Wal, WalEntry};
+use narad_wire::error::WireFault;
+
+/// A partition's latest record in the WAL, and when it was accepted.
+pub(super) type LastWalEntry = Option<(WalSeq, MonoMs)>;
+
+/// Counts the `wanted` WAL entries from sequence `from` on that have not reached their owners by the deadline `until`.
+async fn undelivered(
+    wal: &Wal,
+    wanted: impl Fn(&WalEntry) -> bool,
+    from: &mut WalSeq,
+    until: MonoMs,
+) -> Result<u64, StorageError> {
+    let (end, mut records) = (wal.end(), 0);
+    while *from < end {
+        let entries = wal
+            .read(*from, RECORDS_PER_WAL_READ, WAL_DISPATCH_READ_BYTES)
+            .await?;
+        *from = entries
+            .last()
+            .map_or(end, |(seq, _)| WalSeq(seq.0 + 1))
+            .min(end);
+        let ours = entries
+            .into_iter()
+            .filter(|(seq, entry)| wanted(entry) && *seq < end);
+        for seq in ours.map(|(seq, _)| seq).collect::<Vec<_>>() {
+            while !wal.is_done(seq) && mono_ms() < until {
+                sleep_ms(WAL_DRAIN_POLL_MS).await;
+            }
+            records += u64::from(!wal.is_done(seq));
+        }
+    }
+    Ok(records)
+}
+
+impl Shard {
+    /// Notes that the WAL has records for these partitions, from `first` on.
+    pub(super) fn record_last_wal_entries(
+        &self,
+        topic: TopicId,
+        first: WalSeq,
+        partitions: &[PartitionIndex],
+    ) {
+        let (now, mut all) = (mono_ms(), self.produce.accepted.borrow_mut());
+        let latest = all.entry(topic).or_default();
+        for (seq, partition) in (first.0..).zip(partitions) {
+            let index = partition.0 as usize;
+            latest.resize(latest.len().max(index + 1), None);
+            latest[index] = Some((WalSeq(seq), now));
+        }
+    }
+
+    /// Waits until the record that this shard has last accepted for a topic, or for one partition of it, is at its owner
+    /// or is `age_ms` old. Returns whether it is at its owner.
+    pub async fn wait_for_wal_dispatch(
+        &self,
+        topic: TopicId,
+        partition: Option<PartitionIndex>,
+        age_ms: u64,
+    ) -> bool {
+        let latest = self
+            .produce
+            .accepted
+            .borrow()
+            .get(&topic)
+            .and_then(|all| match partition {
+                Some(index) => *all.get(index.0 as usize)?,
+                None => all
+                    .iter()
+                    .flatten()
+                    .copied()
+                    .max_by_key(|(seq, at)| (*at, *seq)),
+            });
+        while latest
+            .is_some_and(|(seq, at)| mono_ms().since(at) < age_ms && !self.wal().is_done(seq))
+        {
+            sleep_ms(1).await;
+        }
+        latest.is_none_or(|(seq, _)| self.wal().is_done(seq))
+    }
+
+    /// The number of the topic's records in this shard's ingress WALs, or of those with dedup ids for the partition
+    /// `ids_in`. With `wait`, they get time to leave first.
+    pub(crate) async fn count_undispatched(
+        &self,
+        topic: TopicId,
+        ids_in: Option<PartitionIndex>,
+        wait: bool,
+    ) -> Result<u64, WireFault> {
+        let wanted = |entry: &WalEntry| {
+            let has_id = || entry.record.extras.as_ref().has_dedup_id();
+            entry.topic == topic && ids_in.is_none_or(|home| entry.partition == home && has_id())
+        };
+        let until = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
+        let wals = self.dispatchers.active_dispatchers();
+        let mut cursors: Vec<_> = wals.iter().map(|one| (&one.wal, WalSeq(1))).collect();
+        let mut records = 0;
+        loop {
+            let reroutes = self.dispatchers.reroute_count();
+            for (wal, from) in &mut cursors {
+                let left = undelivered(wal, wanted, from, until).await;
+                records += left.map_err(|error| faults::wal_recovering(&error.to_string()))?;
+            }
+            if records > 0 || reroutes == self.dispatchers.reroute_count() {
+                break;
+            }
+        }
+        // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another partition.
+        // Records with dedup ids take no other.
+        for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
+            let _guard = dispatcher.delete_lock.lock().await;
+            let saved = dispatcher.wal.checkpoint().await;
+            saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;
+        }
+        Ok(records)
+    }
+}

@@ -1,0 +1,240 @@
+//! Appends records to this shard's ingress WAL, or forwards them while this node is leaving.
+//!
+//! Invariants: a record counts as undispatched from the decision to accept it until the WAL counts
+//! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
+//! WAL; records that one node may have stored are never offered to a second node.
+
+use super::append::split_by_size;
+use super::call::PendingProduce;
+use super::request::ProduceCallOptions;
+use crate::Shard;
+use crate::limits::{FORWARD_HOPS_MAX, PEER_APPEND_TIMEOUT_MS, PRODUCE_FORWARD_ATTEMPTS_MAX};
+use crate::peers;
+use crate::placed::ProducedRecordOutcome;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::messages::ShardHeartbeatSummary;
+use narad_core::ids::{PartitionIndex, WalSeq};
+use narad_core::meta::{Member, Topic};
+use narad_core::plural::count_with_noun;
+use narad_storage::{AppendError, Record, WalEntry};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Counts records as in flight while they are appended to the WAL.
+struct WalAppendGuard<'a> {
+    all: &'a Cell<u64>,
+    records: u64,
+}
+
+impl<'a> WalAppendGuard<'a> {
+    fn begin(all: &'a Cell<u64>, records: usize) -> Self {
+        let records = records as u64;
+        all.set(all.get() + records);
+        Self { all, records }
+    }
+}
+
+impl Drop for WalAppendGuard<'_> {
+    fn drop(&mut self) {
+        self.all.set(self.all.get() - self.records);
+    }
+}
+
+impl Shard {
+    /// Whether this node has stopped accepting records. Callers must not await between this check
+    /// and [`Shard::put_into_wal`].
+    pub(crate) fn is_node_leaving(&self) -> bool {
+        self.ctx.applied_metadata().is_leaving(&self.ctx.id)
+    }
+
+    /// Puts records into this shard's WAL, durably.
+    pub(crate) async fn put_into_wal(&self, entries: Vec<WalEntry>) -> Result<WalSeq, AppendError> {
+        let _in_flight = WalAppendGuard::begin(&self.produce.wal_in_flight, entries.len());
+        let at = mono_ms();
+        let first = self.wal().append(entries).await?;
+        self.dispatchers.record_wal_append(first, at);
+        Ok(first)
+    }
+
+    /// This shard's totals under the currently applied metadata.
+    pub fn summary(&self) -> ShardHeartbeatSummary {
+        let state = self.ctx.applied_metadata();
+        let held = self
+            .logs
+            .copies
+            .borrow()
+            .keys()
+            .filter(|copy| {
+                state
+                    .assignment(copy.key)
+                    .is_none_or(|a| a.epoch != copy.epoch || !self.node_owns_partition(a))
+            })
+            .count();
+        ShardHeartbeatSummary {
+            applied: state.applied,
+            started: self.has_finished_startup(),
+            producing: Rc::strong_count(&self.produce.producing) > 1,
+            failures: self.failed_partitions(),
+            lags: self
+                .all_open_partitions()
+                .iter()
+                .flat_map(|open| open.child_lags())
+                .collect(),
+            undispatched: self.dispatchers.undispatched_record_count()
+                + self.produce.wal_in_flight.get(),
+            waiting_for: self.dispatchers.records_waiting_for_dead_owners(),
+            held_copies: u32::try_from(held).unwrap_or(u32::MAX),
+            partition_bytes: self
+                .all_open_partitions()
+                .iter()
+                .inspect(|open| open.record_group_commit_metrics())
+                .map(|open| open.size())
+                .collect(),
+        }
+    }
+
+    /// Forwards records to another node and returns one outcome for each. `hops` nodes have
+    /// forwarded them already.
+    pub(crate) async fn forward_produce_to_peer(
+        self: &Rc<Self>,
+        topic: &str,
+        named: Option<PartitionIndex>,
+        records: &[Record],
+        hops: u8,
+    ) -> Vec<ProducedRecordOutcome> {
+        let nodes = self.receivers();
+        if hops >= FORWARD_HOPS_MAX {
+            // Leaving nodes with stale views of each other would otherwise forward in a loop.
+            return refused(
+                &faults::node_draining(nodes.first().map(|node| &**node)),
+                records.len(),
+            );
+        }
+        let mut node = nodes.first().cloned();
+        for member in &nodes {
+            let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+            let sent = {
+                let request = peers::ForwardedProduce {
+                    topic,
+                    named,
+                    records,
+                    hops: hops + 1,
+                };
+                peers::forward_produce(&self.pool, member, request, deadline).await
+            };
+            match sent {
+                Ok(placed) if placed.len() == records.len() => return placed,
+                Ok(placed) => {
+                    let fault = faults::internal(
+                        "forwarding",
+                        format!(
+                            "{} for {} from {}",
+                            count_with_noun(placed.len(), "outcome", "outcomes"),
+                            count_with_noun(records.len(), "record", "records"),
+                            member.id
+                        ),
+                    );
+                    return refused(&fault, records.len());
+                }
+                Err(error) if error_proves_nothing_stored(&error) => {
+                    tracing::debug!(node = %member.id, %error, "another node takes the records");
+                    node = Some(member.clone());
+                }
+                Err(WireError::Fault(fault)) => return refused(&fault, records.len()),
+                Err(error) => {
+                    let fault = faults::forward_outcome_unknown(&member.addr, &error);
+                    return refused(&fault, records.len());
+                }
+            }
+        }
+        let fault = faults::node_draining(node.as_deref());
+        refused(&fault, records.len())
+    }
+
+    /// Other nodes that accept records, in rotating order.
+    fn receivers(&self) -> Vec<Arc<Member>> {
+        let state = self.ctx.applied_metadata();
+        let mut nodes: Vec<Arc<Member>> = state
+            .members
+            .values()
+            .filter(|member| member.id != self.ctx.id && state.can_receive_partitions(&member.id))
+            .cloned()
+            .collect();
+        let first = self.next_rotating_index(nodes.len());
+        nodes.rotate_left(first);
+        nodes.truncate(PRODUCE_FORWARD_ATTEMPTS_MAX);
+        nodes
+    }
+}
+
+/// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each has its index in the call.
+pub(super) async fn write_to_wal_or_forward(
+    shard: Rc<Shard>,
+    call: Rc<PendingProduce>,
+    entries: Vec<(usize, WalEntry)>,
+) {
+    for part in split_by_size(entries, |(_, entry)| entry.record.bytes()) {
+        let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
+        let placed = accept_part(&shard, &call.topic, call.terms, entries).await;
+        std::iter::zip(indexes, placed)
+            .for_each(|(index, one)| call.set_record_outcome(index, one));
+    }
+}
+
+async fn accept_part(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    terms: ProduceCallOptions,
+    entries: Vec<WalEntry>,
+) -> Vec<ProducedRecordOutcome> {
+    let count = entries.len();
+    if shard.is_node_leaving() {
+        let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
+        return Box::pin(shard.forward_produce_to_peer(
+            topic.name.as_str(),
+            terms.named,
+            &records,
+            terms.hops,
+        ))
+        .await;
+    }
+    if let Some(reason) = shard.wal().failed() {
+        return refused(&faults::wal_recovering(&reason), count);
+    }
+    let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
+    let outcome = match shard.put_into_wal(entries).await {
+        Ok(first) => {
+            shard.record_last_wal_entries(topic.id, first, &partitions);
+            ProducedRecordOutcome::Accepted
+        }
+        Err(error) => ProducedRecordOutcome::Refused(
+            faults::wal_append_failed(&error, &shard.ctx.config.data_dir).into(),
+        ),
+    };
+    vec![outcome; count]
+}
+
+fn refused(fault: &WireFault, records: usize) -> Vec<ProducedRecordOutcome> {
+    vec![ProducedRecordOutcome::Refused(Box::new(fault.clone())); records]
+}
+
+/// Whether the error proves that the other node stored none of the records.
+pub(super) fn error_proves_nothing_stored(error: &WireError) -> bool {
+    match error {
+        WireError::Connect { .. } => true,
+        WireError::Fault(fault) => matches!(
+            fault.code,
+            ErrorCode::ShuttingDown
+                | ErrorCode::Unavailable
+                | ErrorCode::Busy
+                | ErrorCode::NotMember
+        ),
+        WireError::Timeout { .. } | WireError::Disconnected { .. } | WireError::Protocol { .. } => {
+            false
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Takes the records of an ordered topic to the owners of their keys.
+//!
+//! Invariants: such a record is answered once its partition has it, and never takes the ingress WAL or a sibling; it is
+//! sent again only where it is known not to be stored; after a failure, no later record of the call goes to that partition.
+
+use super::admission::RecordValidator;
+use super::append::{append_to_local_partition, split_by_size};
+use super::call::PendingProduce;
+use super::request::ProduceCallOptions;
+use crate::limits::{ORDERED_PRODUCE_RETRY_MS, ORDERED_PRODUCE_TIMEOUT_MS, PEER_APPEND_TIMEOUT_MS};
+use crate::peers;
+use crate::placed::ProducedRecordOutcome;
+use crate::produce::ingress::error_proves_nothing_stored;
+use crate::{Shard, sleep_ms};
+use futures::future::{join_all, select};
+use narad_base::clock::mono_ms;
+use narad_base::faults::{self, refusal};
+use narad_base::messages::AppendFailure;
+use narad_core::ids::{PartitionIndex, PartitionKey};
+use narad_core::meta::{Member, Refusal, Topic};
+use narad_core::record::{Record, Sender};
+use narad_core::routing::{self, partition_for_key};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The hop count of a call forwarded to the owner. It is not forwarded again, so stale metadata causes no loop.
+const FORWARDED_HOPS: u8 = 2;
+
+/// The outcome of one attempt to store records at their owner.
+enum Attempt {
+    Over(Vec<ProducedRecordOutcome>),
+    /// Nothing was stored, and a retry may succeed soon.
+    Again(Vec<Record>, WireFault),
+}
+
+fn refused(fault: WireFault, records: usize) -> Attempt {
+    Attempt::Over(vec![ProducedRecordOutcome::Refused(fault.into()); records])
+}
+
+/// The partition that a record has to go to.
+fn home(
+    topic: &Topic,
+    record: &Record,
+    terms: &ProduceCallOptions,
+) -> Result<PartitionIndex, WireFault> {
+    let home = record
+        .key
+        .as_ref()
+        .map(|key| partition_for_key(key, topic.partitions.len() as u32));
+    match (home, terms.named) {
+        (Some(home), Some(named)) if named != home => Err(faults::invalid(
+            format!(
+                "{} is ordered, and this key belongs to partition {home}, not {named}",
+                topic.name
+            ),
+            "name no partition",
+        )),
+        (Some(home), _) => Ok(home),
+        // A dead letter may have no key, and is passed on like any other record.
+        (None, Some(named)) if terms.sender == Sender::Forwarder => Ok(named),
+        (None, _) => Err(faults::invalid(
+            format!(
+                "{} is ordered, so a record needs a key: order holds among the records of one key",
+                topic.name
+            ),
+            "give it one, such as its customer's id",
+        )),
+    }
+}
+
+/// Validates a produce call's records for an ordered topic, and stores the valid ones at their partitions' owners.
+pub(super) async fn produce_to_ordered_topic(
+    shard: Rc<Shard>,
+    call: Rc<PendingProduce>,
+    records: Vec<Record>,
+    checks: RecordValidator,
+) {
+    let (shard, topic, terms) = (&shard, &*call.topic, &call.terms);
+    let admit = |record| {
+        let record = checks.validate_record(&call, record)?;
+        let key = PartitionKey {
+            topic: topic.id,
+            partition: home(topic, &record, terms)?,
+        };
+        shard.check_delayed_record_capacity(key, record.as_ref(), terms.hops)?;
+        Ok::<_, WireFault>((key, record))
+    };
+    let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
+    // After a retryable refusal, later records with the same key are refused too, to keep their order.
+    let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
+    for (index, record) in records.into_iter().enumerate() {
+        let key_hash = record.key.as_deref().map(routing::stable_hash);
+        match put_off
+            .get(&key_hash)
+            .cloned()
+            .map_or_else(|| admit(record), Err)
+        {
+            Ok((key, record)) => groups.entry(key).or_default().push((index, record)),
+            Err(fault) => {
+                if !matches!(fault.code, ErrorCode::Invalid | ErrorCode::TooLarge) {
+                    put_off.entry(key_hash).or_insert_with(|| WireFault {
+                        message: format!(
+                            "an earlier record of its key is not stored: {}",
+                            fault.message
+                        ),
+                        ..fault.clone()
+                    });
+                }
+                call.refuse_record(index, fault);
+            }
+        }
+    }
+    let each = groups.into_iter().map(async |(key, items)| {
+        let mut failure = None;
+        for part in split_by_size(items, |(_, record)| record.bytes()) {
+            let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
+            let placed = match failure.clone() {
+                Some(failure) => vec![failure; records.len()],
+                None => store(shard, (topic, key), records, terms.hops).await,
+            };
+            failure = placed
+                .iter()
+                .find(|one| matches!(one, ProducedRecordOutcome::Refused(_)))
+                .cloned();
+            std::iter::zip(indexes, placed)
+                .for_each(|(index, one)| call.set_record_outcome(index, one));
+        }
+    });
+    join_all(each).await;
+}
+
+/// Retries until the owner has stored the records, waiting out a move's freeze and change of owner.
+async fn store(
+    shard: &Rc<Shard>,
+    (topic, key): (&Topic, PartitionKey),
+    mut records: Vec<Record>,
+    hops: u8,
+) -> Vec<ProducedRecordOutcome> {
+    let (until, mut meta) = (
+        mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS),
+        shard.ctx.meta.clone(),
+    );
+    loop {
+        let state = meta.borrow_and_update().clone();
+        let owner = state
+            .assignment(key)
+            .and_then(|now| state.members.get(&now.owner));
+        let attempt = match owner {
+            None => refused(faults::partition_topic_deleted(key), records.len()),
+            Some(owner) if owner.id == shard.ctx.id => append(shard, key, records).await,
+            Some(owner) if !state.is_alive(&owner.id) => {
+                refused(owner_is_dead(topic, key, owner), records.len())
+            }
+            Some(owner) if hops < FORWARDED_HOPS => {
+                forward(shard, (topic, key), owner, records).await
+            }
+            // The forwarding node has learnt before this one that this node is the new owner.
+            Some(_) if shard.is_handoff_target(&state, key) => {
+                Attempt::Again(records, faults::log_still_opening(key))
+            }
+            Some(_) => refused(faults::not_owner(&state, key), records.len()),
+        };
+        match attempt {
+            Attempt::Over(placed) => return placed,
+            Attempt::Again(left, fault)
+                if mono_ms() >= until
+                    || shard.ctx.closing.load(std::sync::atomic::Ordering::Relaxed) =>
+            {
+                return vec![ProducedRecordOutcome::Refused(fault.into()); left.len()];
+            }
+            Attempt::Again(left, _) => records = left,
+        }
+        select(
+            pin!(meta.changed()),
+            pin!(sleep_ms(ORDERED_PRODUCE_RETRY_MS)),
+        )
+        .await;
+    }
+}
+
+async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> Attempt {
+    let count = records.len();
+    match append_to_local_partition(shard, key, records.into()).await {
+        Ok(appended) => Attempt::Over(
+            (0..count)
+                .map(|n| ProducedRecordOutcome::from_append(key.partition, &appended, n))
+                .collect(),
+        ),
+        // Records with an unknown outcome are returned too, but only their producer may decide to retry them.
+        Err(AppendFailure {
+            fault,
+            records: Some(records),
+        }) if fault.code != ErrorCode::UnknownOutcome => Attempt::Again(records, *fault),
+        Err(failure) => refused(*failure.fault, count),
+    }
+}
+
+async fn forward(
+    shard: &Shard,
+    (topic, key): (&Topic, PartitionKey),
+    owner: &Member,
+    records: Vec<Record>,
+) -> Attempt {
+    let request = peers::ForwardedProduce {
+        topic: topic.name.as_str(),
+        named: Some(key.partition),
+        records: &records,
+        hops: FORWARDED_HOPS,
+    };
+    let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    let has_moved = |one: &ProducedRecordOutcome| matches!(one, ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
+    match peers::forward_produce(&shard.pool, owner, request, deadline).await {
+        Ok(placed) if placed.len() != records.len() => refused(
+            faults::internal("forwarding", "not one outcome a record"),
+            records.len(),
+        ),
+        Ok(placed) if placed.iter().all(has_moved) => {
+            Attempt::Again(records, faults::log_still_opening(key))
+        }
+        Ok(placed) => Attempt::Over(placed),
+        Err(error) if error_proves_nothing_stored(&error) => {
+            Attempt::Again(records, error.into_fault())
+        }
+        Err(WireError::Fault(fault)) => refused(fault, records.len()),
+        Err(error) => refused(
+            faults::forward_outcome_unknown(&owner.addr, &error),
+            records.len(),
+        ),
+    }
+}
+
+fn owner_is_dead(topic: &Topic, key: PartitionKey, owner: &Member) -> WireFault {
+    let message = format!(
+        "{} is ordered, and {}, the owner of its partition {}, is dead",
+        topic.name, owner.id, key.partition
+    );
+    WireFault {
+        message,
+        ..refusal::refusal_to_wire_fault(&Refusal::OwnerDead)
+    }
+    .hint("produce it again when that node is back; no other may take it")
+}

@@ -1,0 +1,217 @@
+//! The path of a produce: check, gather, route, push, wait, reroute. A record goes to its partition if that is open on this
+//! node, else to another open partition of the topic or to this shard's ingress WAL.
+//!
+//! Invariants: a call ends only after its group commits are durable, and neither waits nor fails
+//! because of a move; a record is rerouted if it was refused before any write, or if its partition
+//! changed owner before the ack; a write with an unknown outcome is reported as unknown. Once a call is admitted, tasks
+//! carry its records, so a client that disconnects never splits it. A task runs at once up to its first wait, which keeps
+//! the order of frames.
+
+use super::admission::{RecordValidator, check_topic_accepts_produce};
+use super::append::append_to_local_partition;
+use super::call::{PendingProduce, ProduceCallMetrics, ProduceResourceGuards, ValidatedRecords};
+use super::frames::{LogFrameBuilder, PendingLogFrame};
+use super::request::{ParsedProduceRequest, ProduceCallOptions};
+use super::steps::ProduceBatcher;
+use super::{ingress, ordered, relay, routing};
+use crate::Shard;
+use crate::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
+use crate::placed::ProducedRecordOutcome;
+use futures::future::OptionFuture;
+use narad_base::messages::AppendFailure;
+use narad_base::task;
+use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
+use narad_core::meta::Topic;
+use narad_core::record::Sender;
+use narad_core::routing::RecordDestination;
+use narad_storage::{Record, WalEntry};
+use narad_wire::error::WireFault;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Stores the records of a call, and returns one outcome for each.
+pub async fn validate_and_store_records(
+    shard: &Rc<Shard>,
+    request: ParsedProduceRequest,
+    reservation: ProduceResourceGuards,
+) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
+    let began = Instant::now();
+    let topic = shard
+        .resolve_topic(&request.topic, request.terms.named)
+        .await?;
+    check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.terms)?;
+    let checks = RecordValidator::for_request(shard, &request).await;
+    let (id, count) = (topic.id, request.sizes.len());
+    let metered = ProduceCallMetrics {
+        shard: shard.clone(),
+        began,
+        sizes: request.sizes,
+        _reservation: reservation,
+    };
+    let (call, outcomes) = PendingProduce::begin(topic, request.terms, count, Some(metered));
+    if call.topic.settings.ordered {
+        let work = ordered::produce_to_ordered_topic(
+            shard.clone(),
+            call,
+            request.records.into_vec(),
+            checks,
+        );
+        task::spawn("an ordered produce", work);
+    } else if let Some(step) = steps(shard, id).add_call(
+        checks.filter_valid_records(call, request.records),
+        request.scatters,
+    ) {
+        let shard = shard.clone();
+        task::spawn("a step of produces", async move {
+            place(&shard, id, step.await, &[]);
+        });
+    }
+    Ok(outcomes.await)
+}
+
+/// Stores records that the cluster accepted earlier, so the topic's limits do not apply. Returns one outcome for
+/// each.
+pub(crate) async fn store_accepted_records(
+    shard: &Rc<Shard>,
+    topic: &Arc<Topic>,
+    records: Vec<Record>,
+) -> Vec<ProducedRecordOutcome> {
+    let terms = ProduceCallOptions {
+        named: None,
+        hops: 0,
+        sender: Sender::Forwarder,
+    };
+    let (call, outcomes) = PendingProduce::begin(topic.clone(), terms, records.len(), None);
+    let admitted = ValidatedRecords {
+        call,
+        batch: records.into(),
+        indexes: None,
+    };
+    place(shard, topic.id, vec![admitted], &[]);
+    outcomes.await
+}
+
+fn steps(shard: &Shard, topic: TopicId) -> Rc<ProduceBatcher> {
+    shard
+        .produce
+        .steps
+        .borrow_mut()
+        .entry(topic)
+        .or_default()
+        .clone()
+}
+
+/// Routes a batch of produce calls and starts their writes. The partitions in `closed` have refused these records
+/// already.
+fn place(
+    shard: &Rc<Shard>,
+    topic: TopicId,
+    mut calls: Vec<ValidatedRecords>,
+    closed: &[PartitionIndex],
+) {
+    let (state, is_alone) = (shard.applied_metadata(), calls.len() == 1);
+    let (mut frames, mut routes) = (LogFrameBuilder::default(), Vec::new());
+    for admitted in &mut calls {
+        routing::route_records_to_partitions(shard, &state, admitted, closed, &mut routes);
+        let ValidatedRecords {
+            call,
+            batch,
+            indexes,
+        } = admitted;
+        if let [
+            first @ Some(RecordDestination::Append(partition)),
+            rest @ ..,
+        ] = &routes[..]
+            && (is_alone || batch.bytes() >= FRAME_MERGE_LIMIT_BYTES)
+            && batch.bytes() <= APPEND_SPLIT_BYTES
+            && indexes.is_none()
+            && rest.iter().all(|route| route == first)
+        {
+            frames.add_batch_as_frame(*partition, call, std::mem::take(batch));
+            continue;
+        }
+        let mut for_wal = Vec::new();
+        for (nth, (record, route)) in batch.iter().zip(&routes).enumerate() {
+            let index = indexes.as_ref().map_or(nth, |indexes| indexes[nth]);
+            match *route {
+                Some(RecordDestination::Append(partition)) => {
+                    frames.add_record(partition, (call, index), record, batch.has_ids())
+                }
+                Some(RecordDestination::Wal { partition, pinned }) => {
+                    let record = record.to_record();
+                    for_wal.push((
+                        index,
+                        WalEntry {
+                            topic,
+                            partition,
+                            pinned,
+                            record,
+                        },
+                    ));
+                }
+                // Routing has refused the record.
+                Some(RecordDestination::UnknownPartition { .. }) | None => {}
+            }
+        }
+        if batch.has_ids() {
+            for_wal = relay::relay_dedup_records(shard, call, for_wal);
+        }
+        if !for_wal.is_empty() {
+            task::spawn(
+                "accepting records",
+                ingress::write_to_wal_or_forward(shard.clone(), call.clone(), for_wal),
+            );
+        }
+    }
+    for frame in frames.finish() {
+        task::spawn(
+            "an append",
+            push(shard.clone(), topic, frame, closed.to_vec()),
+        );
+    }
+}
+
+/// Appends a frame and reports the outcome to its produce calls, or reroutes its records.
+async fn push(
+    shard: Rc<Shard>,
+    topic: TopicId,
+    frame: PendingLogFrame,
+    mut closed: Vec<PartitionIndex>,
+) {
+    let (partition, callers) = (frame.partition, frame.callers);
+    let key = PartitionKey { topic, partition };
+    let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
+    let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch));
+    match steps(&shard, key.topic).track_in_flight(append).await {
+        Ok(appended) => {
+            for (nth, (call, index)) in callers.iter().enumerate() {
+                call.set_record_outcome(
+                    index,
+                    ProducedRecordOutcome::from_append(key.partition, &appended, nth),
+                );
+            }
+        }
+        Err(AppendFailure {
+            fault,
+            records: None,
+        }) => {
+            for (call, index) in callers.iter() {
+                call.set_record_outcome(index, ProducedRecordOutcome::Refused(fault.clone()));
+            }
+        }
+        Err(AppendFailure {
+            fault,
+            records: Some(records),
+        }) => {
+            tracing::debug!(%key, %fault, "a batch goes elsewhere");
+            shard
+                .ctx
+                .metrics
+                .rerouted_records
+                .inc_by(records.len() as u64);
+            closed.push(key.partition);
+            place(&shard, key.topic, callers.split_by_call(&records), &closed);
+        }
+    }
+}

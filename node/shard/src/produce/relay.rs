@@ -1,0 +1,229 @@
+//! Takes records with dedup ids straight to their owner on another node, so that their producer learns of duplicates.
+//!
+//! Invariants: records that the owner does not take promptly go into the ingress WAL, with the same time of
+//! acceptance. With `dedup_until_done`, records that the owner may have stored never do, since their job could finish
+//! before the second copy arrives. Nothing is sent to a node while one of its answers is overdue.
+
+use super::append::{append_to_local_partition, split_by_size};
+use super::call::PendingProduce;
+use super::ingress;
+use crate::limits::{
+    PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, RELAY_TO_OWNER_TIMEOUT_MS,
+    WAL_DRAIN_BEFORE_RELAY_MS,
+};
+use crate::partition::dedup::DEDUP_MEMORY_FULL_DETAIL;
+use crate::placed::ProducedRecordOutcome;
+use crate::{Shard, peers, sleep_ms};
+use futures::future::{Either, select};
+use narad_base::clock::mono_ms;
+use narad_base::messages::AppendedOffsets;
+use narad_base::{faults, task};
+use narad_core::features::Feature;
+use narad_core::ids::PartitionKey;
+use narad_core::meta::Member;
+use narad_storage::{Batch, WalEntry};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Records for the ingress WAL, each with its index in its call.
+type Entries = Vec<(usize, WalEntry)>;
+
+/// Starts sending a produce call's records with dedup ids straight to their owners, and returns the entries that are
+/// left for the WAL. One task takes a partition's records, with or without ids, so that they keep their order.
+pub(super) fn relay_dedup_records(
+    shard: &Rc<Shard>,
+    call: &Rc<PendingProduce>,
+    entries: Entries,
+) -> Entries {
+    if entries.is_empty()
+        || !shard
+            .applied_metadata()
+            .all_members_support(Feature::JobControl)
+    {
+        return entries;
+    }
+    let (mut groups, mut left) = (BTreeMap::<_, Entries>::new(), Vec::new());
+    for entry in entries {
+        groups.entry(entry.1.partition).or_default().push(entry);
+    }
+    for (partition, group) in groups {
+        let key = PartitionKey {
+            topic: call.topic.id,
+            partition,
+        };
+        match group.iter().any(has_id) && shard.prompt_owner(key).is_some() {
+            true => task::spawn("a relay", relay(shard.clone(), call.clone(), key, group)),
+            false => left.extend(group),
+        }
+    }
+    left
+}
+
+fn has_id((_, entry): &(usize, WalEntry)) -> bool {
+    entry.record.extras.as_ref().has_dedup_id()
+}
+
+/// Splits entries into batches in which all records have dedup ids, or none.
+fn split_by_ids(entries: Entries) -> impl Iterator<Item = Entries> {
+    let mut runs: Vec<Entries> = Vec::new();
+    for entry in entries {
+        match runs.last_mut() {
+            Some(run) if has_id(&run[0]) == has_id(&entry) => run.push(entry),
+            _ => runs.push(vec![entry]),
+        }
+    }
+    runs.into_iter()
+        .flat_map(|run| split_by_size(run, |(_, entry)| entry.record.bytes()))
+}
+
+async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, entries: Entries) {
+    shard
+        .wait_for_wal_dispatch(key.topic, Some(key.partition), WAL_DRAIN_BEFORE_RELAY_MS)
+        .await;
+    let (mut parts, until) = (
+        split_by_ids(entries).peekable(),
+        mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS),
+    );
+    while let Some(part) = parts.next() {
+        if !has_id(&part[0]) {
+            // Records without dedup ids are never relayed: after a timeout, the owner could not tell their second
+            // copy, sent from the WAL, from a new record.
+            ingress::write_to_wal_or_forward(shard.clone(), call.clone(), part).await;
+            let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
+            if left_ms > 0
+                && shard
+                    .wait_for_wal_dispatch(key.topic, Some(key.partition), left_ms)
+                    .await
+            {
+                continue;
+            }
+            return ingress::write_to_wal_or_forward(shard, call, parts.flatten().collect()).await;
+        }
+        let batch = part
+            .iter()
+            .map(|(_, entry)| entry.record.as_ref())
+            .collect();
+        let is_until_done = call.topic.settings.dedup_until_done;
+        let Some(answer) = shard.ask_owner(key, batch, is_until_done).await else {
+            let rest = part.into_iter().chain(parts.flatten()).collect();
+            return ingress::write_to_wal_or_forward(shard, call, rest).await;
+        };
+        for (nth, (index, _)) in part.iter().enumerate() {
+            match &answer {
+                Ok(appended) => call.set_record_outcome(
+                    *index,
+                    ProducedRecordOutcome::from_append(key.partition, appended, nth),
+                ),
+                Err(fault) => call.refuse_record(*index, fault.clone()),
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// The partition's owner, if that is another node which is likely to answer at once.
+    fn prompt_owner(&self, key: PartitionKey) -> Option<Arc<Member>> {
+        let state = self.applied_metadata();
+        let now = state.assignment(key)?;
+        let is_prompt = now.owner != self.ctx.id
+            && state.is_alive(&now.owner)
+            && now.target.as_ref().is_none_or(|to| to.handoff.is_none())
+            && !self.produce.overdue.borrow().contains(&now.owner);
+        state.members.get(&now.owner).filter(|_| is_prompt).cloned()
+    }
+
+    /// Relays a batch to the partition's owner. Returns `None` if the records should go to the ingress WAL instead.
+    async fn ask_owner(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        batch: Batch,
+        is_until_done: bool,
+    ) -> Option<Result<AppendedOffsets, WireFault>> {
+        let (owner, deadline) = (
+            self.prompt_owner(key)?,
+            Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
+        );
+        let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
+        if is_until_done {
+            // Ping first: once the records are sent to an unresponsive owner, they cannot fall back to the WAL.
+            let (pool, to) = (self.pool.clone(), owner.clone());
+            let ping = async move { peers::ping(&pool, &to, deadline).await };
+            self.answer_within(wait_ms, &owner, ping).await.ok()?;
+            wait_ms = PEER_CALL_TIMEOUT_MS;
+        }
+        let (pool, to) = (self.pool.clone(), owner.clone());
+        let sent =
+            async move { peers::relay_records_to_owner(&pool, &to, key, &batch, deadline).await };
+        match self.answer_within(wait_ms, &owner, sent).await {
+            Ok((slots, is_full)) => {
+                self.note_owners_delay_limit(key, &owner, is_full);
+                self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
+                Some(Ok(AppendedOffsets::Each(slots)))
+            }
+            Err(WireError::Fault(fault)) if fault.detail == DEDUP_MEMORY_FULL_DETAIL => {
+                Some(Err(fault))
+            }
+            Err(error) if is_until_done && error.outcome_unknown() => {
+                Some(Err(faults::forward_outcome_unknown(&owner.addr, &error)))
+            }
+            Err(_) => None,
+        }
+    }
+
+    /// Waits up to `wait_ms` for a call. On timeout, its node is marked overdue until the call ends.
+    async fn answer_within<T>(
+        self: &Rc<Self>,
+        wait_ms: u64,
+        node: &Member,
+        call: impl Future<Output = Result<T, WireError>> + 'static,
+    ) -> Result<T, WireError> {
+        let late = match select(Box::pin(call), pin!(sleep_ms(wait_ms))).await {
+            Either::Left((answer, _)) => return answer,
+            Either::Right(((), late)) => late,
+        };
+        let (shard, node) = (self.clone(), node.id.clone());
+        if self.produce.overdue.borrow_mut().insert(node.clone()) {
+            task::spawn("an overdue relay", async move {
+                let _ = late.await;
+                shard.produce.overdue.borrow_mut().remove(&node);
+            });
+        }
+        Err(WireError::timeout(Duration::from_millis(wait_ms)))
+    }
+
+    /// Appends what another node has relayed. The error is `unknownOutcome` if the records may be stored.
+    pub async fn append_relayed(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        batch: Batch,
+    ) -> Result<AppendedOffsets, WireFault> {
+        if self.ctx.closing.load(Ordering::Relaxed) {
+            return Err(faults::shutting_down());
+        }
+        let _producing = self.produce.producing.clone();
+        let is_moving = self
+            .applied_metadata()
+            .assignment(key)
+            .is_some_and(|now| now.target.is_some());
+        if is_moving && self.ctx.steered.steering_for_new_record(key).is_some() {
+            return Err(faults::node_overloaded("the tail of a moving partition"));
+        }
+        append_to_local_partition(self, key, batch)
+            .await
+            .map_err(|mut failure| {
+                let is_cut_short = matches!(
+                    failure.fault.code,
+                    ErrorCode::Closed | ErrorCode::ShuttingDown
+                );
+                if is_cut_short && failure.records.is_none() {
+                    failure.fault.code = ErrorCode::UnknownOutcome;
+                }
+                *failure.fault
+            })
+    }
+}

@@ -1,0 +1,102 @@
+//! A produce request, parsed and copied out of its network message.
+
+use crate::limits::RECORD_MEMORY_OVERHEAD_BYTES;
+use narad_base::clock::wall_ms;
+use narad_base::faults::check_size_limit;
+use narad_core::ids::{PartitionIndex, WallMs};
+use narad_core::record::{Fields, Sender};
+use narad_storage::{Batch, Record, RecordRef};
+use narad_wire::error::WireFault;
+use narad_wire::limits::BATCH_MAX_BYTES;
+
+pub(super) enum ProduceRecords {
+    /// Records that are stored as they are, unless they break a limit of their topic.
+    Encoded(Batch),
+    /// Records whose headers, delays or dedup ids still have to be validated and completed.
+    Unchecked(Vec<Record>),
+}
+
+impl ProduceRecords {
+    pub(super) fn into_vec(self) -> Vec<Record> {
+        match self {
+            Self::Encoded(batch) => batch.to_records(),
+            Self::Unchecked(records) => records,
+        }
+    }
+}
+
+/// The options that apply to all records of a produce call.
+#[derive(Clone, Copy)]
+pub struct ProduceCallOptions {
+    /// The partition that the client named.
+    pub named: Option<PartitionIndex>,
+    /// The number of nodes that have forwarded the records.
+    pub hops: u8,
+    pub sender: Sender,
+}
+
+/// The records of a produce call, and where they are to go.
+pub struct ParsedProduceRequest {
+    pub topic: String,
+    pub terms: ProduceCallOptions,
+    /// The memory that the produce call takes until it is answered.
+    pub cost_bytes: u64,
+    pub(super) records: ProduceRecords,
+    pub(super) sizes: Vec<usize>,
+    pub(super) has_extras: bool,
+    /// Whether the records' keys may spread them over many partitions.
+    pub(super) scatters: bool,
+    pub(super) arrived: WallMs,
+}
+
+impl ParsedProduceRequest {
+    /// Checks a produced batch's size in bytes, and timestamps the records that have no time. The caller has limited
+    /// their number.
+    pub fn new(
+        topic: String,
+        mut records: Vec<RecordRef<'_>>,
+        named: Option<PartitionIndex>,
+        hops: u8,
+    ) -> Result<Self, WireFault> {
+        let (count, arrived, sender) = (records.len(), wall_ms(), Sender::Producer);
+        let (mut bytes, mut has_keys, mut has_extras, mut is_simple) = (0usize, false, false, true);
+        for record in &mut records {
+            bytes = bytes.saturating_add(record.bytes());
+            check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+            has_keys |= record.key.is_some();
+            if record.time == WallMs(0) {
+                record.time = arrived;
+            }
+            if !record.extras.is_empty() {
+                has_extras = true;
+                is_simple &= record.extras.fields() == Fields::default()
+                    && record.extras.check(sender).is_ok();
+            }
+        }
+        let scatters = is_simple && has_keys && count > 1 && named.is_none();
+        let filled = |mut batch: Batch| {
+            records.iter().for_each(|record| batch.push(*record));
+            ProduceRecords::Encoded(batch)
+        };
+        Ok(Self {
+            topic,
+            terms: ProduceCallOptions {
+                named,
+                hops,
+                sender,
+            },
+            cost_bytes: (bytes + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES) as u64,
+            records: match is_simple {
+                true if scatters => filled(Batch::unaligned(count, bytes)),
+                true => filled(Batch::with_capacity(count, bytes)),
+                false => {
+                    ProduceRecords::Unchecked(records.iter().map(RecordRef::to_record).collect())
+                }
+            },
+            sizes: records.iter().map(RecordRef::bytes).collect(),
+            has_extras,
+            scatters,
+            arrived,
+        })
+    }
+}

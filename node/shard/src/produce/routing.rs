@@ -1,0 +1,164 @@
+//! Chooses a partition or the ingress WAL for each record: the I/O layer around [`narad_core::routing`].
+
+use super::call::ValidatedRecords;
+use crate::Shard;
+use crate::limits::PRODUCE_REROUTES_MAX;
+use narad_core::ids::{PartitionIndex, PartitionKey, TopicId, WallMs};
+use narad_core::meta::{MetaState, Topic};
+use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, partition_for_key};
+use narad_storage::RecordRef;
+
+/// Fills `routes` with one route for each record, around the partitions in `closed`. A record that is refused gets none.
+pub(super) fn route_records_to_partitions(
+    shard: &Shard,
+    state: &MetaState,
+    ValidatedRecords {
+        call,
+        batch,
+        indexes,
+    }: &ValidatedRecords,
+    closed: &[PartitionIndex],
+    routes: &mut Vec<Option<RecordDestination>>,
+) {
+    // A partition's owner may have changed since the produce call began.
+    let topic = state.topics.get(&call.topic.id).unwrap_or(&call.topic);
+    let is_usable = |index| closed.len() < PRODUCE_REROUTES_MAX && !closed.contains(&index);
+    let route = |affinity: PartitionAffinity<'_>, bytes| {
+        shard.route_one(state, topic, affinity, bytes as u64, is_usable)
+    };
+    let unkeyed_bytes = || {
+        let unkeyed = batch.iter().filter(|record| record.key.is_none());
+        unkeyed.map(|record| record.bytes()).sum::<usize>()
+    };
+    let mut any = None;
+    let route_record = |record: RecordRef<'_>| {
+        // Such a record cannot be rerouted: another partition would know neither its dedup id nor its key's earlier
+        // records.
+        let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
+        let bound = is_bound.then(|| record.routing_key()).flatten();
+        match (
+            bound.map(|key| partition_for_key(key, topic.partitions.len() as u32)),
+            record.key,
+        ) {
+            (Some(home), _) => route(PartitionAffinity::Pinned(home), 0),
+            (None, Some(key)) => route(PartitionAffinity::Keyed(key), 0),
+            (None, None) => {
+                *any.get_or_insert_with(|| route(PartitionAffinity::Any, unkeyed_bytes()))
+            }
+        }
+    };
+    routes.clear();
+    match call.terms.named {
+        Some(named) => routes.resize(
+            batch.len(),
+            Some(route(PartitionAffinity::Pinned(named), 0)),
+        ),
+        None if batch.has_keys() || batch.has_ids() => {
+            routes.extend(batch.iter().map(route_record).map(Some))
+        }
+        None => routes.resize(
+            batch.len(),
+            Some(route(PartitionAffinity::Any, batch.bytes())),
+        ),
+    }
+    if batch.last_due() == WallMs(0) {
+        return;
+    }
+    for (nth, (record, route)) in batch.iter().zip(routes).enumerate() {
+        if let Some(RecordDestination::Append(partition) | RecordDestination::Wal { partition, .. }) =
+            *route
+            && let key = (PartitionKey {
+                topic: topic.id,
+                partition,
+            })
+            && let Err(fault) = shard.check_delayed_record_capacity(key, record, call.terms.hops)
+        {
+            call.refuse_record(indexes.as_ref().map_or(nth, |indexes| indexes[nth]), fault);
+            *route = None;
+        }
+    }
+}
+
+impl Shard {
+    /// Advances a topic's sticky partition for records without a key. Called for each new producer, since producers
+    /// that send little would otherwise fill one partition for a long time.
+    pub fn rotate_sticky_partition(&self, name: &str) {
+        if let Some(topic) = self.ctx.applied_metadata().names.get(name)
+            && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)
+        {
+            sticky.force_rotation();
+        }
+    }
+
+    /// Lets other shards fill this shard's partitions of the topic again, because a producer has moved away.
+    pub fn note_producer_left(&self, topic: TopicId) {
+        if let Some(rotation) = self.ctx.lock_keyless_rotations().get_mut(&topic) {
+            rotation.note_producer_left(self.index);
+        }
+    }
+
+    /// Lets a producer that has followed a partition to this shard go on filling it.
+    pub fn note_producer_arrived(&self, key: PartitionKey) {
+        if self.hashes_to_this_shard(key) {
+            let mut sticky = self.produce.sticky.borrow_mut();
+            sticky.entry(key.topic).or_default().stick_to(key.partition);
+        }
+    }
+
+    /// Routes one record, or a batch of `bytes` without keys. Only `usable` partitions are appended
+    /// to.
+    fn route_one(
+        &self,
+        state: &MetaState,
+        topic: &Topic,
+        affinity: PartitionAffinity<'_>,
+        bytes: u64,
+        usable: impl Fn(PartitionIndex) -> bool,
+    ) -> RecordDestination {
+        let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
+        let shards = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
+        let context = RouteContext {
+            state,
+            topic,
+            node: &self.ctx.id,
+            shard: self.index,
+            shards,
+            take_turn: &|open| {
+                let mut turns = self.ctx.lock_keyless_rotations();
+                turns
+                    .entry(topic.id)
+                    .or_default()
+                    .next_partition(self.index, shards, open)
+            },
+            open: &|index| {
+                usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
+            },
+        };
+        // Only a moving partition can have its writes diverted, so other partitions skip that table's lock.
+        let steered = |partition| {
+            target(partition).and_then(|_| {
+                let key = PartitionKey {
+                    topic: topic.id,
+                    partition,
+                };
+                match affinity {
+                    PartitionAffinity::Any => self.ctx.steered.steering_for_new_record(key),
+                    PartitionAffinity::Keyed(_) | PartitionAffinity::Pinned(_) => {
+                        self.ctx.steered.steering_for_partition(key)
+                    }
+                }
+            })
+        };
+        context.route_avoiding_steered(
+            steered,
+            || self.wal().has_spare_room(bytes),
+            affinity,
+            bytes,
+            self.produce
+                .sticky
+                .borrow_mut()
+                .entry(topic.id)
+                .or_default(),
+        )
+    }
+}

@@ -1,0 +1,289 @@
+//! Opens, recovers and closes the ingress WALs of one shard, each with its dispatcher.
+//!
+//! Invariants: WALs left behind by a run with more shards are adopted; a WAL that a disk error has
+//! stopped takes no records until it is recovered, which happens while the node runs; a WAL is
+//! never open twice.
+
+use crate::limits::WAL_RECOVERY_INTERVAL_MS;
+use crate::produce::dispatcher::IngressWalDispatcher;
+use crate::{Shard, ShardError};
+use narad_base::context::NodeContext;
+use narad_core::defaults::WAL_DISK_MAX_PERCENT;
+use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
+use narad_storage::{StorageError, Wal, WalOptions};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The tasks that drain a shard's ingress WALs: first for its own WAL, then for those adopted from shards that no
+/// longer exist.
+pub struct IngressWalDispatchers {
+    all: Vec<RefCell<RunningDispatcher>>,
+    options: WalOptions,
+    reroutes: Cell<u64>,
+}
+
+/// The dispatcher of one WAL, and its tasks while they run.
+struct RunningDispatcher {
+    dispatcher: Rc<IngressWalDispatcher>,
+    tasks: Vec<glommio::Task<()>>,
+    /// Recovers the WAL after a disk error.
+    supervisor: Option<glommio::Task<()>>,
+}
+
+fn wal_dir(root: &Path, index: u32) -> PathBuf {
+    root.join("shards").join(index.to_string()).join("wal")
+}
+
+/// The size cap of one WAL: the node's cap divided among its shards.
+fn cap_bytes(ctx: &NodeContext) -> u64 {
+    let whole = ctx.config.storage.wal_cap_bytes.unwrap_or_else(|| {
+        match nix::sys::statvfs::statvfs(&ctx.config.data_dir) {
+            Ok(disk) => {
+                let bytes = disk.blocks() * disk.fragment_size();
+                bytes / 100 * WAL_DISK_MAX_PERCENT
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the size of the disk is not known; the ingress WAL gets the default cap");
+                WalOptions::default().cap_bytes
+            }
+        }
+    });
+    whole / u64::from(ctx.config.shards.max(1))
+}
+
+/// Indexes of shards that no longer exist and left a WAL that this shard adopts.
+fn orphans(root: &Path, shards: u32, index: ShardIndex) -> Result<Vec<u32>, ShardError> {
+    let path = root.join("shards");
+    let listing = match std::fs::read_dir(&path) {
+        Ok(listing) => listing,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => {
+            return Err(ShardError::Directory {
+                path,
+                message: error.to_string(),
+            });
+        }
+    };
+    let mut found: Vec<u32> = listing
+        .filter_map(Result::ok)
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter(|old| *old >= shards && old % shards == index.0)
+        .filter(|old| wal_dir(root, *old).exists())
+        .collect();
+    found.sort_unstable();
+    Ok(found)
+}
+
+impl IngressWalDispatchers {
+    /// Opens the shard's own WAL and the WALs that it adopts.
+    pub async fn open(ctx: &Arc<NodeContext>, index: ShardIndex) -> Result<Self, ShardError> {
+        let root = &ctx.config.data_dir;
+        let mut options = WalOptions {
+            cap_bytes: cap_bytes(ctx),
+            ..WalOptions::default()
+        };
+        options.log.max_record_bytes = narad_core::defaults::STORED_RECORD_MAX_BYTES;
+        let mut indexes = vec![index.0];
+        indexes.extend(orphans(root, ctx.config.shards.max(1), index)?);
+        let mut all = Vec::new();
+        for (n, of) in indexes.into_iter().enumerate() {
+            let dir = wal_dir(root, of);
+            let wal = open_wal(&dir, &options).await?;
+            let pending = wal.pending();
+            if n > 0 {
+                tracing::info!(shard = %index, of, records = pending.records, "the WAL of a shard that is gone is adopted");
+            } else {
+                tracing::info!(shard = %index, records = pending.records, cap_bytes = options.cap_bytes, "ingress WAL opened");
+            }
+            all.push(RefCell::new(RunningDispatcher::new(wal)));
+        }
+        Ok(Self {
+            all,
+            options,
+            reroutes: Cell::new(0),
+        })
+    }
+
+    /// Starts each WAL's dispatcher and supervisor.
+    pub fn start(&self, shard: &Rc<Shard>) {
+        for at in 0..self.all.len() {
+            self.all[at].borrow_mut().start(shard);
+            let shard = shard.clone();
+            let supervisor =
+                glommio::spawn_local(async move { shard.dispatchers.supervise(at, &shard).await });
+            self.all[at].borrow_mut().supervisor = Some(supervisor);
+        }
+    }
+
+    /// Reopens a WAL whenever a disk error has stopped it.
+    async fn supervise(&self, at: usize, shard: &Rc<Shard>) {
+        let mut logged_reason = String::new();
+        loop {
+            glommio::timer::sleep(Duration::from_millis(WAL_RECOVERY_INTERVAL_MS)).await;
+            let dispatcher = self.all[at].borrow().dispatcher.clone();
+            let Some(reason) = dispatcher.wal.failed() else {
+                continue;
+            };
+            if logged_reason != reason {
+                tracing::error!(dir = %dispatcher.wal.dir().display(), reason, "an ingress WAL has stopped; it is recovered from the disk");
+            }
+            match self.reopen(at, shard, &dispatcher).await {
+                Ok(()) => logged_reason.clear(),
+                Err(error) => {
+                    let error = error.to_string();
+                    if logged_reason == reason {
+                        tracing::debug!(error, "the ingress WAL cannot be recovered yet");
+                    } else {
+                        tracing::error!(
+                            error,
+                            "the ingress WAL cannot be recovered yet: free the disk or replace it; tried again"
+                        );
+                    }
+                    logged_reason = reason;
+                }
+            }
+        }
+    }
+
+    /// Recovers the WAL from the disk and replaces its dispatcher. Records that the old dispatcher
+    /// sent but did not checkpoint are sent again, and their owners drop the duplicates.
+    async fn reopen(
+        &self,
+        at: usize,
+        shard: &Rc<Shard>,
+        old: &Rc<IngressWalDispatcher>,
+    ) -> Result<(), StorageError> {
+        let tasks = std::mem::take(&mut self.all[at].borrow_mut().tasks);
+        for task in tasks {
+            task.cancel().await;
+        }
+        // Closing waits for writes in flight. Its error is expected, since the WAL has failed.
+        if let Err(error) = old.wal.clone().close().await {
+            tracing::debug!(%error, "the stopped WAL did not close cleanly");
+        }
+        let wal = open_wal(&old.wal.dir(), &self.options).await?;
+        tracing::warn!(dir = %wal.dir().display(), records = wal.pending().records, "the ingress WAL is open again");
+        let mut running = self.all[at].borrow_mut();
+        running.dispatcher = IngressWalDispatcher::new(wal);
+        running.start(shard);
+        Ok(())
+    }
+
+    /// Stops the dispatchers and closes the WALs. Batches in flight are resent after the next start
+    /// and recognised as duplicates.
+    pub async fn close(&self) {
+        for running in &self.all {
+            // Stop the supervisor first, or it could restart the other tasks.
+            let supervisor = running.borrow_mut().supervisor.take();
+            if let Some(supervisor) = supervisor {
+                supervisor.cancel().await;
+            }
+            let (tasks, dispatcher) = {
+                let mut running = running.borrow_mut();
+                (
+                    std::mem::take(&mut running.tasks),
+                    running.dispatcher.clone(),
+                )
+            };
+            for task in tasks {
+                task.cancel().await;
+            }
+            if let Err(error) = dispatcher.wal.clone().close().await {
+                tracing::warn!(%error, "an ingress WAL did not close cleanly; it is recovered at the next start");
+            }
+        }
+    }
+
+    /// The current dispatcher of each ingress WAL. Recovery from a disk error replaces a dispatcher.
+    pub(crate) fn active_dispatchers(&self) -> Vec<Rc<IngressWalDispatcher>> {
+        self.all
+            .iter()
+            .map(|running| running.borrow().dispatcher.clone())
+            .collect()
+    }
+
+    /// The shard's own ingress WAL. Recovery from a disk error replaces it.
+    pub(crate) fn own_wal(&self) -> Wal {
+        self.all[0].borrow().dispatcher.wal.clone()
+    }
+
+    /// Reports that records from sequence `first` on, accepted at `at`, are durable in the shard's
+    /// own WAL.
+    pub(crate) fn record_wal_append(&self, first: WalSeq, at: MonoMs) {
+        self.all[0].borrow().dispatcher.record_wal_append(first, at);
+    }
+
+    /// Reports that rerouted records were appended to the shard's own WAL.
+    pub(crate) fn record_reroute(&self) {
+        self.reroutes.update(|count| count + 1);
+        self.all[0].borrow().dispatcher.notify_appended();
+    }
+
+    /// The number of reroutes into the shard's own WAL so far.
+    pub(crate) fn reroute_count(&self) -> u64 {
+        self.reroutes.get()
+    }
+
+    /// Wakes the dispatchers, because records may be waiting for a change of owner.
+    pub(crate) fn notify_metadata_changed(&self) {
+        for running in &self.all {
+            running.borrow().dispatcher.notify_metadata_changed();
+        }
+    }
+
+    /// Counts, for each dead node, the records in all WALs that wait for it and cannot be rerouted.
+    pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
+        let mut all = BTreeMap::new();
+        for running in &self.all {
+            for (owner, records) in running
+                .borrow()
+                .dispatcher
+                .records_waiting_for_dead_owners()
+            {
+                *all.entry(owner).or_default() += records;
+            }
+        }
+        all
+    }
+
+    /// Undispatched records in all WALs.
+    pub(crate) fn undispatched_record_count(&self) -> u64 {
+        let pending =
+            |running: &RefCell<RunningDispatcher>| running.borrow().dispatcher.wal.pending();
+        self.all
+            .iter()
+            .map(|running| pending(running).records)
+            .sum()
+    }
+}
+
+/// Opens a WAL and logs any damage.
+async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError> {
+    let (wal, recovery) = Wal::open(dir, options).await?;
+    if recovery.pending.lost > 0 || !recovery.report.damage.is_empty() {
+        tracing::error!(dir = %dir.display(), ?recovery, "the ingress WAL is damaged; narad verify lists what is lost");
+    }
+    Ok(wal)
+}
+
+impl RunningDispatcher {
+    fn new(wal: Wal) -> Self {
+        Self {
+            dispatcher: IngressWalDispatcher::new(wal),
+            tasks: Vec::new(),
+            supervisor: None,
+        }
+    }
+
+    fn start(&mut self, shard: &Rc<Shard>) {
+        let dispatcher = &self.dispatcher;
+        self.tasks = vec![
+            glommio::spawn_local(dispatcher.clone().run(shard.clone())),
+            glommio::spawn_local(dispatcher.clone().run_checkpoints()),
+        ];
+    }
+}

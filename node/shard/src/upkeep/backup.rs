@@ -1,0 +1,129 @@
+//! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
+
+use crate::Shard;
+use crate::partition::Partition;
+use narad_base::faults;
+use narad_base::messages::{BackupLogPin, ReplySender, SegmentFileList};
+use narad_core::ids::Offset;
+use narad_core::reclaim::partition_log_was_created;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+use tokio::sync::{mpsc, oneshot};
+
+pub(crate) fn backup_running_error() -> WireFault {
+    WireFault::new(ErrorCode::Busy, "the owner is making a backup")
+        .hint("the move begins when that is done")
+        .retry_after_ms(1_000)
+}
+
+/// A guard that keeps a shard's lease journal files in place while a backup copies them.
+struct JournalPin<'a>(&'a Shard);
+
+impl<'a> JournalPin<'a> {
+    fn new(shard: &'a Shard) -> Self {
+        shard.upkeep.journal_pins.update(|count| count + 1);
+        Self(shard)
+    }
+}
+
+impl Drop for JournalPin<'_> {
+    fn drop(&mut self) {
+        self.0.upkeep.journal_pins.update(|count| count - 1);
+    }
+}
+
+impl Shard {
+    /// Answers with a [`BackupLogPin`], and keeps the logs pinned until that is dropped.
+    pub(crate) async fn pin_logs_for_backup(
+        &self,
+        answer: ReplySender<Result<BackupLogPin, WireFault>>,
+    ) {
+        self.upkeep.backups.update(|count| count + 1);
+        self.run_hold(answer).await;
+        self.upkeep.backups.update(|count| count - 1);
+    }
+
+    /// Every partition with a log that this shard owns. Fails if one of them is not open.
+    fn owned_logs(&self) -> Result<Vec<Rc<Partition>>, WireFault> {
+        let state = self.ctx.applied_metadata();
+        state
+            .partitions_owned_by(&self.ctx.id)
+            .filter(|(key, now)| self.hashes_to_this_shard(*key) && partition_log_was_created(now))
+            .map(|(key, _)| self.get_open_partition(key))
+            .collect()
+    }
+
+    async fn run_hold(&self, answer: ReplySender<Result<BackupLogPin, WireFault>>) {
+        let partitions = match self.owned_logs() {
+            Ok(partitions) => partitions,
+            Err(fault) => return drop(answer.send(Err(fault))),
+        };
+        let mut pins: Vec<_> = partitions
+            .iter()
+            .map(|open| open.log.pin(open.log.start()))
+            .collect();
+        let mut journal_pin = Some(JournalPin::new(self));
+        for open in &partitions {
+            let saved = async {
+                self.save_leases(open, usize::MAX).await?;
+                // Also persist the log's start, which retention may have advanced and not written yet.
+                if open.log.start() > Offset(0) {
+                    open.log.persist_meta().await?;
+                }
+                Ok::<_, narad_storage::StorageError>(())
+            };
+            if let Err(error) = saved.await {
+                return drop(answer.send(Err(faults::internal("backup", error))));
+            }
+        }
+        let (dispatchers, mut locks) = (self.dispatchers.active_dispatchers(), Vec::new());
+        for dispatcher in &dispatchers {
+            locks.push(dispatcher.delete_lock.lock().await);
+        }
+        let dirs = partitions
+            .iter()
+            .map(|open| open.log.dir().to_owned())
+            .chain(dispatchers.iter().map(|one| one.wal.dir()))
+            .collect();
+        let ((list_files, mut asked), (wal_guard, wals_copied)) =
+            (mpsc::channel(1), oneshot::channel());
+        drop(answer.send(Ok(BackupLogPin {
+            dirs,
+            list_files,
+            wal_guard,
+        })));
+        let listings = async {
+            while let Some(answer) = asked.recv().await {
+                // A backup copies the lease journals before it lists the log segments.
+                journal_pin.take();
+                let same_wals = self
+                    .dispatchers
+                    .active_dispatchers()
+                    .iter()
+                    .zip(&dispatchers)
+                    .all(|(now, held)| Rc::ptr_eq(now, held));
+                let logs = if same_wals {
+                    self.owned_logs()
+                } else {
+                    Err(faults::wal_recovering("it failed during the backup"))
+                };
+                let _ = answer.send(logs.map(|logs| {
+                    pins.extend(logs.iter().map(|open| open.log.pin(open.log.start())));
+                    [
+                        dispatchers
+                            .iter()
+                            .flat_map(|one| one.wal.durable_files())
+                            .collect::<SegmentFileList>(),
+                        logs.iter()
+                            .flat_map(|open| open.log.durable_files())
+                            .collect(),
+                    ]
+                }));
+            }
+        };
+        futures::join!(listings, async {
+            let _ = wals_copied.await;
+            drop(locks);
+        });
+    }
+}

@@ -1,0 +1,344 @@
+//! Carries out an operator's commands on this shard's partitions of a topic.
+//!
+//! Invariants: a partition that is between two owners does nothing and is not listed in the outcome; a change is saved
+//! before its partition is listed. A partition that moves away before the save is not listed either: its records are
+//! counted, and the command continues at the next owner.
+
+use crate::Shard;
+use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
+use crate::partition::Partition;
+use futures::future::join_all;
+use futures::stream::{self, StreamExt};
+use narad_base::clock::mono_ms;
+use narad_base::context::NodeContext;
+use narad_base::messages::ShardAdminRequest;
+use narad_base::messages::commands::{
+    ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
+    RecordPosition,
+};
+use narad_base::{faults, names};
+use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_core::leases::{GiveBackError, JobState, OffsetRange};
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::JobAction;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// The error detail for a command on a record that is already finished.
+pub const JOB_FINISHED_ERROR_DETAIL: &str = "done_already";
+
+/// Runs an operator's command on this node's shards, and merges their outcomes.
+pub async fn run_on_all_shards(
+    ctx: &NodeContext,
+    order: &QueueCommandRequest,
+) -> Result<QueueCommandOutcome, WireFault> {
+    // Another shard's failure must not hide that a cancel has been carried out.
+    let shards = match order.what {
+        QueueCommand::Cancel { partition, .. } => {
+            let topic = order.topic;
+            std::slice::from_ref(ctx.shard_for_partition(PartitionKey { topic, partition }))
+        }
+        _ => &ctx.shards[..],
+    };
+    let asked = shards.iter().map(|shard| {
+        let order = order.clone();
+        shard.send_and_await_reply(|answer| ShardAdminRequest::Command { order, answer })
+    });
+    let mut all = QueueCommandOutcome::default();
+    for outcome in join_all(asked).await {
+        all.merge(outcome??);
+    }
+    Ok(all)
+}
+
+fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> WireFault {
+    let (what, hint) = match why {
+        GiveBackError::Done => ("is done already", "narad peek shows the unfinished records"),
+        GiveBackError::Due => ("waits for a consumer already", "nothing needs to be done"),
+        GiveBackError::Scheduled if partition.leases.borrow().policy().queue_delay_ms > Some(0) => {
+            (
+                "waits for its queue's DelaySeconds",
+                "lower that, which applies to all messages of the queue",
+            )
+        }
+        GiveBackError::Scheduled => (
+            "waits for the time that its producer gave",
+            "produce it again without a delay, and discard this one",
+        ),
+        GiveBackError::Exhausted => (
+            "has used up its deliveries",
+            "it goes to the dead-letter topic; redrive it from there",
+        ),
+    };
+    let place = names::partition_display_name(partition.key());
+    WireFault::new(
+        ErrorCode::Refused,
+        format!("record {offset} of {place} {what}"),
+    )
+    .hint(hint)
+    .detail(if matches!(why, GiveBackError::Done) {
+        JOB_FINISHED_ERROR_DETAIL
+    } else {
+        ""
+    })
+}
+
+impl Partition {
+    fn accepts_operator_commands(self: &Rc<Self>) -> bool {
+        self.may_consume() && self.leases.borrow().accepts_operator_commands()
+    }
+
+    /// Whether the partition has changed owner or been deleted, which closes its log here.
+    pub(super) fn has_moved_or_been_deleted(&self) -> bool {
+        let state = self.ctx.applied_metadata();
+        state
+            .assignment(self.key())
+            .is_none_or(|now| now.epoch != self.copy.epoch)
+    }
+}
+
+impl Shard {
+    pub(crate) async fn run_queue_command(
+        self: &Rc<Self>,
+        order: QueueCommandRequest,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let QueueCommandRequest {
+            topic,
+            applied,
+            what,
+        } = order;
+        if !self
+            .applied_within(COMMAND_METADATA_WAIT_MS, |state| state.applied >= applied)
+            .await
+        {
+            return Err(faults::node_starting("the latest metadata"));
+        }
+        let (mut partitions, mut outcome) = (
+            self.open_partitions_of_topic(topic),
+            QueueCommandOutcome::default(),
+        );
+        partitions.retain(Partition::accepts_operator_commands);
+        match what {
+            QueueCommand::Follow => {
+                for partition in &partitions {
+                    drop(partition.delivery.lock().await);
+                }
+            }
+            QueueCommand::Ingress { wait, ids_in } => {
+                outcome.records = self.count_undispatched(topic, ids_in, wait).await?
+            }
+            QueueCommand::Purge { ends } => return self.purge(partitions, &ends).await,
+            QueueCommand::Cancel {
+                partition,
+                key,
+                dedup_id,
+            } => {
+                let home = PartitionKey { topic, partition };
+                return self.cancel(home, key.as_deref(), &dedup_id).await;
+            }
+            QueueCommand::Consumers => outcome = self.holdings(topic, &partitions).await,
+            QueueCommand::Jobs {
+                state,
+                from,
+                last,
+                max,
+            } => {
+                let wanted = |one: &&Rc<Partition>| (from.0..=last).contains(&one.key().partition);
+                for partition in partitions.iter().filter(wanted) {
+                    let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
+                    partition.list_jobs(state, from, left, &mut outcome);
+                    glommio::yield_if_needed().await;
+                }
+            }
+            QueueCommand::Settle {
+                place: (index, offset),
+                action,
+                by,
+            } => {
+                partitions.retain(|one| one.key().partition == index);
+                if let Some(partition) = partitions.first() {
+                    return self.settle_job(partition, offset, action, &by).await;
+                }
+            }
+        }
+        outcome.partitions = partitions.iter().map(|one| one.key().partition).collect();
+        Ok(outcome)
+    }
+
+    async fn holdings(&self, topic: TopicId, partitions: &[Rc<Partition>]) -> QueueCommandOutcome {
+        let mut outcome = QueueCommandOutcome {
+            seen: self
+                .deliver
+                .consumers
+                .borrow()
+                .for_topic(topic, mono_ms())
+                .collect(),
+            ..QueueCommandOutcome::default()
+        };
+        for partition in partitions {
+            let now = mono_ms();
+            partition.expire_leases(now);
+            for job in partition.leases.borrow().list_leased_jobs(Offset(0), now) {
+                let oldest = (job.held_ms, (partition.key().partition, job.offset));
+                outcome.add_consumer_lease_summary(
+                    job.holder.unwrap_or_default(),
+                    ConsumerLeaseSummary { records: 1, oldest },
+                );
+            }
+            glommio::yield_if_needed().await;
+        }
+        outcome
+    }
+
+    async fn purge(
+        &self,
+        partitions: Vec<Rc<Partition>>,
+        ends: &BTreeMap<PartitionIndex, (Epoch, Offset)>,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let purges = stream::iter(partitions).map(async |partition| {
+            let index = partition.key().partition;
+            let (_, end) = ends
+                .get(&index)
+                .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
+            // Wait for dead letters in flight, which would otherwise arrive after the purge has returned.
+            let idle = partition.dead_lettering.lock().await;
+            let records = partition
+                .leases
+                .borrow_mut()
+                .purge(partition.log.hwm().min(*end))?;
+            drop(idle);
+            partition.on_lease_table_changed();
+            partition.update_delayed_backpressure();
+            let has_ids = partition.dedup_window_start_offset().is_some();
+            let saved = self.save_command(&partition, records).await;
+            Some(saved.map(|outcome| QueueCommandOutcome { has_ids, ..outcome }))
+        });
+        let purged: Vec<_> = purges
+            .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
+            .collect()
+            .await;
+        let mut outcome = QueueCommandOutcome::default();
+        for one in purged.into_iter().flatten() {
+            outcome.merge(one?);
+        }
+        Ok(outcome)
+    }
+
+    async fn settle_job(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        offset: Offset,
+        action: JobAction,
+        by: &str,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let (key, hwm) = (partition.key(), partition.log.hwm());
+        if offset >= hwm {
+            let message = format!(
+                "{} has no record {offset}: it ends before {hwm}",
+                names::partition_display_name(key)
+            );
+            return Err(faults::invalid(
+                message,
+                "narad peek --json shows partitions and offsets",
+            ));
+        }
+        // Holding the dead-letter lock also delays handing the leases over to a new owner.
+        let idle = partition.dead_lettering.lock().await;
+        if !partition.accepts_operator_commands() {
+            return Ok(QueueCommandOutcome::default());
+        }
+        let (now, run) = (mono_ms(), OffsetRange::single_offset(offset));
+        partition.expire_leases(now);
+        let job = partition
+            .leases
+            .borrow()
+            .list_unfinished_jobs(run, true, now)
+            .next();
+        let job = job.ok_or_else(|| not_given_back(GiveBackError::Done, partition, offset))?;
+        match action {
+            JobAction::GiveBack => {
+                let given = partition
+                    .leases
+                    .borrow_mut()
+                    .give_back_by_operator(offset, now);
+                given.map_err(|why| not_given_back(why, partition, offset))?;
+            }
+            JobAction::DeadLetter => self.dead_letter_by_operator(partition, &job, by).await?,
+            JobAction::Discard => partition.leases.borrow_mut().mark_done(run),
+        }
+        drop(idle);
+        self.save_command(partition, 1).await
+    }
+
+    async fn cancel(
+        self: &Rc<Self>,
+        home: PartitionKey,
+        key: Option<&[u8]>,
+        dedup_id: &[u8],
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let partition = self.get_or_open_partition(home).await?;
+        let save = async {
+            let saved = self.save_command(&partition, 0).await;
+            saved.is_ok_and(|saved| !saved.partitions.is_empty())
+        };
+        Ok(QueueCommandOutcome {
+            cancelled: Some(partition.cancel_by_dedup_id(key, dedup_id, save).await?),
+            ..QueueCommandOutcome::default()
+        })
+    }
+
+    /// Makes the effect of an operator's command durable. `records` is the number of records that it changed.
+    async fn save_command(
+        &self,
+        partition: &Partition,
+        records: u64,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        partition.on_lease_table_changed();
+        let saved = async {
+            self.save_leases(partition, usize::MAX).await?;
+            // Another task may still be writing the partition's ack position to disk.
+            partition.log.persist_meta().await
+        };
+        let mut outcome = QueueCommandOutcome {
+            records,
+            ..QueueCommandOutcome::default()
+        };
+        let cause = match saved.await {
+            Ok(()) => {
+                outcome.partitions.insert(partition.key().partition);
+                return Ok(outcome);
+            }
+            Err(_) if partition.has_moved_or_been_deleted() => return Ok(outcome),
+            Err(_) if *self.ctx.stop.borrow() => "its owner is shutting down".into(),
+            Err(error) => error.to_string(),
+        };
+        let place = names::partition_display_name(partition.key());
+        let message = format!("the command is carried out in {place}, but is not saved: {cause}");
+        Err(WireFault::new(ErrorCode::UnknownOutcome, message)
+            .hint("give it again; see the node's log"))
+    }
+}
+
+impl Partition {
+    fn list_jobs(
+        &self,
+        state: JobState,
+        (first, from): RecordPosition,
+        max: usize,
+        into: &mut QueueCommandOutcome,
+    ) {
+        let (index, now) = (self.key().partition, mono_ms());
+        self.expire_leases(now);
+        let table = self.leases.borrow();
+        let within = OffsetRange {
+            from: if index == first { from } else { Offset(0) },
+            to: self.log.hwm(),
+        };
+        let jobs: Box<dyn Iterator<Item = _>> = match state {
+            JobState::InFlight => Box::new(table.list_leased_jobs(within.from, now)),
+            _ => Box::new(table.list_unfinished_jobs(within, state == JobState::Waiting, now)),
+        };
+        let wanted = jobs.filter(|job| job.state == state).take(max);
+        into.jobs.extend(wanted.map(|job| (index, job)));
+    }
+}

@@ -1,0 +1,98 @@
+//! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work happens only on
+//! request.
+
+use crate::Shard;
+use crate::partition::Partition;
+use crate::partition::scheduling::due_time_of_record;
+use narad_base::clock::wall_ms;
+use narad_base::metrics::PartitionDepth;
+use narad_core::ids::{Offset, TopicId};
+use narad_core::retention::Retention;
+use narad_wire::client::PartitionView;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long one statistics request may read record timestamps; short enough to meet a peer's timeout. The times are
+/// cached, so the next request gets further.
+const READING: Duration = Duration::from_millis(crate::limits::PEER_STATS_TIMEOUT_MS / 3);
+
+impl Partition {
+    fn first_fresh(&self) -> Option<Offset> {
+        self.leases.borrow().first_undelivered(self.log.hwm())
+    }
+
+    /// The age of the first never-delivered record, at least 1; 0 if it is not known or not due.
+    pub(crate) fn oldest_undelivered_age_ms(&self) -> u64 {
+        let known = self.first_stored.get();
+        let known = known.filter(|(offset, _)| Some(*offset) == self.first_fresh());
+        let age_ms = known.and_then(|(_, ready)| wall_ms().0.checked_sub(ready.0));
+        age_ms.map_or(0, |age_ms| age_ms.max(1))
+    }
+
+    async fn read_first_stored(&self) {
+        let first = self.first_fresh();
+        if first == self.first_stored.get().map(|(offset, _)| offset) {
+            return;
+        }
+        self.first_stored.set(None);
+        if let Some(offset) = first
+            && let Ok(batch) = self.log.read(offset, 1, 1).await
+            && let Some((_, record)) = batch.records.first()
+        {
+            let stored = record.stored().unwrap_or(record.get().time);
+            let ready = stored
+                .max(due_time_of_record(&self.leases.borrow(), offset, record).unwrap_or_default());
+            self.first_stored.set(Some((offset, ready)));
+        }
+    }
+}
+
+/// Reads the ages of these partitions' oldest records, and updates which records are due.
+pub(crate) async fn load_oldest_record_ages(partitions: &[Rc<Partition>]) {
+    let reading = async {
+        for partition in partitions {
+            partition.finish_recomputing_due_times().await;
+            partition.read_first_stored().await;
+            glommio::yield_if_needed().await;
+        }
+        Ok::<_, glommio::GlommioError<()>>(())
+    };
+    let _ = glommio::timer::timeout(READING, reading).await;
+}
+
+impl Shard {
+    pub(crate) async fn queue_depths(&self) -> Vec<(TopicId, PartitionDepth)> {
+        for (topic, flow) in self.upkeep.flows.borrow().iter() {
+            self.ctx.metrics.topics.add_counts(*topic, flow);
+        }
+        self.memory.publish_metrics(&self.ctx);
+        self.ctx.metrics.work.add_thread_cost_counts();
+        let (partitions, mut depths) = (self.all_open_partitions(), Vec::new());
+        load_oldest_record_ages(&partitions).await;
+        for partition in partitions.iter().filter(|one| one.may_consume()) {
+            let figures = partition.counters(Retention::default());
+            let view = PartitionView {
+                hwm: figures.hwm.0,
+                frontier: figures.frontier.0,
+                backlog: figures.backlog,
+                ..PartitionView::default()
+            };
+            let depth = PartitionDepth {
+                waiting: view.waiting(),
+                ready: view.ready(),
+                backlog: figures.backlog,
+                bytes: figures.bytes,
+                at_quota: self
+                    .ctx
+                    .applied_metadata()
+                    .at_quota
+                    .contains(&partition.key().topic),
+                paused: partition.leases.borrow().policy().paused,
+                first_unfinished: (partition.key().partition.0, figures.frontier.0),
+            };
+            depths.push((partition.key().topic, depth));
+            glommio::yield_if_needed().await;
+        }
+        depths
+    }
+}

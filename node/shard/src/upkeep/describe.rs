@@ -1,0 +1,239 @@
+//! Builds the views of topics that clients get, over RPC and HTTP alike.
+//!
+//! Invariants: owners are asked at the same time, with a short deadline; counters that an owner does not
+//! report are marked as unknown.
+
+use crate::Shard;
+use crate::limits::PEER_STATS_TIMEOUT_MS;
+use crate::peers;
+use futures::future::join_all;
+use narad_base::context::NodeContext;
+use narad_base::messages::{PartitionStat, ShardAdminRequest};
+use narad_core::fanout::Lag;
+use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
+use narad_core::meta::{MetaState, Topic};
+use narad_core::reclaim::partition_log_was_created;
+use narad_wire::convert::settings_to_view;
+use narad_wire::view::{ChildView, PartitionView, Retention, TopicView};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Most topics whose statistics are requested one by one. Beyond that, one request for all topics is cheaper.
+const ASKED_APART_MAX: usize = 8;
+
+/// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.
+pub struct TopicViewBuilder<'a> {
+    state: &'a MetaState,
+    by_dead_letter: HashMap<&'a str, Vec<&'a str>>,
+}
+
+impl<'a> TopicViewBuilder<'a> {
+    pub fn from_metadata(state: &'a MetaState) -> Self {
+        let mut by_dead_letter: HashMap<_, Vec<_>> = HashMap::new();
+        for topic in state.topics.values() {
+            if let Some(to) = &topic.settings.dead_letter {
+                let sources = by_dead_letter.entry(to.as_str()).or_default();
+                sources.push(topic.name.as_str());
+            }
+        }
+        Self {
+            state,
+            by_dead_letter,
+        }
+    }
+
+    /// Builds a topic's description for clients from the metadata, like [`topic_view_from_metadata`].
+    pub fn build(&self, topic: &Topic) -> TopicView {
+        self.build_with_optional_partitions(topic, true)
+    }
+
+    /// Builds a topic's description for clients like [`topic_view_from_metadata`], with or without its partitions.
+    pub fn build_with_optional_partitions(&self, topic: &Topic, partitions: bool) -> TopicView {
+        let sources = self.by_dead_letter.get(topic.name.as_str());
+        let sources = sources.into_iter().flatten();
+        TopicView {
+            dead_letter_sources: sources.map(|name| (*name).to_owned()).collect(),
+            ..view_without_dead_letter_sources(self.state, topic, partitions)
+        }
+    }
+}
+
+/// Builds a topic's description for clients from the metadata alone, without the owners' counters.
+pub fn topic_view_from_metadata(state: &MetaState, topic: &Topic) -> TopicView {
+    TopicViewBuilder::from_metadata(state).build(topic)
+}
+
+/// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead letters, which take a
+/// pass over all topics to find.
+pub fn view_without_dead_letter_sources(
+    state: &MetaState,
+    topic: &Topic,
+    with_partitions: bool,
+) -> TopicView {
+    let partitions = (0..)
+        .zip(topic.partitions.iter())
+        .take_while(|_| with_partitions)
+        .map(|(index, assignment)| {
+            let target = assignment.target.as_ref();
+            PartitionView {
+                index,
+                owner: assignment.owner.0.clone(),
+                epoch: assignment.epoch.0,
+                target: target.map(|t| t.node.0.clone()).unwrap_or_default(),
+                move_id: target.map_or(0, |t| t.move_id.0),
+                handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
+                ..PartitionView::default()
+            }
+        });
+    let children = topic.children.iter().map(|child| ChildView {
+        id: child.topic.0,
+        name: state
+            .topics
+            .get(&child.topic)
+            .map(|child| child.name.0.clone())
+            .unwrap_or_default(),
+        epoch: child.epoch.0,
+        delay_ms: child.delay_ms,
+        owed_since_ms: child.earliest_record_time().0,
+        ..ChildView::default()
+    });
+    let (fed, all_settings) = (
+        state.attached_parent(topic),
+        settings_to_view(&topic.settings),
+    );
+    TopicView {
+        attached: fed.is_some(),
+        delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
+        children: children.collect(),
+        dead_letter_missing: state.is_dead_letter_topic_missing(topic),
+        at_quota: state.at_quota.contains(&topic.id),
+        dead_letter_sources: Vec::new(),
+        id: topic.id.0,
+        name: topic.name.0.clone(),
+        parent: topic
+            .parent
+            .as_ref()
+            .map(|p| p.0.clone())
+            .unwrap_or_default(),
+        settings: (&all_settings).into(),
+        all_settings,
+        partitions: partitions.collect(),
+    }
+}
+
+/// All topics, in order of name.
+pub fn topics_sorted_by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
+    state.names.values().filter_map(|id| state.topics.get(id))
+}
+
+impl Shard {
+    /// Describes topics for clients, with the counters that their partitions' owners report.
+    pub async fn describe_topics(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
+        let confirmed = *self.ctx.confirmed.borrow();
+        let state = self.ctx.applied_metadata();
+        let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
+        let apart = topics.len() <= ASKED_APART_MAX;
+        let mut questions: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
+        for topic in &topics {
+            questions.extend(
+                topic
+                    .partitions
+                    .iter()
+                    .map(|a| (&a.owner, apart.then_some(topic.id))),
+            );
+        }
+        let asked =
+            questions
+                .into_iter()
+                .map(async |(owner, topic)| match state.members.get(owner) {
+                    _ if *owner == self.ctx.id => {
+                        local_partition_stats(&self.ctx, topic, retention).await
+                    }
+                    Some(member) if state.is_alive(owner) => {
+                        let deadline = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+                        peers::fetch_partition_stats(&self.pool, member, topic, retention, deadline)
+                            .await
+                            .unwrap_or_default()
+                    }
+                    _ => Vec::new(),
+                });
+        let stats = join_all(asked)
+            .await
+            .into_iter()
+            .flatten()
+            .map(|stat| (stat.copy, stat))
+            .collect();
+        let sources = TopicViewBuilder::from_metadata(&state);
+        topics
+            .into_iter()
+            .map(|topic| with_figures(sources.build(topic), topic, &stats, confirmed))
+            .collect()
+    }
+}
+
+fn with_figures(
+    mut view: TopicView,
+    topic: &Topic,
+    stats: &HashMap<CopyId, PartitionStat>,
+    confirmed: bool,
+) -> TopicView {
+    // For each attached child topic: the summed lag, and the number of partitions that reported one.
+    let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
+    let mut logs = 0;
+    for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
+        let key = PartitionKey {
+            topic: topic.id,
+            partition: PartitionIndex(one.index),
+        };
+        let stat = stats.get(&CopyId {
+            key,
+            epoch: Epoch(one.epoch),
+        });
+        let figures = stat.and_then(|stat| stat.figures);
+        // A partition that was never appended to has no log. But a starting node's metadata may not
+        // show the log yet.
+        one.known = figures.is_some() || (confirmed && !partition_log_was_created(assignment));
+        one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
+        logs += usize::from(figures.is_some() || partition_log_was_created(assignment));
+        for lag in stat.iter().flat_map(|stat| &stat.lags) {
+            let (sum, reported) = lags.entry(lag.epoch.0).or_default();
+            *sum += *lag;
+            *reported += 1;
+        }
+        let figures = figures.unwrap_or_default();
+        (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
+        (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
+        one.expiring = figures.expiring;
+        one.segments = figures.segments;
+    }
+    for child in &mut view.children {
+        let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
+        (child.lag_records, child.lag_bytes, child.lag_ms) =
+            (lag.records, lag.bytes, lag.overdue_ms);
+        child.not_due_records = lag.not_due;
+        (child.dropped_records, child.lag_complete) = (lag.dropped, reported == logs);
+    }
+    view
+}
+
+/// Statistics of this node's partitions of one topic, or of all topics.
+pub async fn local_partition_stats(
+    ctx: &NodeContext,
+    topic: Option<TopicId>,
+    retention: Retention,
+) -> Vec<PartitionStat> {
+    let asked = ctx.shards.iter().map(|shard| {
+        shard.send_and_await_reply(|answer| ShardAdminRequest::Stats {
+            topic,
+            retention,
+            answer,
+        })
+    });
+    join_all(asked)
+        .await
+        .into_iter()
+        .filter_map(Result::ok)
+        .flatten()
+        .collect()
+}

@@ -1,0 +1,98 @@
+//! The health of this shard's partitions: their counters and their failures.
+//!
+//! Invariants: readiness, metrics, heartbeats and descriptions share one definition of "failed". It
+//! is derived from the current state, so a failure ends when its cause does.
+
+use crate::{PartitionOpenState, PartitionSlot, Shard};
+use narad_base::clock::mono_ms;
+use narad_base::messages::PartitionStat;
+use narad_core::ids::{CopyId, PartitionKey, TopicId};
+use narad_core::reclaim::partition_log_was_created;
+use narad_core::retention::Retention;
+use std::rc::Rc;
+
+/// Why a partition cannot be opened, written or read.
+fn failure(slot: &PartitionSlot) -> Option<String> {
+    match &*slot.state.borrow() {
+        PartitionOpenState::Idle => None,
+        PartitionOpenState::Failed { fault, .. } => Some(fault.message.clone()),
+        PartitionOpenState::Open(open) => open
+            .log
+            .failed()
+            .or_else(|| open.read_failures.borrow().latest_cause(mono_ms())),
+    }
+}
+
+impl Shard {
+    fn owned_slots(
+        &self,
+        topic: Option<TopicId>,
+    ) -> impl Iterator<Item = (CopyId, Rc<PartitionSlot>)> {
+        let state = self.ctx.applied_metadata();
+        self.slots_of(topic).into_iter().filter_map(move |slot| {
+            let epoch = state
+                .assignment(slot.key)
+                .filter(|now| self.node_owns_partition(now))?
+                .epoch;
+            Some((
+                CopyId {
+                    key: slot.key,
+                    epoch,
+                },
+                slot,
+            ))
+        })
+    }
+
+    /// The failed partitions, each with its reason.
+    pub(crate) fn failed_partitions(&self) -> Vec<(PartitionKey, String)> {
+        self.owned_slots(None)
+            .filter_map(|(copy, slot)| Some((copy.key, failure(&slot)?)))
+            .collect()
+    }
+
+    /// Statistics of the open and the failed partitions of one topic, or of all topics.
+    pub(crate) fn partition_stats(
+        &self,
+        topic: Option<TopicId>,
+        retention: Retention,
+    ) -> Vec<PartitionStat> {
+        let stats = self.owned_slots(topic).map(|(copy, slot)| PartitionStat {
+            copy,
+            figures: slot
+                .partition_if_open()
+                .filter(|open| open.copy == copy)
+                .map(|open| open.counters(retention)),
+            failure: failure(&slot).unwrap_or_default(),
+            lags: slot
+                .partition_if_open()
+                .map(|open| open.child_lags())
+                .unwrap_or_default(),
+        });
+        stats
+            .filter(|stat| stat.figures.is_some() || !stat.failure.is_empty())
+            .collect()
+    }
+
+    /// Whether the shard has tried to open every owned log since startup, and has read each as far as a first
+    /// delivery needs. Once true it stays true, even when more partitions arrive.
+    pub(crate) fn has_finished_startup(&self) -> bool {
+        if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
+            let state = self.ctx.applied_metadata();
+            let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
+                PartitionOpenState::Idle => false,
+                PartitionOpenState::Failed { .. } => true,
+                PartitionOpenState::Open(open) => !open.reads_ahead.get(),
+            };
+            let mut logs = state
+                .partitions_owned_by(&self.ctx.id)
+                .filter(|(key, now)| {
+                    self.hashes_to_this_shard(*key) && partition_log_was_created(now)
+                });
+            self.upkeep
+                .started
+                .set(logs.all(|(key, _)| self.existing_partition_slot(key).is_some_and(tried)));
+        }
+        self.upkeep.started.get()
+    }
+}

@@ -1,0 +1,62 @@
+//! Releases the resources of idle logs: files, memory and preallocated space, or files alone when
+//! too many are open.
+//!
+//! Invariants: an idle node does no work once everything is released.
+
+use crate::limits::{IDLE_LOG_CHECK_MS, PAUSE_AFTER_CLOSING_FILES_MS};
+use crate::{Shard, sleep_ms};
+use narad_core::ids::CopyId;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// Releases the files, memory and preallocated space of every log that was idle for a whole interval.
+pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
+    let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
+    loop {
+        sleep_ms(IDLE_LOG_CHECK_MS).await;
+        let mut now = BTreeMap::new();
+        for partition in shard.all_open_partitions() {
+            let log = &partition.log;
+            if !log.holds_resources() {
+                continue;
+            }
+            let activity = log.activity();
+            now.insert(partition.copy, activity);
+            // Keep a moving partition's resources, because the move is about to read its log.
+            let idle = before.get(&partition.copy) == Some(&activity)
+                && log.failed().is_none()
+                && partition.sessions.borrow().is_empty();
+            if idle && let Err(error) = log.trim().await {
+                tracing::warn!(copy = %partition.copy, %error, "an idle log keeps what it has reserved; tried again");
+            }
+        }
+        before = now;
+    }
+}
+
+/// Keeps this shard's open log files within its share of the process's limit. Beyond it, idle logs
+/// close their files first.
+pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
+    let shards = u64::from(shard.ctx.config.shards).max(1);
+    // Logs get half of the open file limit. The other half is for connections, partition moves and Raft.
+    let most = narad_base::process::files::open_file_limit() / (2 * shards);
+    let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
+    loop {
+        narad_storage::more_open_files_than(most).await;
+        let open = shard.all_open_partitions().into_iter();
+        let open: Vec<_> = open.filter(|one| one.log.has_open_files()).collect();
+        let (quiet, busy): (Vec<_>, Vec<_>) = open
+            .iter()
+            .partition(|one| before.get(&one.copy) == Some(&one.log.activity()));
+        for partition in quiet.into_iter().chain(busy) {
+            if narad_storage::open_files() <= most / 2 {
+                break;
+            }
+            partition.log.close_files();
+        }
+        let seen = open.iter().map(|one| (one.copy, one.log.activity()));
+        before = seen.collect();
+        // Files in use close when their append or read ends.
+        sleep_ms(PAUSE_AFTER_CLOSING_FILES_MS).await;
+    }
+}

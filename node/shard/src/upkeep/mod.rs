@@ -1,0 +1,75 @@
+//! Background work on a shard's partitions, and reports about them.
+//!
+//! `lifecycle` starts the loops. `reconcile` opens and retires partitions as the metadata changes,
+//! `timers` expires freezes, `retention` deletes expired records, `idle_logs` releases unused
+//! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `commands` and `backup`
+//! run on an operator's request.
+//!
+//! `health` reports each partition's counters and failure, `describe` merges those reports from all
+//! owners into topic views, and `depth` computes the queue depths for the metrics.
+
+pub(super) mod backup;
+pub mod commands;
+pub(super) mod compaction;
+pub(super) mod depth;
+pub mod describe;
+mod health;
+pub(super) mod idle_logs;
+pub(super) mod reconcile;
+pub(super) mod retention;
+pub(super) mod scrub;
+pub(super) mod timers;
+pub(super) mod trim;
+
+use crate::Shard;
+use crate::reconcile_queue::ReconcileQueue;
+use narad_base::messages::ShardAdminRequest;
+use narad_core::ids::TopicId;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+
+/// A shard's state for background work and reports.
+#[derive(Default)]
+pub(super) struct ShardMaintenanceState {
+    /// The number of backups that pin this shard's logs.
+    backups: Cell<u32>,
+    /// The number of backups that are copying this shard's lease journals.
+    pub(super) journal_pins: Cell<u32>,
+    /// Each topic's counts since the metrics were last read.
+    pub(super) flows: RefCell<HashMap<TopicId, Rc<narad_base::metrics::TopicEventCounts>>>,
+    /// The shard has tried to open every owned log since startup.
+    pub(super) started: Cell<bool>,
+    pub(super) reconcile_queue: Rc<ReconcileQueue>,
+}
+
+impl ShardMaintenanceState {
+    pub(super) fn is_backing_up(&self) -> bool {
+        self.backups.get() > 0
+    }
+}
+
+/// Handles a maintenance or statistics request from another of this node's threads.
+pub(super) async fn handle_maintenance_request(shard: Rc<Shard>, request: ShardAdminRequest) {
+    match request {
+        ShardAdminRequest::Stats {
+            topic,
+            retention,
+            answer,
+        } => {
+            if let Some(topic) = topic {
+                depth::load_oldest_record_ages(&shard.open_partitions_of_topic(topic)).await;
+            }
+            let _ = answer.send(shard.partition_stats(topic, retention));
+        }
+        ShardAdminRequest::Summary { answer } => drop(answer.send(shard.summary())),
+        ShardAdminRequest::Trim { topic, answer } => {
+            drop(answer.send(shard.delete_acked_records(topic).await))
+        }
+        ShardAdminRequest::Command { order, answer } => {
+            drop(answer.send(shard.run_queue_command(order).await))
+        }
+        ShardAdminRequest::PinForBackup { answer } => shard.pin_logs_for_backup(answer).await,
+        ShardAdminRequest::Depths { answer } => drop(answer.send(shard.queue_depths().await)),
+    }
+}

@@ -1,0 +1,168 @@
+//! Frees the disk space of acked records: on request, and by itself for topics with `delete_acked`.
+//!
+//! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a read
+//! barrier, and the children and settings that allow it were read after that barrier.
+
+use crate::limits::{CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS};
+use crate::partition::Partition;
+use crate::{Shard, sleep_ms};
+use narad_base::barrier::RaftReadBarrier;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
+use narad_base::task;
+use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
+use narad_core::meta::Topic;
+use narad_core::retention::{deletable_end_offset, should_delete_acked_now};
+use narad_storage::StorageError;
+use narad_wire::error::WireFault;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+impl Partition {
+    pub(super) fn deletable_end_offset(&self, topic: &Topic, acked_end: Offset) -> Offset {
+        deletable_end_offset(acked_end, &self.log.cursors(), &topic.children)
+    }
+
+    /// Deletes the segments below `end`, and returns the number of their records.
+    async fn delete_before(
+        &self,
+        barrier: RaftReadBarrier,
+        end: Offset,
+    ) -> Result<u64, StorageError> {
+        let _pin = self.pin_log_for_dedup();
+        let records = barrier.delete_records_before(&self.log, end).await?;
+        self.trim_leases_to_log_start();
+        Ok(records)
+    }
+
+    /// The end offset of the records below `hwm` that count as acked because the topic only feeds its children.
+    fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
+        topic
+            .only_feeds_children()
+            .then(|| self.deletable_end_offset(topic, hwm))
+    }
+
+    /// Acks and deletes what the topic's settings allow of the records below `hwm`.
+    async fn reclaim_acked(
+        self: &Rc<Self>,
+        barrier: RaftReadBarrier,
+        hwm: Offset,
+        may_delete: bool,
+    ) -> Result<(), StorageError> {
+        let state = self.ctx.applied_metadata();
+        let Some(topic) = state
+            .topics
+            .get(&self.key().topic)
+            .filter(|_| self.may_consume())
+        else {
+            return Ok(());
+        };
+        if let Some(end) = self.fed_end(topic, hwm)
+            && self.leases.borrow_mut().purge(end).is_some()
+        {
+            self.on_lease_table_changed();
+        }
+        // A moving partition's segments cannot be deleted here. The move's target deletes the acked ones later.
+        if may_delete && topic.settings.delete_acked && self.sessions.borrow().is_empty() {
+            let end = self.deletable_end_offset(topic, self.log.frontier().min(hwm));
+            self.log.seal_below(end).await;
+            self.delete_before(barrier, end).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Shard {
+    /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
+    pub async fn delete_acked_records(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
+        let open = self.open_partitions_of_topic(topic);
+        // Read the logs' end offsets before the Raft read barrier: a child topic attached after the barrier may need
+        // the records stored from now on.
+        let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
+        let barrier = read_barrier_before_delete(&self.ctx).await?;
+        let mut sum = (0, 0);
+        for (partition, hwm) in open.iter().zip(ends).filter(|(one, _)| one.may_consume()) {
+            let state = self.ctx.applied_metadata();
+            let topic = state
+                .topics
+                .get(&topic)
+                .ok_or_else(|| faults::topic_id_gone(topic))?;
+            let before = partition.log.manifest().segments;
+            let end = partition.deletable_end_offset(topic, partition.log.frontier().min(hwm));
+            let records = match partition.delete_before(barrier, end).await {
+                // A move has closed the log. The caller repeats the deletion at the partition's new owner.
+                Err(_) if partition.has_moved_or_been_deleted() => continue,
+                deleted => deleted.map_err(|error| faults::internal("trim", error))?,
+            };
+            let gone = before.iter().filter(|one| one.end <= partition.log.start());
+            let bytes: u64 = gone.map(|one| one.durable_len).sum();
+            sum = (sum.0 + records, sum.1 + bytes);
+        }
+        Ok(sum)
+    }
+}
+
+/// Periodically acks and deletes records as the topic settings `feed_only` and `delete_acked` require.
+pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
+    // Each partition's high-watermark at the last check, and the time of its last deletion.
+    let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
+    let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
+    loop {
+        sleep_ms(DELETE_ACKED_TICK_MS).await;
+        let (state, now, before) = (
+            shard.ctx.applied_metadata(),
+            mono_ms(),
+            std::mem::take(&mut looks),
+        );
+        let topics = state.topics.values();
+        let mut due = Vec::new();
+        for topic in
+            topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds_children())
+        {
+            for partition in shard.open_partitions_of_topic(topic.id) {
+                let (log, hwm) = (&partition.log, partition.log.hwm());
+                let (last_hwm, since) = before
+                    .get(&partition.copy)
+                    .copied()
+                    .unwrap_or((Offset(0), now));
+                let fed = partition.fed_end(topic, hwm).unwrap_or_default();
+                let end = partition
+                    .deletable_end_offset(topic, log.frontier())
+                    .max(fed);
+                let bytes = log
+                    .bytes_from(log.start())
+                    .saturating_sub(log.bytes_from(end));
+                let deletes = topic.settings.delete_acked
+                    && end > log.start()
+                    && should_delete_acked_now(bytes, last_hwm == hwm, now.since(since));
+                looks.insert(partition.copy, (hwm, if deletes { now } else { since }));
+                if deletes || fed > log.frontier() {
+                    due.push((partition, hwm, deletes));
+                }
+            }
+            glommio::yield_if_needed().await;
+        }
+        if due.is_empty() {
+            continue;
+        }
+        let Ok(barrier) = read_barrier_with_timeout(&shard.ctx).await else {
+            continue;
+        };
+        for (partition, hwm, deletes) in due {
+            // Deleting segments is paced, so a deletion that is still running must not keep the next from beginning.
+            let permit = permits.clone().acquire_owned().await;
+            task::spawn("deleting acked records", async move {
+                let _permit = permit;
+                match partition.reclaim_acked(barrier, hwm, deletes).await {
+                    Ok(()) | Err(StorageError::Closed { .. }) => {}
+                    Err(error) => {
+                        tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")
+                    }
+                }
+            });
+        }
+    }
+}
