@@ -8,7 +8,7 @@ if [[ "${1:-}" == -h || "${1:-}" == --help ]]; then
 usage: scripts/http.sh [PYTEST ARGS]
 
   NARAD=FILE              the program (default: it is built)
-  NARAD_PAGE_SOURCE=1     test the page's files in node/src/http/page, not those in the program
+  NARAD_PAGE_SOURCE=1     test the page's files in node/api/src/http/page, not those in the program
   NARAD_SCREENSHOTS=DIR   save pictures of the page there
 USAGE
   exit 0

@@ -18,10 +18,10 @@ pub use narad_cli::{
     totals, user, work,
 };
 
-use crate::http::LINE_NAMES;
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
 pub use error::{CliError, CliResult};
+use narad_api::http::LINE_NAMES;
 use narad_base::process::memlock::MemlockBudget;
 use narad_cli::no_executor;
 use std::process::ExitCode;

@@ -9,14 +9,9 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
-mod api;
 pub mod cli;
-mod http;
-mod ready;
-mod rpc;
 pub mod salvage;
 pub mod serve;
-mod sqs;
 
 // These modules keep the paths under which earlier releases exported them.
 pub use narad_base::{

@@ -4,7 +4,6 @@
 //! transferred, shards close, then Raft stops); the process exits if any executor ends.
 
 mod parts;
-mod shard;
 
 pub use narad_base::config::ServeArgs;
 

@@ -3,7 +3,6 @@
 //! Invariants: the main thread gets an event when any executor ends; every wait has a timeout.
 
 use super::ServeError;
-use crate::api::relocation::Hosts;
 use narad_base::config::Config;
 use narad_base::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
@@ -22,7 +21,7 @@ use narad_base::process::notify;
 use narad_base::security::TlsAndLoginState;
 use narad_control as control;
 use narad_control::ControlCoreChannels;
-use narad_core::ids::{NodeIncarnation, ShardIndex};
+use narad_core::ids::NodeIncarnation;
 use narad_core::meta::MetaState;
 use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};
 use nix::sys::signal::Signal;
@@ -341,23 +340,21 @@ fn start_data(
     memory: MemlockBudget,
     shards: Vec<mpsc::Receiver<ShardRequest>>,
     mover: mpsc::Receiver<MoverStatusRequest>,
-    mut http: Vec<std::net::TcpListener>,
+    http: Vec<std::net::TcpListener>,
     events: &Sender<MainThreadEvent>,
 ) -> Result<Vec<ExecutorRole>, ServeError> {
     let mut parts = Vec::new();
-    let (hosts, arrivals) = Hosts::new(ctx.config.shards);
-    for (index, (requests, arrivals)) in shards.into_iter().zip(arrivals).enumerate() {
-        let hosting = (hosts.clone(), arrivals);
+    for (index, shard) in narad_api::executor::create_shards(ctx, shards, http)
+        .into_iter()
+        .enumerate()
+    {
         let part = ExecutorRole::Shard(index);
-        let ctx = ctx.clone();
-        let http = http.pop();
-        let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
         spawn(
             events,
             part,
             placements.shard_cpu(index),
             memory,
-            move || super::shard::run_shard_executor(ctx, shard, requests, http, hosting),
+            move || shard.run(),
         )?;
         parts.push(part);
     }
@@ -433,7 +430,7 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
         .spawn(move || {
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
-                if block_on(crate::ready::check_startup_finished(&ctx)).is_ok() {
+                if block_on(narad_api::ready::check_startup_finished(&ctx)).is_ok() {
                     if ctx.restored
                         && let Err(error) = narad_base::data_dir::restored::set_restored(
                             &ctx.config.data_dir,

@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, Locator, Page
 from contract import CONTRACT
 from nodes import PATIENCE_S, ROOT, Node
 
-SOURCE = ROOT / "node/src/http/page"
+SOURCE = ROOT / "node/api/src/http/page"
 FROM_SOURCE = bool(os.environ.get("NARAD_PAGE_SOURCE"))
 FILES = {"/" + file.name.removesuffix("index.html"): file.name for file in SOURCE.glob("[a-z]*.*[a-z]")}
 MARKUP = '<img src="data:," onerror="document.title=1"><b>bold</b>'

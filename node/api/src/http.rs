@@ -26,5 +26,5 @@ mod text_repair;
 mod topics;
 mod users;
 
-pub(crate) use routes::LINE_NAMES;
+pub use routes::LINE_NAMES;
 pub(crate) use server::accept_http_connections;

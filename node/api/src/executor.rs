@@ -15,14 +15,53 @@ use std::os::fd::{FromRawFd, IntoRawFd};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Runs one shard with its RPC and HTTP servers until the node stops.
-pub(super) async fn run_shard_executor(
+/// A shard that is ready to be started on its own thread.
+pub struct UnstartedShard {
     ctx: Arc<NodeContext>,
     index: ShardIndex,
     requests: mpsc::Receiver<ShardRequest>,
     http: Option<std::net::TcpListener>,
-    (hosts, arrivals): (Hosts, Arrivals),
-) -> Result<(), ShardError> {
+    hosts: Hosts,
+    arrivals: Arrivals,
+}
+
+/// Creates the node's shards, one for each channel of requests.
+pub fn create_shards(
+    ctx: &Arc<NodeContext>,
+    requests: Vec<mpsc::Receiver<ShardRequest>>,
+    mut http: Vec<std::net::TcpListener>,
+) -> Vec<UnstartedShard> {
+    let (hosts, arrivals) = Hosts::new(ctx.config.shards);
+    let shards = (0..).zip(requests).zip(arrivals);
+    shards
+        .map(|((index, requests), arrivals)| UnstartedShard {
+            ctx: ctx.clone(),
+            index: ShardIndex(index),
+            requests,
+            http: http.pop(),
+            hosts: hosts.clone(),
+            arrivals,
+        })
+        .collect()
+}
+
+impl UnstartedShard {
+    /// Runs the shard with its RPC and HTTP servers until the node stops.
+    pub fn run(self) -> futures::future::LocalBoxFuture<'static, Result<(), ShardError>> {
+        // A future without a box would be compiled in the crate that awaits it.
+        Box::pin(run_until_stopped(self))
+    }
+}
+
+async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> {
+    let UnstartedShard {
+        ctx,
+        index,
+        requests,
+        http,
+        hosts,
+        arrivals,
+    } = unstarted;
     // HTTP starts first and ends last: health probes get answers during a long recovery and a slow stop.
     let (opened, opening) = oneshot::channel();
     let _http = http.map(|listener| {

@@ -39,7 +39,7 @@ pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String
 }
 
 /// Returns the failed partitions once startup has finished, or else what startup is waiting for.
-pub(crate) async fn check_startup_finished(
+pub async fn check_startup_finished(
     ctx: &NodeContext,
 ) -> Result<Vec<(PartitionKey, String)>, String> {
     if *ctx.stop.borrow() {

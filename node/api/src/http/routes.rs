@@ -123,7 +123,7 @@ static ROUTES: &[Route] = routes! {
 };
 
 /// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
-pub(crate) static LINE_NAMES: LazyLock<AcceptedFieldNames> = LazyLock::new(|| {
+pub static LINE_NAMES: LazyLock<AcceptedFieldNames> = LazyLock::new(|| {
     let schema = schemars::schema_for!(NewRecord<'_>);
     AcceptedFieldNames::from_json_schema(schema.as_value(), PRINTED_RECORD_FIELDS, all_options)
 });
