@@ -12,7 +12,7 @@ use narad_base::config::{Config, ConfigErrors};
 use narad_base::context::PendingSalvage;
 use narad_base::data_dir::{self, DataDir, DataDirError};
 use narad_base::process::memlock::{ExecutorSetupError, MemlockBudget};
-use narad_base::process::{files, notify, panics, signals};
+use narad_base::process::{files, log, notify, panics, signals};
 use narad_base::security::TlsAndLoginState;
 use narad_wire::credentials::Credentials;
 use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
@@ -81,7 +81,7 @@ impl ServeError {
 
 /// Validates the settings, and that the machine can run their executors, before anything is changed.
 fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
-    start_log();
+    log::start();
     let mut config = Config::from_args_and_file(args)?;
     // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for partition moves.
     let memory =
@@ -221,27 +221,4 @@ fn take_leave(
     }
     tracing::info!("nothing that is needed is left on this disk: the node can be switched off");
     Ok(true)
-}
-
-/// The default log filter: the Raft library logs only errors, except those of its own clean shutdown.
-const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
-
-fn start_log() {
-    use tracing_subscriber::EnvFilter;
-    // Raft's library logs every step of an election and every message that a dead peer misses. To see those, name
-    // `openraft` in `NARAD_LOG`.
-    let asked = std::env::var("NARAD_LOG").unwrap_or_default();
-    let asked = if asked.trim().is_empty() {
-        "info"
-    } else {
-        asked.trim()
-    };
-    let filter = EnvFilter::try_new(format!("{QUIET},{asked}"))
-        .unwrap_or_else(|_| EnvFilter::new(format!("{QUIET},info")));
-    // This fails only if a tracing subscriber is installed already, and that one should stay.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| narad_base::process::log::StderrLogWriter)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .try_init();
 }
