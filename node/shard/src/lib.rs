@@ -103,7 +103,7 @@ impl PartitionSlot {
     /// The open partition, once Raft knows that its log exists.
     pub(crate) fn partition_if_ready(&self) -> Option<Rc<Partition>> {
         self.partition_if_open()
-            .filter(|partition| partition.marked_opened.get())
+            .filter(|partition| partition.appends.is_marked_opened())
     }
 
     /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for its log, so that

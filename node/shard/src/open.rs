@@ -74,7 +74,7 @@ impl Shard {
 
     async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
         let partition = self.open_partition_in_slot(slot).await?;
-        if !partition.marked_opened.get() {
+        if !partition.appends.is_marked_opened() {
             self.record_open_in_raft(slot, &partition).await?;
         }
         Ok(())
@@ -291,7 +291,7 @@ impl Shard {
         };
         match self.ctx.propose_metadata_command(command).await {
             Ok((_, Reply::Done { .. })) => {
-                partition.marked_opened.set(true);
+                partition.appends.mark_opened();
                 Ok(())
             }
             Ok((_, Reply::Refused { refusal })) => {
@@ -313,7 +313,7 @@ impl Shard {
     /// Closes a partition's log once its ownership epoch has ended. The metadata then decides what happens to its
     /// files.
     pub(crate) fn close_if_ownership_ended(self: &Rc<Self>, partition: &Rc<Partition>) {
-        if partition.stopped.borrow().is_none() {
+        if !partition.source.is_stopped() {
             return;
         }
         let copy = partition.copy;
@@ -416,7 +416,7 @@ impl Shard {
             self.moves.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;
         }
-        drop(partition.dead_lettering.lock().await);
+        drop(partition.delivery.dead_letter_lock().lock().await);
         if partition.log.failed().is_none()
             && let Err(error) = self.save_leases(&partition, usize::MAX).await
         {

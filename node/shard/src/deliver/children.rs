@@ -75,7 +75,7 @@ impl Shard {
         let children = state.child_topics(partition.key().topic);
         if partition
             .feeders
-            .borrow()
+            .running()
             .keys()
             .eq(children.iter().map(|child| &child.epoch))
         {
@@ -95,7 +95,7 @@ impl Shard {
                 task::spawn("feeding a child", work.map(drop));
                 ChildFeederHandle { progress, stop }
             });
-            partition.feeders.borrow_mut().insert(child.epoch, handle);
+            partition.feeders.add(child.epoch, handle);
         }
     }
 }
@@ -122,7 +122,7 @@ impl Partition {
                     .map_or(0, |end| self.log.records_from(end.max(next))),
             })
         };
-        self.feeders.borrow().iter().filter_map(lag).collect()
+        self.feeders.running().iter().filter_map(lag).collect()
     }
 
     /// Keeps retention from deleting records not yet copied to child topics, unless the disk is nearly full.
@@ -144,7 +144,7 @@ impl Partition {
     /// next record.
     pub(crate) fn wake_child_feeders(&self) {
         self.feeders
-            .borrow()
+            .running()
             .values()
             .for_each(|handle| handle.progress.retained.notify_one());
     }

@@ -38,7 +38,7 @@ impl Shard {
     /// Starts the partition's dead-letter task if exhausted records are due.
     pub(crate) fn start_dead_letter_task(self: &Rc<Self>, partition: &Rc<Partition>, now: MonoMs) {
         let due = partition.leases.borrow().next_dead_letter_time();
-        if due.is_some_and(|due| due <= now) && !partition.is_moving_exhausted.replace(true) {
+        if due.is_some_and(|due| due <= now) && partition.delivery.begin_moving_dead_letters() {
             let work = self.clone().move_all_spent(Rc::downgrade(partition));
             task::spawn("moving dead letters", work);
         }
@@ -67,7 +67,7 @@ impl Shard {
                 let ended = partition.signals.topic.changes.notified();
                 match until.since(mono_ms()) {
                     0 => return false,
-                    _ if !partition.is_moving_exhausted.get() => break,
+                    _ if !partition.delivery.is_moving_dead_letters() => break,
                     left_ms => _ = select(pin!(ended), pin!(sleep_ms(left_ms))).await,
                 }
             }
@@ -79,7 +79,9 @@ impl Shard {
         let mut logged = None;
         while let Some(partition) = partition.upgrade() {
             let moved = self.move_spent_batch(&partition).await;
-            partition.is_moving_exhausted.set(moved != Ok(false));
+            if moved == Ok(false) {
+                partition.delivery.end_moving_dead_letters();
+            }
             partition.on_lease_table_changed();
             match moved {
                 Ok(false) => return partition.signals.topic.changes.notify_waiters(),
@@ -102,7 +104,7 @@ impl Shard {
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
         let tells_story = self.may_tell_stories().await?;
-        let _moving = partition.dead_lettering.lock().await;
+        let _moving = partition.delivery.dead_letter_lock().lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_dead_letter_time().is_none() {
             return Ok(false);
         }

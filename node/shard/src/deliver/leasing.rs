@@ -14,7 +14,7 @@ use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::faults;
 use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
 use narad_core::ids::{MonoMs, Offset, PartitionKey};
-use narad_core::leases::{LeaseTable, OffsetRange, Readiness};
+use narad_core::leases::{LeaseTable, OffsetRange};
 use narad_core::meta::Topic;
 use narad_core::reclaim::partition_log_was_created;
 use narad_storage::{ReadBatch, StorageError};
@@ -228,8 +228,8 @@ impl Partition {
         left: usize,
     ) -> Result<ReadBatch, StorageError> {
         let lost = self
-            .read_failures
-            .borrow()
+            .delivery
+            .read_failures()
             .has_failed_too_long(mono_ms(), at);
         if lost {
             return self.log.read_skipping_bad_blocks(at, count, left).await;
@@ -241,15 +241,14 @@ impl Partition {
     pub(super) fn set_consumer_read_error(&self, at: Offset, error: &StorageError) {
         self.record_read_failure(at, error);
         let fault = unreadable_partition_error(faults::read_failed(self.key(), error));
-        self.read_failures
-            .borrow_mut()
-            .set_consumer_error(mono_ms(), at, fault);
+        self.delivery.set_consumer_error(at, fault);
     }
 
     /// The read error that a consumer gets instead of an empty response, while a failed read of unacked records
     /// awaits its retry.
     pub(crate) fn read_fault(&self) -> Option<WireFault> {
-        let failures = Some(self.read_failures.borrow()).filter(|one| one.has_consumer_error())?;
+        let failures =
+            Some(self.delivery.read_failures()).filter(|one| one.has_consumer_error())?;
         let now = mono_ms();
         let (at, fault) = failures.consumer_error(now)?;
         let from = OffsetRange {
@@ -270,11 +269,7 @@ impl Partition {
         self.ctx.metrics.failed_reads.inc();
         let cause = error.to_string();
         // Log each cause once, not each retry.
-        if self
-            .read_failures
-            .borrow_mut()
-            .record(mono_ms(), at, &cause)
-        {
+        if self.delivery.record_read_failure(at, &cause) {
             tracing::error!(copy = %self.copy, %error, "records cannot be read; the others are delivered, these are tried every second for a minute and then passed over");
         }
     }
@@ -358,7 +353,7 @@ async fn deliver_from(
             .has_nothing_to_deliver(now, partition.log.hwm())
         {
             // A handover closes the table without telling its partition.
-            if partition.mark.published() != Readiness::Empty {
+            if partition.has_published_records() {
                 partition.publish_readiness();
             }
             continue;

@@ -23,7 +23,7 @@ impl Partition {
         let table = self.leases.borrow();
         let is_needed = table.due_time_review_offset().is_some() || table.has_unindexed_job();
         drop(table);
-        if is_needed && !self.reads_ahead.replace(true) {
+        if is_needed && self.delivery.begin_reading_ahead() {
             let work = Self::read_until_ready(Rc::downgrade(self));
             task::spawn("reading ahead of consumers", work);
         }
@@ -45,7 +45,7 @@ impl Partition {
                     || partition.index_ordering_keys(end, 1).await);
             partition.on_lease_table_changed();
             if !has_advanced {
-                return partition.reads_ahead.set(false);
+                return partition.delivery.end_reading_ahead();
             }
             glommio::yield_if_needed().await;
         }
@@ -54,8 +54,10 @@ impl Partition {
     /// Finishes recomputing due times after a change of the queue's delay, so that the message counts reflect the new
     /// delay.
     pub(crate) async fn finish_recomputing_due_times(self: &Rc<Self>) {
-        if self.was_reviewed_in_doubt.get() && self.ctx.clock.time_for_lease_table().is_trusted {
-            self.was_reviewed_in_doubt.set(false);
+        if self
+            .delivery
+            .take_doubt(|| self.ctx.clock.time_for_lease_table().is_trusted)
+        {
             self.leases.borrow_mut().restart_due_time_review();
         }
         while self.may_consume() && self.leases.borrow().due_time_review_offset().is_some() {
@@ -120,8 +122,7 @@ impl Partition {
                 self.ctx.clock.time_for_lease_table(),
                 self.leases.borrow_mut(),
             );
-            self.was_reviewed_in_doubt
-                .update(|was| was || !clock.is_trusted);
+            self.delivery.record_due_time_review(clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
                 let at = due_time_of_record(&table, *offset, record);
                 table.reschedule(*offset, at, clock);

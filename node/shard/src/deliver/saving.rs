@@ -21,16 +21,12 @@ impl Partition {
             self.log.set_frontier(table.ack_frontier());
             self.request_lease_table_save();
         }
-        let bytes = table.memory_bytes() + self.ids.memory_bytes();
-        let grown = bytes as i64 - self.counted_bytes.replace(bytes) as i64;
-        if grown != 0 {
-            self.ctx.metrics.memory.delivery_bytes.inc_by(grown);
-        }
+        self.charge_table_memory(table.memory_bytes());
         self.publish_readiness();
     }
 
     pub(crate) fn request_lease_table_save(&self) {
-        self.dirty_frontier.mark_dirty();
+        self.saving.mark_dirty();
         self.signals.flush.notify_one();
     }
 }
@@ -53,7 +49,7 @@ impl Shard {
             // A failed save of the lease table must not block the removal of the partition's previous owner.
             let is_over = !leases.borrow().awaits_handover();
             if saved.as_ref().map_or(is_over, |saved| saved.whole) {
-                partition.needs_source.set(false);
+                partition.saving.release_source();
             }
             if !saved?.more {
                 return Ok(false);
@@ -63,7 +59,7 @@ impl Shard {
     }
 
     async fn flush_partition(&self, partition: Rc<Partition>) {
-        let flushing = partition.dirty_frontier.begin_flush();
+        let flushing = partition.saving.begin_flush();
         match self.save_leases(&partition, LEASE_SAVES_PER_ROUND).await {
             Ok(false) => flushing.mark_durable(),
             Ok(true) => self.deliver.flush.notify_one(),
@@ -72,13 +68,13 @@ impl Shard {
                 tracing::debug!(copy = %partition.copy, reason, "the delivery state of a closed log");
             }
             Err(error) => {
-                if !partition.save_failed.replace(true) {
+                if partition.saving.record_failure() {
                     tracing::warn!(copy = %partition.copy, %error, "the delivery state is not written; tried again");
                 }
                 return self.deliver.flush.notify_one();
             }
         }
-        partition.save_failed.set(false);
+        partition.saving.clear_failure();
     }
 }
 
@@ -88,7 +84,7 @@ pub(crate) async fn run_lease_save_loop(shard: Rc<Shard>) {
         shard.deliver.flush.notified().await;
         sleep_ms(LEASE_SAVE_INTERVAL_MS).await;
         let mut dirty = shard.all_open_partitions();
-        dirty.retain(|one| one.log.meta_dirty() || one.dirty_frontier.is_dirty());
+        dirty.retain(|one| one.log.meta_dirty() || one.saving.is_dirty());
         dirty.retain(|one| one.log.failed().is_none());
         stream::iter(dirty)
             .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |one| shard.flush_partition(one))

@@ -166,7 +166,7 @@ impl Shard {
         };
         // A moved partition's new owner may lease out records that it has appended before this node learns of the
         // ownership change.
-        let is_ahead = partition.source.borrow().is_frozen()
+        let is_ahead = partition.source.machine().is_frozen()
             && leases
                 .iter()
                 .any(|lease| lease.offset >= partition.log.hwm());

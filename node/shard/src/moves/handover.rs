@@ -274,7 +274,10 @@ impl Shard {
         let state = self.ctx.applied_metadata();
         let now = state.assignment(partition.key());
         if now.is_some_and(|now| now.epoch > partition.copy.epoch) {
-            let leaving = (partition.leases.clone(), partition.dead_lettering.clone());
+            let leaving = (
+                partition.leases.clone(),
+                partition.delivery.dead_letter_lock().clone(),
+            );
             self.moves
                 .tables
                 .left
@@ -304,10 +307,13 @@ impl Shard {
                 })
         } else {
             open.as_ref()
-                .is_some_and(|open| open.sessions.borrow().token() == Some(bulk_token))
+                .is_some_and(|open| open.source.session_token() == Some(bulk_token))
         };
         let found = match open {
-            Some(open) => Some((open.leases.clone(), open.dead_lettering.clone())),
+            Some(open) => Some((
+                open.leases.clone(),
+                open.delivery.dead_letter_lock().clone(),
+            )),
             None => self.moves.tables.left.borrow().get(&copy).cloned(),
         };
         let (table, dead_lettering) = found.filter(|_| may_ask).ok_or_else(|| no_table(copy))?;
@@ -334,7 +340,7 @@ impl Shard {
                 .existing_partition_slot(copy.key)
                 .and_then(|slot| slot.partition_if_open());
             match open.filter(|open| open.copy == copy && open.may_consume()) {
-                Some(open) if !open.needs_source.get() => return true,
+                Some(open) if !open.saving.needs_source() => return true,
                 Some(_) if mono_ms() < until => sleep_ms(LEASE_HANDOVER_RETRY_MS).await,
                 _ => return false,
             }

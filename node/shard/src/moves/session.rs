@@ -1,11 +1,10 @@
 //! Serves the copy session of one partition: the I/O layer around the source state machine.
 //!
 //! Invariants: the machine's effects are carried out in order, right after the input that caused
-//! them; the bulk channel is given only durable lengths; the session's retention pin lives exactly
-//! as long as the session.
+//! them; the bulk channel is given only durable lengths.
 
 use crate::partition::Partition;
-use crate::partition::sessions::{OpenCopySession, PendingFreezeRequest};
+use crate::partition::source::PendingFreezeRequest;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::{CopySessionInfo, FrozenLogSnapshot, ReplySender, SegmentDamageReport};
@@ -18,10 +17,6 @@ use narad_core::moves::{MoveSourceEffect, MoveSourceInput, SourceRefusal, Steer}
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Instant;
-
-/// Most freeze requests that may wait for a moving partition's final snapshot. The target repeats its request when a
-/// response is lost.
-const FREEZE_CALLS_MAX: usize = 16;
 
 /// The move target's request that awaits the result of the source state machine's current step.
 enum Caller {
@@ -39,7 +34,7 @@ impl Partition {
     }
 
     fn step_for(self: &Rc<Self>, input: MoveSourceInput, mut caller: Caller) {
-        let effects = self.source.borrow_mut().step(mono_ms(), input);
+        let effects = self.source.step(input);
         for effect in effects {
             self.perform(effect, &mut caller);
         }
@@ -80,7 +75,7 @@ impl Partition {
                 refusal,
             } => {
                 let fault = self.refused(&refusal);
-                for call in self.take_freezes(handoff_id) {
+                for call in self.source.take_freezes(handoff_id) {
                     let _ = call.answer.send(Err(fault.clone()));
                 }
             }
@@ -91,7 +86,7 @@ impl Partition {
             }
             MoveSourceEffect::StopServing { reason } => {
                 tracing::info!(copy = %self.copy, ?reason, "this node stops serving the partition");
-                self.stopped.replace(Some(reason));
+                self.source.stop();
                 self.signals.reconcile_queue.add(self.key());
                 self.signals.topic.changes.notify_waiters();
                 self.publish_readiness();
@@ -102,20 +97,15 @@ impl Partition {
     fn pin(&self, move_id: MoveId) {
         self.log.keep_tail(true);
         let floor = self.log.pin(self.log.start());
-        self.sessions.borrow_mut().open = Some(OpenCopySession {
-            move_id,
-            token: rand::random::<u64>(),
-            _floor: floor,
-        });
+        self.source.open_session(move_id, floor);
         tracing::info!(copy = %self.copy, %move_id, "copy session opened");
     }
 
     fn unpin(&self, move_id: MoveId) {
         self.stop_steering_writes();
         self.ctx.sessions.close(self.key(), move_id);
-        let open = &mut self.sessions.borrow_mut().open;
-        open.take_if(|open| open.move_id == move_id);
-        self.log.keep_tail(open.is_some());
+        self.source.close_session(move_id);
+        self.log.keep_tail(self.source.session_move_id().is_some());
         tracing::info!(copy = %self.copy, %move_id, "copy session closed");
     }
 
@@ -123,12 +113,9 @@ impl Partition {
     /// freeze calls are told to retry.
     pub(crate) fn abort_copy_session(&self) {
         self.stop_steering_writes();
-        let (open, calls) = {
-            let mut sessions = self.sessions.borrow_mut();
-            (sessions.open.take(), std::mem::take(&mut sessions.freezes))
-        };
-        if let Some(open) = open {
-            self.ctx.sessions.close(self.key(), open.move_id);
+        let (move_id, calls) = self.source.abort_session();
+        if let Some(move_id) = move_id {
+            self.ctx.sessions.close(self.key(), move_id);
         }
         for call in calls {
             let _ = call.answer.send(Err(faults::log_still_opening(self.key())));
@@ -138,7 +125,7 @@ impl Partition {
     /// Publishes the durable lengths to the bulk channel and returns the session's token. Registers
     /// the session there if necessary, which fails when that bounded table is full.
     fn publish(&self, move_id: MoveId, manifest: &Manifest) -> Result<u64, WireFault> {
-        let token = self.sessions.borrow().token().unwrap_or(0);
+        let token = self.source.session_token().unwrap_or(0);
         self.ctx
             .sessions
             .open(self.key(), move_id, token)
@@ -159,22 +146,18 @@ impl Partition {
 
     /// Offers the group that has just become durable to a target that follows the log.
     pub(crate) fn publish_durable_group(&self) {
-        if let Some(open) = &self.sessions.borrow().open
+        if let Some(move_id) = self.source.session_move_id()
             && let Some(last) = self.log.last_segment()
         {
             let path = || self.log.segment_path(last.0);
-            self.ctx
-                .sessions
-                .extend(self.key(), open.move_id, last, path);
+            self.ctx.sessions.extend(self.key(), move_id, last, path);
         }
     }
 
     /// Tells the bulk channel whether appends wait for the session's bytes.
     fn publish_freeze(&self, is_frozen: bool) {
-        if let Some(open) = &self.sessions.borrow().open {
-            self.ctx
-                .sessions
-                .set_frozen(self.key(), open.move_id, is_frozen);
+        if let Some(move_id) = self.source.session_move_id() {
+            self.ctx.sessions.set_frozen(self.key(), move_id, is_frozen);
         }
     }
 
@@ -197,7 +180,7 @@ impl Partition {
         let bulk_token = self.publish(move_id, &manifest)?;
         Ok(CopySessionInfo {
             manifest,
-            write_bytes_per_s: self.writes.borrow_mut().bytes_per_s(mono_ms()),
+            write_bytes_per_s: self.source.write_bytes_per_s(),
             bulk_token,
         })
     }
@@ -208,25 +191,15 @@ impl Partition {
         let began = Instant::now();
         glommio::spawn_local(async move {
             partition.wait_for_appends().await;
-            partition.sessions.borrow_mut().settle_us =
-                u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+            partition.source.record_settle_time(began.elapsed());
             partition.apply_latest_metadata();
             partition.step_move_source(MoveSourceInput::Settled { handoff_id });
         })
         .detach();
     }
 
-    fn take_freezes(&self, handoff_id: HandoffId) -> Vec<PendingFreezeRequest> {
-        let mut sessions = self.sessions.borrow_mut();
-        let (taken, kept) = std::mem::take(&mut sessions.freezes)
-            .into_iter()
-            .partition(|call| call.handoff_id == handoff_id);
-        sessions.freezes = kept;
-        taken
-    }
-
     fn answer_capture(&self, handoff_id: HandoffId) {
-        let calls = self.take_freezes(handoff_id);
+        let calls = self.source.take_freezes(handoff_id);
         if let Some(reason) = self.log.failed() {
             let fault = faults::log_open_failed(self.copy, &reason);
             for call in calls {
@@ -235,13 +208,7 @@ impl Partition {
             return;
         }
         let manifest = self.manifest();
-        let (move_id, settle_us) = {
-            let sessions = self.sessions.borrow();
-            (
-                sessions.open.as_ref().map(|open| open.move_id),
-                sessions.settle_us,
-            )
-        };
+        let (move_id, settle_us) = (self.source.session_move_id(), self.source.settle_us());
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
         for call in calls {
             let _ = call.answer.send(published.clone().map(|_| {
@@ -356,7 +323,7 @@ impl Partition {
         segment: SegmentState,
     ) -> Result<bool, WireFault> {
         self.apply_latest_metadata();
-        let session = self.source.borrow().require_copy_session(move_id);
+        let session = self.source.machine().require_copy_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let digest = self
             .log
@@ -373,7 +340,7 @@ impl Partition {
         segment: SegmentId,
     ) -> Result<SegmentDamageReport, WireFault> {
         self.apply_latest_metadata();
-        let session = self.source.borrow().require_copy_session(move_id);
+        let session = self.source.machine().require_copy_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let report = self
             .log
@@ -420,22 +387,17 @@ impl Partition {
         answer: ReplySender<Result<FrozenLogSnapshot, WireFault>>,
     ) {
         self.apply_latest_metadata();
-        {
-            let mut sessions = self.sessions.borrow_mut();
-            if sessions.freezes.len() >= FREEZE_CALLS_MAX {
-                let _ = answer.send(Err(faults::node_overloaded("the queue of freeze calls")));
-                return;
-            }
-            sessions.freezes.push(PendingFreezeRequest {
+        let request = PendingFreezeRequest {
+            handoff_id,
+            staged,
+            answer,
+        };
+        if self.source.queue_freeze(request) {
+            self.step_move_source(MoveSourceInput::Freeze {
+                move_id,
                 handoff_id,
-                staged,
-                answer,
             });
         }
-        self.step_move_source(MoveSourceInput::Freeze {
-            move_id,
-            handoff_id,
-        });
     }
 
     /// Handles the `renewFreeze` RPC, by which a move's target keeps appends stopped for longer.
@@ -467,7 +429,7 @@ impl Partition {
     /// Ticks the state machine of the move's source if one of its deadlines has passed.
     pub(crate) fn tick_move_source(self: &Rc<Self>) {
         self.apply_latest_metadata();
-        let due = self.source.borrow().next_deadline();
+        let due = self.source.machine().next_deadline();
         if due.is_some_and(|due| mono_ms() >= due) {
             self.step_move_source(MoveSourceInput::Tick);
         }

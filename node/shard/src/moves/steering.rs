@@ -12,7 +12,7 @@ impl Partition {
     /// Diverts new records to the topic's other partitions as the move's target requests, if one of them can take the
     /// records.
     pub(crate) fn steer_writes_to_siblings(&self, move_id: MoveId, steer: Steer) {
-        if self.source.borrow().require_copy_session(move_id).is_err() {
+        if self.source.machine().require_copy_session(move_id).is_err() {
             return;
         }
         let (state, key) = (self.ctx.applied_metadata(), self.key());
@@ -57,7 +57,7 @@ impl Partition {
     pub(crate) fn refuse_if_steering_writes(&self) -> Result<(), WireFault> {
         let steered = self
             .source
-            .borrow()
+            .machine()
             .copy_session_move_id()
             .and_then(|_| self.ctx.steered.steering_for_new_record(self.key()));
         steered.map_or(Ok(()), |_| {

@@ -10,7 +10,7 @@ use crate::partition::stall::ProcessStallDetector;
 use futures::future::select;
 use narad_base::clock::mono_ms;
 use narad_core::ids::{MonoMs, PartitionKey};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
@@ -25,13 +25,33 @@ pub struct LeaseExpiryTimers {
     pub stalls: ProcessStallDetector,
 }
 
+/// One partition's entry in the [`LeaseExpiryTimers`].
+pub(super) struct PartitionTimer {
+    deadline: Cell<Option<MonoMs>>,
+    /// When the latest process stall ended for which this partition's leases were extended.
+    resumed_at: Cell<MonoMs>,
+}
+
+impl PartitionTimer {
+    pub(super) fn new(now: MonoMs) -> Self {
+        Self {
+            deadline: Cell::default(),
+            resumed_at: Cell::new(now),
+        }
+    }
+
+    pub(super) fn is_due(&self, now: MonoMs) -> bool {
+        self.deadline.get().is_some_and(|at| at <= now)
+    }
+}
+
 impl Partition {
     /// Schedules the partition's next deadline, unless an earlier one is scheduled.
     pub(crate) fn arm_timer(&self, next_due: Option<MonoMs>) {
         let table = self.leases.borrow();
         let spent = table
             .next_dead_letter_time()
-            .filter(|_| !self.is_moving_exhausted.get());
+            .filter(|_| !self.delivery.is_moving_dead_letters());
         let Some(at) = [spent, table.next_expiry(), next_due]
             .into_iter()
             .flatten()
@@ -39,12 +59,17 @@ impl Partition {
         else {
             return;
         };
-        if self.deadline.get().is_some_and(|entered| entered <= at) {
+        if self
+            .timer
+            .deadline
+            .get()
+            .is_some_and(|entered| entered <= at)
+        {
             return;
         }
         let deadlines = &self.signals.deadlines;
         let mut entries = deadlines.entries.borrow_mut();
-        if let Some(entered) = self.deadline.replace(Some(at)) {
+        if let Some(entered) = self.timer.deadline.replace(Some(at)) {
             entries.remove(&(entered, self.key()));
         }
         entries.insert((at, self.key()));
@@ -56,7 +81,7 @@ impl Partition {
         let stalls = &self.signals.deadlines.stalls;
         stalls.observe(now);
         let resumed_at = stalls.resumed_at.get();
-        if self.resumed_at.replace(resumed_at) < resumed_at {
+        if self.timer.resumed_at.replace(resumed_at) < resumed_at {
             self.leases.borrow_mut().extend_leases_by_grace(resumed_at);
             self.on_lease_table_changed();
         }
@@ -92,8 +117,8 @@ pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
             .existing_partition_slot(key)
             .and_then(|slot| slot.partition_if_open());
         // The timer may be left from an earlier opening of the partition.
-        if let Some(partition) = open.filter(|open| open.deadline.get() == Some(at)) {
-            partition.deadline.set(None);
+        if let Some(partition) = open.filter(|open| open.timer.deadline.get() == Some(at)) {
+            partition.timer.deadline.set(None);
             if partition.may_consume() {
                 partition.expire_leases(now);
                 shard.start_dead_letter_task(&partition, now);

@@ -74,10 +74,14 @@ pub(crate) struct DedupState {
     /// Notified when an append or a load of the dedup id table ends.
     changed: Notify,
     /// The number of duplicates that were dropped.
-    pub(crate) dropped: Cell<u64>,
+    dropped: Cell<u64>,
 }
 
 impl DedupState {
+    pub(super) fn dropped_count(&self) -> u64 {
+        self.dropped.get()
+    }
+
     pub(crate) fn memory_bytes(&self) -> u64 {
         let table = self.table.borrow();
         table.as_ref().map_or(0, DedupTable::memory_bytes) + self.loading.get().unwrap_or(0)
@@ -184,10 +188,10 @@ impl Partition {
                 .await
                 .map(drop),
         };
-        if let Some(table) = &mut *self.ids.table.borrow_mut() {
+        if let Some(table) = &mut *self.dedup.table.borrow_mut() {
             table.finish_append(ticket, is_durable);
         }
-        self.ids.changed.notify_waiters();
+        self.dedup.changed.notify_waiters();
         self.on_lease_table_changed();
         if let Err(mut failure) = appended {
             // Reroute the duplicates too, so that the next owner checks them again.
@@ -196,7 +200,7 @@ impl Partition {
             }
             return Err(failure);
         }
-        self.ids.dropped.update(|sum| sum + repeats as u64);
+        self.dedup.dropped.update(|sum| sum + repeats as u64);
         self.signals
             .flow
             .duplicates
@@ -212,7 +216,7 @@ impl Partition {
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
         let until = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
         loop {
-            let changed = self.ids.changed.notified();
+            let changed = self.dedup.changed.notified();
             self.check_append_allowed().map_err(elsewhere)?;
             if let Some(reason) = self.log.failed() {
                 self.signals.reconcile_queue.add(self.key());
@@ -233,7 +237,7 @@ impl Partition {
             let left_ms = until.since(narad_base::clock::mono_ms());
             if !self.knows_ids(rule, since) {
                 self.load_ids(since);
-                if rule.is_until_done && self.ids.is_too_large.get() {
+                if rule.is_until_done && self.dedup.is_too_large.get() {
                     return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
                 }
                 if left_ms == 0 {
@@ -263,10 +267,10 @@ impl Partition {
     }
 
     fn knows_ids(&self, rule: Rule, since: WallMs) -> bool {
-        let has_tried = self.ids.gave_up.get().is_some_and(|tried| tried <= since);
-        let table = self.ids.table.borrow();
-        self.ids.loading.get().is_none()
-            && rule == self.ids.rule.get()
+        let has_tried = self.dedup.gave_up.get().is_some_and(|tried| tried <= since);
+        let table = self.dedup.table.borrow();
+        self.dedup.loading.get().is_none()
+            && rule == self.dedup.rule.get()
             && table
                 .as_ref()
                 .is_some_and(|table| has_tried || table.has_all_ids_since(since))
@@ -279,7 +283,7 @@ impl Partition {
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         let (clock, window_ms) = (self.ctx.clock.time_for_lease_table(), self.window_ms());
         let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
-        let mut table = self.ids.table.borrow_mut();
+        let mut table = self.dedup.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         let is_exact = table.has_all_ids_since(since);
         let admitted = table.deduplicate_batch(ids, self.log.next(), window_ms, has_room);
@@ -304,7 +308,7 @@ impl Partition {
             "the owner of partition {} has no memory for more dedup ids",
             self.key().partition
         );
-        let hint = match self.ids.rule.get().is_until_done {
+        let hint = match self.dedup.rule.get().is_until_done {
             true => "wait until some jobs are done, or give the node more memory",
             false => {
                 "wait until some leave their window, shorten --dedup-window, or give the node more memory"
@@ -328,18 +332,18 @@ impl Partition {
 
     /// Starts reloading the dedup id table from the log, covering at least the time from `since` on.
     fn load_ids(self: &Rc<Self>, since: WallMs) {
-        if self.ids.loading.get().is_some() {
+        if self.dedup.loading.get().is_some() {
             return;
         }
-        self.ids.loading.set(Some(0));
+        self.dedup.loading.set(Some(0));
         let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
         let this = self.clone();
         task::spawn("reading dedup ids", async move {
             // Wait for appends in flight, so that their ids can be read from the log.
             loop {
-                let changed = this.ids.changed.notified();
+                let changed = this.dedup.changed.notified();
                 if this
-                    .ids
+                    .dedup
                     .table
                     .borrow()
                     .as_ref()
@@ -349,22 +353,22 @@ impl Partition {
                 }
                 changed.await;
             }
-            this.ids.table.take();
-            this.ids.rule.set(this.dedup_rule());
-            let read = match this.ids.rule.get().is_until_done {
+            this.dedup.table.take();
+            this.dedup.rule.set(this.dedup_rule());
+            let read = match this.dedup.rule.get().is_until_done {
                 true => this.load_unfinished_dedup_ids().await,
                 false => this.read_ids(since).await,
             };
             match read {
-                Ok(table) => drop(this.ids.table.replace(table)),
+                Ok(table) => drop(this.dedup.table.replace(table)),
                 Err(error) => {
                     tracing::debug!(copy = %this.copy, %error, "dedup ids are read again");
                     sleep_ms(RECONCILE_RETRY_MS).await;
                 }
             }
-            this.ids.loading.set(None);
+            this.dedup.loading.set(None);
             this.on_lease_table_changed();
-            this.ids.changed.notify_waiters();
+            this.dedup.changed.notify_waiters();
         });
     }
 
@@ -377,7 +381,7 @@ impl Partition {
             true => return Ok(Some(table)),
             false => self.log.stored_since(stored).await.unwrap_or_default(),
         };
-        let rule = self.ids.rule.get();
+        let rule = self.dedup.rule.get();
         for run in runs {
             at = at.max(run.from);
             while at < run.to.min(self.log.hwm()) {
@@ -403,13 +407,13 @@ impl Partition {
                         2 * LOG_SCAN_BATCH_RECORDS,
                     );
                 }
-                self.ids.loading.set(Some(table.memory_bytes()));
+                self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
             }
         }
         let is_whole = table.has_all_ids_since(since);
-        self.ids.gave_up.set((!is_whole).then_some(since));
+        self.dedup.gave_up.set((!is_whole).then_some(since));
         if !is_whole {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
         }
@@ -422,15 +426,15 @@ impl Partition {
         let Some(now) = self.ctx.clock.now() else {
             return;
         };
-        while !self.ids.rule.get().is_until_done {
+        while !self.dedup.rule.get().is_until_done {
             let (before, is_short) = (
-                self.ids.memory_bytes(),
+                self.dedup.memory_bytes(),
                 !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT),
             );
-            if let Some(table) = &mut *self.ids.table.borrow_mut() {
+            if let Some(table) = &mut *self.dedup.table.borrow_mut() {
                 table.expire_old_ids(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
             }
-            if self.ids.memory_bytes() == before {
+            if self.dedup.memory_bytes() == before {
                 return;
             }
             self.on_lease_table_changed();

@@ -3,7 +3,7 @@
 
 use futures::future::AbortHandle;
 use narad_core::ids::{AttachEpoch, Offset, WallMs};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::Notify;
@@ -21,7 +21,23 @@ pub(crate) struct ChildFeederProgress {
 }
 
 /// The tasks that copy one partition's records to child topics.
-pub(crate) type ChildFeederTasks = RefCell<BTreeMap<AttachEpoch, ChildFeederHandle>>;
+#[derive(Default)]
+pub(crate) struct ChildFeeders(RefCell<BTreeMap<AttachEpoch, ChildFeederHandle>>);
+
+impl ChildFeeders {
+    pub(crate) fn running(&self) -> Ref<'_, BTreeMap<AttachEpoch, ChildFeederHandle>> {
+        self.0.borrow()
+    }
+
+    pub(crate) fn add(&self, epoch: AttachEpoch, handle: ChildFeederHandle) {
+        self.0.borrow_mut().insert(epoch, handle);
+    }
+
+    /// Removes all handles. The tasks of those that are not added again stop.
+    pub(crate) fn take(&self) -> BTreeMap<AttachEpoch, ChildFeederHandle> {
+        self.0.take()
+    }
+}
 
 /// A handle on a task that copies records to a child topic. Dropping it stops the task.
 pub(crate) struct ChildFeederHandle {

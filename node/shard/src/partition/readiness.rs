@@ -24,7 +24,7 @@ pub struct TopicSignals {
 impl Partition {
     /// What the partition has for consumers, and when a due time changes that.
     fn readiness(&self) -> (Readiness, Option<MonoMs>) {
-        if self.stopped.borrow().is_some() {
+        if self.source.is_stopped() {
             return (Readiness::Empty, None);
         }
         let (readiness, next_due) = self.leases.borrow().readiness(self.log.hwm(), mono_ms);
@@ -51,14 +51,19 @@ impl Partition {
         self.mark.publish(readiness);
     }
 
+    /// Whether consumers were last told that the partition has records, if only blocked ones.
+    pub(crate) fn has_published_records(&self) -> bool {
+        self.mark.published() != Readiness::Empty
+    }
+
     /// Lets a waiting consumer try a partition whose records are held back, since no event tells that memory is free or
     /// a disk reads again. Counts a partition that is ready without having said so.
     fn sweep(&self) {
         let is_behind = self.mark.is_behind(self.readiness().0);
-        let is_changing = self.delivery.try_lock().is_err()
-            || self.deadline.get().is_some_and(|at| at <= mono_ms())
-            || self.read_failures.borrow().has_consumer_error();
-        if self.mark.published() != Readiness::Empty {
+        let is_changing = self.delivery.is_locked()
+            || self.timer.is_due(mono_ms())
+            || self.delivery.read_failures().has_consumer_error();
+        if self.has_published_records() {
             self.mark.wake_one();
         }
         if is_behind && !is_changing {

@@ -9,7 +9,6 @@ use crate::limits::{
 use crate::partition::Partition;
 use narad_base::delays::DelayedRecordsLimitCause;
 use narad_base::task;
-use narad_core::budget::{MemoryShareUsage, MemoryShares};
 use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{DeliveryPolicy, LeaseTable};
@@ -105,20 +104,6 @@ impl Partition {
         }
     }
 
-    /// Whether this partition's tables may grow within `percent` of the node's memory budget for delivery state.
-    pub(crate) fn is_within_memory_budget(&self, percent: u64) -> bool {
-        let config = &self.ctx.config;
-        let standing = MemoryShareUsage {
-            limit: MemoryShares::from_budget(config.memory_bytes, config.shards).delivery / 100
-                * percent,
-            used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
-            held: self.counted_bytes.get(),
-            is_privileged: false,
-        };
-        // A partition that uses no memory yet is always allowed one batch.
-        standing.held == 0 || standing.may_reserve(0)
-    }
-
     /// Makes the node refuse new delayed records well before the waiting ones would block the delivery of ready ones.
     pub(crate) fn update_delayed_backpressure(self: &Rc<Self>) {
         if !self.mark_delay_limit() {
@@ -146,26 +131,5 @@ impl Partition {
         self.ctx
             .full_of_delays
             .set_limit_reached(self.key(), reached)
-    }
-
-    /// Updates and returns the lease table's flag that the node's memory for delivery state is used up.
-    pub(crate) fn update_memory_pressure(&self) -> bool {
-        let is_crowded = !self.is_within_memory_budget(100);
-        self.leases.borrow_mut().set_out_of_memory(is_crowded);
-        is_crowded
-    }
-
-    /// Stops first deliveries while the lease table is out of memory, and warns when it hits its memory or size limit.
-    pub(crate) fn check_lease_table_limits(&self) {
-        let is_crowded = self.update_memory_pressure();
-        let table = self.leases.borrow();
-        if is_crowded {
-            let shortages = &self.ctx.metrics.memory.shortages;
-            shortages.get_or_create(&[("share", "delivery")]).inc();
-        }
-        if table.is_at_waiting_limit() && !self.was_full.replace(true) {
-            let (records, for_memory) = (table.tracked_job_count(), is_crowded);
-            tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry, for their time or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
-        }
     }
 }

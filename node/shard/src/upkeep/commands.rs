@@ -201,7 +201,7 @@ impl Shard {
                 .get(&index)
                 .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
             // Wait for dead letters in flight, which would otherwise arrive after the purge has returned.
-            let idle = partition.dead_lettering.lock().await;
+            let idle = partition.delivery.dead_letter_lock().lock().await;
             let records = partition
                 .leases
                 .borrow_mut()
@@ -243,7 +243,7 @@ impl Shard {
             ));
         }
         // Holding the dead-letter lock also delays handing the leases over to a new owner.
-        let idle = partition.dead_lettering.lock().await;
+        let idle = partition.delivery.dead_letter_lock().lock().await;
         if !partition.accepts_operator_commands() {
             return Ok(QueueCommandOutcome::default());
         }

@@ -146,7 +146,8 @@ impl Partition {
         let state = self.ctx.applied_metadata();
         let topic = state.topics.get(&self.key().topic)?;
         // Do not compact a moving partition: the target would have to copy the rewritten segments again.
-        let is_moving = state.assignment(self.key())?.target.is_some() || self.needs_source.get();
+        let is_moving =
+            state.assignment(self.key())?.target.is_some() || self.saving.needs_source();
         let is_near_retention = topic
             .settings
             .retention_bytes
@@ -173,7 +174,7 @@ impl Partition {
         is_disk_full: bool,
     ) -> Option<PlanningContext> {
         if self.may_consume()
-            && !self.needs_source.get()
+            && !self.saving.needs_source()
             && !std::mem::replace(&mut compactor.is_reconciled, true)
         {
             self.mark_removed_records_done(compactor).await;

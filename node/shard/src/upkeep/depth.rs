@@ -23,18 +23,19 @@ impl Partition {
 
     /// The age of the first never-delivered record, at least 1; 0 if it is not known or not due.
     pub(crate) fn oldest_undelivered_age_ms(&self) -> u64 {
-        let known = self.first_stored.get();
-        let known = known.filter(|(offset, _)| Some(*offset) == self.first_fresh());
-        let age_ms = known.and_then(|(_, ready)| wall_ms().0.checked_sub(ready.0));
+        let since = self
+            .first_fresh()
+            .and_then(|first| self.delivery.ready_since(first));
+        let age_ms = since.and_then(|since| wall_ms().0.checked_sub(since.0));
         age_ms.map_or(0, |age_ms| age_ms.max(1))
     }
 
     async fn read_first_stored(&self) {
         let first = self.first_fresh();
-        if first == self.first_stored.get().map(|(offset, _)| offset) {
+        if first.is_some_and(|first| self.delivery.ready_since(first).is_some()) {
             return;
         }
-        self.first_stored.set(None);
+        self.delivery.forget_ready_since();
         if let Some(offset) = first
             && let Ok(batch) = self.log.read(offset, 1, 1).await
             && let Some((_, record)) = batch.records.first()
@@ -42,7 +43,7 @@ impl Partition {
             let stored = record.stored().unwrap_or(record.get().time);
             let ready = stored
                 .max(due_time_of_record(&self.leases.borrow(), offset, record).unwrap_or_default());
-            self.first_stored.set(Some((offset, ready)));
+            self.delivery.remember_ready_since(offset, ready);
         }
     }
 }

@@ -19,7 +19,7 @@ fn failure(slot: &PartitionSlot) -> Option<String> {
         PartitionOpenState::Open(open) => open
             .log
             .failed()
-            .or_else(|| open.read_failures.borrow().latest_cause(mono_ms())),
+            .or_else(|| open.delivery.read_failures().latest_cause(mono_ms())),
     }
 }
 
@@ -82,7 +82,7 @@ impl Shard {
             let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
                 PartitionOpenState::Idle => false,
                 PartitionOpenState::Failed { .. } => true,
-                PartitionOpenState::Open(open) => !open.reads_ahead.get(),
+                PartitionOpenState::Open(open) => !open.delivery.is_reading_ahead(),
             };
             let mut logs = state
                 .partitions_owned_by(&self.ctx.id)

@@ -25,7 +25,7 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
             // Keep a moving partition's resources, because the move is about to read its log.
             let idle = before.get(&partition.copy) == Some(&activity)
                 && log.failed().is_none()
-                && partition.sessions.borrow().is_empty();
+                && partition.source.is_idle();
             if idle && let Err(error) = log.trim().await {
                 tracing::warn!(copy = %partition.copy, %error, "an idle log keeps what it has reserved; tried again");
             }

@@ -66,7 +66,7 @@ impl Partition {
             self.on_lease_table_changed();
         }
         // A moving partition's segments cannot be deleted here. The move's target deletes the acked ones later.
-        if may_delete && topic.settings.delete_acked && self.sessions.borrow().is_empty() {
+        if may_delete && topic.settings.delete_acked && self.source.is_idle() {
             let end = self.deletable_end_offset(topic, self.log.frontier().min(hwm));
             self.log.seal_below(end).await;
             self.delete_before(barrier, end).await?;

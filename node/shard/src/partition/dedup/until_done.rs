@@ -8,7 +8,7 @@ use crate::limits::{
     DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS,
     DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
 };
-use crate::partition::{InFlight, Partition};
+use crate::partition::Partition;
 use crate::sleep_ms;
 use narad_base::clock::mono_ms;
 use narad_base::{faults, names};
@@ -34,7 +34,7 @@ impl Partition {
             self.sweep_some();
         }
         let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
-        let mut table = self.ids.table.borrow_mut();
+        let mut table = self.dedup.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         table.deduplicate_against_unfinished(ids, self.log.next(), &self.leases.borrow(), has_room)
     }
@@ -53,7 +53,7 @@ impl Partition {
     pub(super) async fn load_unfinished_dedup_ids(
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
-        let (mut table, scope) = (DedupTable::new(WallMs(0)), self.ids.rule.get().scope);
+        let (mut table, scope) = (DedupTable::new(WallMs(0)), self.dedup.rule.get().scope);
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(at) = self.next_unfinished(run) {
                 if !self.may_consume() {
@@ -77,28 +77,28 @@ impl Partition {
                     }
                 }
                 run.from = batch.next.max(at.plus(1));
-                self.ids.loading.set(Some(table.memory_bytes()));
+                self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
             }
         }
-        self.ids.is_too_large.set(false);
+        self.dedup.is_too_large.set(false);
         Ok(Some(table))
     }
 
     async fn give_up_reading(&self) {
-        if !self.ids.is_too_large.replace(true) {
+        if !self.dedup.is_too_large.replace(true) {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of the unfinished records: records with ids and cancels are refused until more are done");
         }
-        self.ids.loading.set(Some(0));
+        self.dedup.loading.set(Some(0));
         self.on_lease_table_changed();
-        self.ids.changed.notify_waiters();
+        self.dedup.changed.notify_waiters();
         sleep_ms(DEDUP_LOAD_RETRY_MS).await;
     }
 
     fn sweep_some(&self) {
-        if self.ids.rule.get().is_until_done
-            && let Some(table) = &mut *self.ids.table.borrow_mut()
+        if self.dedup.rule.get().is_until_done
+            && let Some(table) = &mut *self.dedup.table.borrow_mut()
         {
             table.sweep_finished_ids(&self.leases.borrow(), DEDUP_EXPIRY_BATCH);
         }
@@ -107,21 +107,21 @@ impl Partition {
 
     /// Frees the memory of dedup ids whose records are finished.
     pub(super) async fn drop_finished_dedup_ids(&self) {
-        if !self.ids.rule.get().is_until_done {
+        if !self.dedup.rule.get().is_until_done {
             return;
         }
         let ids = self
-            .ids
+            .dedup
             .table
             .borrow()
             .as_ref()
             .map_or(0, DedupTable::ids_per_full_sweep);
         let done = self.leases.borrow().ack_frontier().0
             + self.leases.borrow().done_count_above_frontier();
-        if done.saturating_sub(self.ids.swept_at.get()) < (ids as u64).div_ceil(SWEEP_RATIO) {
+        if done.saturating_sub(self.dedup.swept_at.get()) < (ids as u64).div_ceil(SWEEP_RATIO) {
             return;
         }
-        self.ids.swept_at.set(done);
+        self.dedup.swept_at.set(done);
         for _ in 0..ids.div_ceil(DEDUP_EXPIRY_BATCH) {
             self.sweep_some();
             glommio::yield_if_needed().await;
@@ -136,11 +136,11 @@ impl Partition {
         save: impl Future<Output = bool>,
     ) -> Result<CancelOutcome, WireFault> {
         // Wait for dead letters in flight, which would otherwise arrive after the cancel has returned.
-        let idle = self.dead_lettering.lock().await;
+        let idle = self.delivery.dead_letter_lock().lock().await;
         self.check_append_allowed()?;
         let ended = self.end_by_id(key, id)?;
         // A move's write freeze waits until this cancel is saved, so a move never leaves its outcome unknown.
-        let _in_flight = InFlight::enter(self);
+        let _in_flight = self.appends.enter();
         drop(idle);
         self.ctx
             .metrics
@@ -174,7 +174,7 @@ impl Partition {
         }
         if !self.knows_ids(rule, WallMs(0)) {
             self.load_ids(WallMs(0));
-            let (is, hint, detail) = match self.ids.is_too_large.get() {
+            let (is, hint, detail) = match self.dedup.is_too_large.get() {
                 true => (
                     "has no memory for",
                     "wait until some jobs are done, or give the node more memory",
@@ -190,7 +190,7 @@ impl Partition {
         }
         self.trim_leases_to_log_start();
         self.expire_leases(now);
-        let (mut table, mut leases) = (self.ids.table.borrow_mut(), self.leases.borrow_mut());
+        let (mut table, mut leases) = (self.dedup.table.borrow_mut(), self.leases.borrow_mut());
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
         let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);

@@ -1,4 +1,4 @@
-//! Tracks whether a partition's frontier has moved without being flushed, and for how long.
+//! Tracks whether a partition's lease table has changed without being saved, and for how long.
 //!
 //! Invariants: the gauge `unwritten_frontiers` counts exactly those partitions, even if one is
 //! closed before its flush.
@@ -8,16 +8,41 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Tracks since when a partition's frontier, the offset below which all is acked, has had unsaved changes.
-pub(crate) struct UnsavedAckFrontier {
+/// How far a partition's lease table is on the disk.
+pub(crate) struct TableSaving {
     ctx: Arc<NodeContext>,
+    /// Since when the table has had unsaved changes.
     since: Cell<Option<Instant>>,
+    has_failed: Cell<bool>,
+    needs_source: Cell<bool>,
 }
 
-impl UnsavedAckFrontier {
-    pub(crate) fn new(ctx: Arc<NodeContext>) -> Self {
-        let since = Cell::default();
-        Self { ctx, since }
+impl TableSaving {
+    pub(super) fn new(ctx: Arc<NodeContext>, awaits_handover: bool) -> Self {
+        Self {
+            ctx,
+            since: Cell::default(),
+            has_failed: Cell::default(),
+            needs_source: Cell::new(awaits_handover),
+        }
+    }
+
+    /// After a move, the previous owner has to keep its lease table until the leases are fetched and saved here.
+    pub(crate) fn needs_source(&self) -> bool {
+        self.needs_source.get()
+    }
+
+    pub(crate) fn release_source(&self) {
+        self.needs_source.set(false);
+    }
+
+    /// Records a failed save, and returns whether it is the first in a row.
+    pub(crate) fn record_failure(&self) -> bool {
+        !self.has_failed.replace(true)
+    }
+
+    pub(crate) fn clear_failure(&self) {
+        self.has_failed.set(false);
     }
 
     /// Records that an ack has moved the frontier.
@@ -35,13 +60,13 @@ impl UnsavedAckFrontier {
     /// Starts a flush of the ack frontier that covers all its changes so far.
     pub(crate) fn begin_flush(&self) -> FrontierFlushGuard<'_> {
         FrontierFlushGuard {
-            frontier: self,
+            saving: self,
             since: self.since.take(),
         }
     }
 }
 
-impl Drop for UnsavedAckFrontier {
+impl Drop for TableSaving {
     fn drop(&mut self) {
         if self.is_dirty() {
             self.ctx.metrics.unwritten_frontiers.dec();
@@ -51,7 +76,7 @@ impl Drop for UnsavedAckFrontier {
 
 /// A flush in progress. Dropping it without [`FrontierFlushGuard::mark_durable`] marks the frontier dirty again.
 pub(crate) struct FrontierFlushGuard<'a> {
-    frontier: &'a UnsavedAckFrontier,
+    saving: &'a TableSaving,
     since: Option<Instant>,
 }
 
@@ -59,7 +84,7 @@ impl FrontierFlushGuard<'_> {
     /// Records that the flush has succeeded.
     pub(crate) fn mark_durable(mut self) {
         if let Some(since) = self.since.take() {
-            let metrics = &self.frontier.ctx.metrics;
+            let metrics = &self.saving.ctx.metrics;
             metrics
                 .frontier_seconds
                 .observe(since.elapsed().as_secs_f64());
@@ -73,9 +98,9 @@ impl Drop for FrontierFlushGuard<'_> {
         let Some(since) = self.since.take() else {
             return;
         };
-        if self.frontier.since.replace(Some(since)).is_some() {
+        if self.saving.since.replace(Some(since)).is_some() {
             // The frontier moved again during the flush, so the gauge counts this partition twice.
-            self.frontier.ctx.metrics.unwritten_frontiers.dec();
+            self.saving.ctx.metrics.unwritten_frontiers.dec();
         }
     }
 }

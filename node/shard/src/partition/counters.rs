@@ -1,0 +1,90 @@
+//! What a partition reports about its records: offsets, sizes and the backlog.
+
+use crate::partition::Partition;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::messages::PartitionCounters;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::{Backlog, OffsetRange};
+use narad_core::retention::{Retention, estimate_acked_bytes, expiry_cutoff_time};
+
+impl Partition {
+    /// The partition's counters, with a preview of what the retention `asked` would delete.
+    pub(crate) fn counters(&self, asked: Retention) -> PartitionCounters {
+        self.leases
+            .borrow_mut()
+            .set_clock(self.ctx.clock.time_for_lease_table());
+        let expiring = (asked != Retention::default()).then(|| {
+            // Records that the next retention tick would delete count as expiring.
+            self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
+            let next = wall_ms().0.saturating_add(crate::limits::RETENTION_TICK_MS);
+            let policy = self.leases.borrow().policy();
+            let before =
+                (asked.ms > 0).then(|| expiry_cutoff_time(&policy, WallMs(next), asked.ms));
+            let mut expiring = self
+                .log
+                .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
+            let end = self.log.start().plus(expiring.records);
+            expiring.records =
+                expiring
+                    .records
+                    .saturating_sub(self.log.removed_within(OffsetRange {
+                        from: self.log.start(),
+                        to: end,
+                    }));
+            expiring.unread = self.leases.borrow().unfinished_count_below(end);
+            // Retention by age deletes a delayed record only after its due time.
+            let end = if asked.bytes > 0 { end } else { Offset(0) };
+            expiring.not_due = self.leases.borrow().not_due_count_below(end, mono_ms());
+            expiring
+        });
+        let now = mono_ms();
+        self.expire_leases(now);
+        self.trim_leases_to_log_start();
+        self.update_memory_pressure();
+        self.publish_readiness();
+        let mut backlog = self.leases.borrow().backlog_breakdown(now, self.log.hwm());
+        backlog.duplicates = self.dedup.dropped_count();
+        backlog.oldest_ready_ms = backlog
+            .oldest_ready_ms
+            .max(self.oldest_undelivered_age_ms());
+        let (state, hwm, mut frontier) = (
+            self.ctx.applied_metadata(),
+            self.log.hwm(),
+            self.log.frontier(),
+        );
+        match state.topics.get(&self.key().topic) {
+            // A topic that only feeds child topics has no backlog: records not yet copied count as the children's
+            // lag.
+            Some(topic) if topic.only_feeds_children() => {
+                frontier = hwm;
+                backlog = Backlog {
+                    duplicates: backlog.duplicates,
+                    ..Backlog::default()
+                };
+            }
+            Some(topic) if topic.settings.delete_acked => {
+                let (bytes, records) = (
+                    self.log.bytes_from(frontier),
+                    hwm.0.saturating_sub(frontier.0),
+                );
+                let removed = self.log.removed_within(OffsetRange {
+                    from: frontier,
+                    to: hwm,
+                });
+                let [acked, records] =
+                    [backlog.acked_ahead, records].map(|count| count.saturating_sub(removed));
+                backlog.pinned_bytes = estimate_acked_bytes(bytes, acked, records);
+            }
+            _ => {}
+        }
+        PartitionCounters {
+            expiring,
+            backlog,
+            start: self.log.start(),
+            hwm,
+            frontier,
+            bytes: self.log.stats().bytes,
+            segments: self.log.stats().segments as u64,
+        }
+    }
+}

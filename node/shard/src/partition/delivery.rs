@@ -1,0 +1,105 @@
+//! What a partition keeps for handing records out, beside its lease table. `deliver` drives it.
+//!
+//! Invariants: at most one task reads ahead, and one moves dead letters.
+
+use super::read_failures::LogReadFailures;
+use narad_base::clock::mono_ms;
+use narad_core::ids::{Offset, WallMs};
+use narad_wire::error::WireFault;
+use std::cell::{Cell, Ref, RefCell};
+use std::rc::Rc;
+use tokio::sync::{Mutex, MutexGuard};
+
+/// The locks and tasks of a partition's deliveries, and what they have learnt from the log.
+#[derive(Default)]
+pub(crate) struct Delivery {
+    leasing: Mutex<()>,
+    dead_lettering: Rc<Mutex<()>>,
+    is_moving_dead_letters: Cell<bool>,
+    is_reading_ahead: Cell<bool>,
+    /// Due times were recomputed without a trusted clock, as just after a start, so their records count as due.
+    was_reviewed_in_doubt: Cell<bool>,
+    first_undelivered: Cell<Option<(Offset, WallMs)>>,
+    read_failures: RefCell<LogReadFailures>,
+}
+
+impl Delivery {
+    /// Held while records are taken out of the lease table and read.
+    pub(crate) async fn lock(&self) -> MutexGuard<'_, ()> {
+        self.leasing.lock().await
+    }
+
+    pub(super) fn is_locked(&self) -> bool {
+        self.leasing.try_lock().is_err()
+    }
+
+    /// Held while exhausted records are written as dead letters. After a move, it outlives the partition.
+    pub(crate) fn dead_letter_lock(&self) -> &Rc<Mutex<()>> {
+        &self.dead_lettering
+    }
+
+    /// Returns false if a task moves dead letters already.
+    pub(crate) fn begin_moving_dead_letters(&self) -> bool {
+        !self.is_moving_dead_letters.replace(true)
+    }
+
+    pub(crate) fn end_moving_dead_letters(&self) {
+        self.is_moving_dead_letters.set(false);
+    }
+
+    pub(crate) fn is_moving_dead_letters(&self) -> bool {
+        self.is_moving_dead_letters.get()
+    }
+
+    /// Returns false if a task reads keys or due times for the lease table already.
+    pub(crate) fn begin_reading_ahead(&self) -> bool {
+        !self.is_reading_ahead.replace(true)
+    }
+
+    pub(crate) fn end_reading_ahead(&self) {
+        self.is_reading_ahead.set(false);
+    }
+
+    pub(crate) fn is_reading_ahead(&self) -> bool {
+        self.is_reading_ahead.get()
+    }
+
+    pub(crate) fn record_due_time_review(&self, is_clock_trusted: bool) {
+        self.was_reviewed_in_doubt
+            .update(|was| was || !is_clock_trusted);
+    }
+
+    /// Whether to review the due times again, because the clock is trusted now. True once for each doubt.
+    pub(crate) fn take_doubt(&self, is_clock_trusted: impl FnOnce() -> bool) -> bool {
+        self.was_reviewed_in_doubt.get() && is_clock_trusted() && self.was_reviewed_in_doubt.take()
+    }
+
+    /// Since when the first never-delivered record is ready, if that is known for the one at `offset`.
+    pub(crate) fn ready_since(&self, offset: Offset) -> Option<WallMs> {
+        let (known, since) = self.first_undelivered.get()?;
+        (known == offset).then_some(since)
+    }
+
+    pub(crate) fn remember_ready_since(&self, offset: Offset, since: WallMs) {
+        self.first_undelivered.set(Some((offset, since)));
+    }
+
+    pub(crate) fn forget_ready_since(&self) {
+        self.first_undelivered.set(None);
+    }
+
+    pub(crate) fn read_failures(&self) -> Ref<'_, LogReadFailures> {
+        self.read_failures.borrow()
+    }
+
+    /// Records a failed read, and returns whether its cause is new.
+    pub(crate) fn record_read_failure(&self, at: Offset, cause: &str) -> bool {
+        self.read_failures.borrow_mut().record(mono_ms(), at, cause)
+    }
+
+    pub(crate) fn set_consumer_error(&self, at: Offset, fault: WireFault) {
+        self.read_failures
+            .borrow_mut()
+            .set_consumer_error(mono_ms(), at, fault);
+    }
+}
