@@ -16,8 +16,9 @@ use narad_base::process::{files, log, notify, panics, signals};
 use narad_base::security::TlsAndLoginState;
 use narad_wire::credentials::Credentials;
 use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Why `narad serve` failed.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +82,6 @@ impl ServeError {
 
 /// Validates the settings, and that the machine can run their executors, before anything is changed.
 fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
-    log::start();
     let mut config = Config::from_args_and_file(args)?;
     // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for partition moves.
     let memory =
@@ -108,6 +108,7 @@ fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget),
 /// # Errors
 /// The [`ServeError`] that a start would end with.
 pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
+    log::start(watch::channel(Arc::default()).1);
     let (config, ..) = prepare(args)?;
     data_dir::check_can_open(&config)?;
     Ok(config)
@@ -119,6 +120,8 @@ pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
 /// # Errors
 /// [`ServeError`]; its text says what to do.
 pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
+    let metadata = watch::Sender::new(Arc::default());
+    log::start(metadata.subscribe());
     let (config, security, memory) = prepare(args)?;
     let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
@@ -150,7 +153,8 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         shards = config.shards,
         "starting"
     );
-    let mut parts = NodeExecutors::start(config, security, &dir, listeners, memory, &events)?;
+    let mut parts =
+        NodeExecutors::start(config, security, &dir, listeners, memory, metadata, &events)?;
     drop(events);
     parts.announce_ready(when_ready);
     let ended = match received.recv() {

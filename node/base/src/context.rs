@@ -245,6 +245,11 @@ impl NodeContext {
         self.meta.borrow().clone()
     }
 
+    /// The partition's name for an error message.
+    pub fn label(&self, key: PartitionKey) -> crate::names::PartitionLabel {
+        crate::names::PartitionLabel::new(&self.applied_metadata(), key)
+    }
+
     /// This node's cluster id, if known: from the data directory, or from the metadata until it is stored there.
     #[must_use]
     pub fn known_cluster_id(&self) -> Option<ClusterId> {

@@ -5,10 +5,10 @@
 pub mod quota;
 pub mod refusal;
 
-use crate::names;
+use crate::names::PartitionLabel;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
-use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
+use narad_core::ids::{NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
 use narad_storage::{AppendError, StorageError};
 use narad_text::names::NAME_MAX_BYTES;
@@ -136,7 +136,7 @@ pub fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
         ErrorCode::NotOwner,
         format!(
             "partition {} is not owned by this node now",
-            names::partition_display_name(key)
+            PartitionLabel::new(state, key)
         ),
     )
     .hint("ask its owner");
@@ -150,26 +150,20 @@ pub fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
 }
 
 /// The error for a partition that briefly refuses appends while it moves to another node.
-pub fn partition_frozen(key: PartitionKey) -> WireFault {
+pub fn partition_frozen(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
-        format!(
-            "partition {} is being handed over and takes no records for a moment",
-            names::partition_display_name(key)
-        ),
+        format!("partition {partition} is being handed over and takes no records for a moment"),
     )
     .hint("send it again; without a named partition another one takes it")
     .retry_after_ms(20)
 }
 
 /// The error for a moving partition whose owner may not append, because its lease from the Raft leader has expired.
-pub fn move_write_lease_expired(key: PartitionKey) -> WireFault {
+pub fn move_write_lease_expired(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
-        format!(
-            "partition {} is being moved and this node's lease has run out",
-            names::partition_display_name(key)
-        ),
+        format!("partition {partition} is being moved and this node's lease has run out"),
     )
     .hint("the node cannot reach the leader; records are kept and delivered when it can again")
     .retry_after_ms(500)
@@ -186,94 +180,75 @@ pub fn cancel_needs_dedup_until_done() -> WireFault {
 }
 
 /// The error for an append that was written but cannot be confirmed: its outcome is unknown.
-pub fn append_outcome_unknown(key: PartitionKey) -> WireFault {
+pub fn append_outcome_unknown(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownOutcome,
-        format!(
-            "partition {} changed hands while the records were being written",
-            names::partition_display_name(key)
-        ),
+        format!("partition {partition} changed hands while the records were being written"),
     )
     .hint("send them again; they may then be delivered twice")
 }
 
 /// The error for a partition whose log is still being opened.
-pub fn log_still_opening(key: PartitionKey) -> WireFault {
+pub fn log_still_opening(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
-        format!(
-            "partition {} is being opened on this node",
-            names::partition_display_name(key)
-        ),
+        format!("partition {partition} is being opened on this node"),
     )
     .hint("try again shortly")
     .retry_after_ms(100)
 }
 
 /// The error for a partition whose new owner does not have its leases yet.
-pub fn awaiting_handover(key: PartitionKey) -> WireFault {
-    let place = names::partition_display_name(key);
-    let message = format!("partition {place} has just moved, and its leases are on their way");
+pub fn awaiting_handover(partition: &PartitionLabel) -> WireFault {
+    let message = format!("partition {partition} has just moved, and its leases are on their way");
     WireFault {
         message,
-        ..log_still_opening(key)
+        ..log_still_opening(partition)
     }
 }
 
 /// The error for a partition log that exists according to the metadata, but is missing from the disk.
-pub fn log_missing(copy: CopyId) -> WireFault {
+pub fn log_missing(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
-        format!("the log of partition {} is missing from this node's data directory", names::partition_display_name(copy.key)),
+        format!("the log of partition {partition} is missing from this node's data directory"),
     )
     .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
 }
 
 /// The partition's local copy predates the move that made this node its owner.
-pub fn outdated_partition_copy(copy: CopyId) -> WireFault {
-    WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition_display_name(copy.key)))
+pub fn outdated_partition_copy(partition: &PartitionLabel) -> WireFault {
+    WireFault::new(ErrorCode::Closed, format!("the log of partition {partition} is from before the end of its move to this node"))
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
 
 /// The error for a partition log that could not be opened.
-pub fn log_open_failed(copy: CopyId, reason: &str) -> WireFault {
+pub fn log_open_failed(partition: &PartitionLabel, reason: &str) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
-        format!(
-            "the log of partition {} cannot be opened: {reason}",
-            names::partition_display_name(copy.key)
-        ),
+        format!("the log of partition {partition} cannot be opened: {reason}"),
     )
     .hint("see the node's log; run narad verify on its data directory")
 }
 
 /// The error for a failed append to a partition's log.
-pub fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault {
+pub fn append_failed(partition: &PartitionLabel, error: &AppendError) -> WireFault {
     match error {
         AppendError::Closed { .. } => WireFault::new(
             ErrorCode::Closed,
-            format!(
-                "the log of partition {} is closed: {error}",
-                names::partition_display_name(key)
-            ),
+            format!("the log of partition {partition} is closed: {error}"),
         )
         .hint("it is recovered and opened again by itself; see the node's log for the cause")
         .retry_after_ms(500),
         AppendError::Full { .. } => WireFault::new(
             ErrorCode::DiskFull,
-            format!(
-                "no room for partition {}: its owner's disk is full",
-                names::partition_display_name(key)
-            ),
+            format!("no room for partition {partition}: its owner's disk is full"),
         )
         .hint("free disk space, lower the retention, or add a node")
         .retry_after_ms(1_000),
         AppendError::Busy { .. } => WireFault::new(
             ErrorCode::Busy,
-            format!(
-                "partition {} is written faster than the disk takes it: {error}",
-                names::partition_display_name(key)
-            ),
+            format!("partition {partition} is written faster than the disk takes it: {error}"),
         )
         .hint("try again shortly")
         .retry_after_ms(50),
@@ -365,28 +340,24 @@ pub fn wal_recovering(reason: &str) -> WireFault {
 }
 
 /// The error for a failed read of a partition's log.
-pub fn read_failed(key: PartitionKey, error: &StorageError) -> WireFault {
+pub fn read_failed(partition: &PartitionLabel, error: &StorageError) -> WireFault {
     let code = match error {
         StorageError::Damaged { .. } => ErrorCode::Corrupt,
         _ => ErrorCode::Internal,
     };
     WireFault::new(
         code,
-        format!(
-            "reading partition {} failed: {error}",
-            names::partition_display_name(key)
-        ),
+        format!("reading partition {partition} failed: {error}"),
     )
     .hint("see the node's log; run narad verify on its data directory")
 }
 
 /// The lease has expired or is no longer valid.
-pub fn stale_lease(key: PartitionKey) -> WireFault {
+pub fn stale_lease(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::StaleLease,
         format!(
-            "this lease of partition {} has ended",
-            names::partition_display_name(key)
+            "this lease of partition {partition} has ended"
         ),
     )
     .hint(
@@ -407,7 +378,7 @@ pub fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
 /// The error for a partition missing from the local metadata. If the topic exists, the partition was just added.
 pub fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFault {
     if state.topics.contains_key(&key.topic) {
-        log_still_opening(key)
+        log_still_opening(&PartitionLabel::new(state, key))
     } else {
         partition_topic_deleted(key)
     }

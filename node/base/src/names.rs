@@ -2,34 +2,34 @@
 
 use narad_core::ids::{PartitionKey, TopicId, TopicName};
 use narad_core::meta::MetaState;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::fmt;
 
-static APPLIED: Mutex<Option<Arc<MetaState>>> = Mutex::new(None);
-
-/// Sets the metadata snapshot used to resolve topic ids.
-pub fn set_topic_name_source(state: Arc<MetaState>) {
-    let mut applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
-    let before = applied.replace(state);
-    drop((applied, before));
+/// A partition as people know it: `orders/3`. A deleted topic is shown by its numeric id.
+pub struct PartitionLabel {
+    key: PartitionKey,
+    topic: Option<TopicName>,
 }
 
-fn topic(id: TopicId) -> Option<TopicName> {
-    let applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
-    Some(applied.as_ref()?.topics.get(&id)?.name.clone())
+impl PartitionLabel {
+    pub(crate) fn new(state: &MetaState, key: PartitionKey) -> Self {
+        let topic = state.topics.get(&key.topic).map(|topic| topic.name.clone());
+        Self { key, topic }
+    }
 }
 
-/// Formats a partition as `orders/3`. A deleted topic is shown by its numeric id.
-pub fn partition_display_name(key: PartitionKey) -> String {
-    topic(key.topic).map_or_else(
-        || key.to_string(),
-        |name| format!("{name}/{}", key.partition),
-    )
+impl fmt::Display for PartitionLabel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.topic {
+            Some(name) => write!(f, "{name}/{}", self.key.partition),
+            None => self.key.fmt(f),
+        }
+    }
 }
 
-/// Finds the first partition id such as `t5/0` in a log line's fields, and returns its topic's name.
-pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicName> {
+/// Finds the first partition id such as `t5/0` in a log line's fields, and returns its topic's id.
+pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicId> {
     // In coloured terminal logs, an ANSI reset code stands between the `=` and the field's value.
     let values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
     let mut ids = values.filter_map(|value| value.split_once('/')?.0.parse().ok());
-    topic(TopicId(ids.next()?))
+    ids.next().map(TopicId)
 }

@@ -96,9 +96,7 @@ impl Machine for MetadataStateMachine {
 
     fn applied(&mut self, _index: u64) {
         if std::mem::take(&mut self.changed) {
-            let state = Arc::new(self.state.clone());
-            narad_base::names::set_topic_name_source(state.clone());
-            self.published.send_replace(state);
+            self.published.send_replace(Arc::new(self.state.clone()));
         }
     }
 

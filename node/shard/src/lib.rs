@@ -386,7 +386,7 @@ impl Shard {
         match state.assignment(key) {
             None => Err(faults::partition_not_in_metadata(&state, key)),
             Some(assignment) if self.node_owns_partition(assignment) => {
-                Err(faults::log_still_opening(key))
+                Err(faults::log_still_opening(&self.ctx.label(key)))
             }
             Some(_) => Err(faults::not_owner(&state, key)),
         }

@@ -69,7 +69,7 @@ impl Shard {
             return Ok(partition);
         }
         let refused = slot.open_error.borrow().clone().filter(|_| in_time);
-        Err(refused.unwrap_or_else(|| faults::log_still_opening(key)))
+        Err(refused.unwrap_or_else(|| faults::log_still_opening(&self.ctx.label(key))))
     }
 
     async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
@@ -86,7 +86,7 @@ impl Shard {
         slot: &Rc<PartitionSlot>,
     ) -> Result<Rc<Partition>, WireFault> {
         if !*self.ctx.confirmed.borrow() {
-            return Err(faults::log_still_opening(slot.key));
+            return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
         let _guard = slot.mutex.lock().await;
         let state = self.ctx.applied_metadata();
@@ -106,7 +106,7 @@ impl Shard {
             }
             // The partition's log from an earlier ownership epoch is still open, and must be retired first.
             self.upkeep.reconcile_queue.add(slot.key);
-            return Err(faults::log_still_opening(slot.key));
+            return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
         let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
         if let Some(fault) = slot.last_open_error()
@@ -117,7 +117,7 @@ impl Shard {
         let exists = self.logs.installed.borrow().contains_key(&copy)
             || layout::partition_dir(&self.root, copy).exists();
         if exists && !self.may_open_copy(copy, assignment).await? {
-            return Err(faults::log_still_opening(copy.key));
+            return Err(faults::log_still_opening(&self.ctx.label(copy.key)));
         }
         match self.open_log(copy, assignment, exists).await {
             Ok(partition) => {
@@ -163,7 +163,9 @@ impl Shard {
         }
         let found = layout::copies_of(&self.root, copy.key)
             .await
-            .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+            .map_err(|error| {
+                faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
+            })?;
         let mark = found
             .iter()
             .find(|found| found.copy == copy)
@@ -189,7 +191,7 @@ impl Shard {
             && layout::partition_dir(&self.root, copy).exists()
             && self.may_open_copy(copy, assignment).await?
         {
-            return Err(faults::log_still_opening(copy.key));
+            return Err(faults::log_still_opening(&self.ctx.label(copy.key)));
         }
         narad_storage::roll_back_install(&self.root, copy, move_id)
             .await
@@ -209,31 +211,33 @@ impl Shard {
                 Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
                 None => Either::Right(Log::open(&self.root, copy, &self.options)),
             };
-            let (log, report) = opening
-                .await
-                .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+            let (log, report) = opening.await.map_err(|error| {
+                faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
+            })?;
             if copy_lacks_final_records(assignment, log.install_mark(), log.end()) {
                 log.abandon().await;
-                return Err(faults::outdated_partition_copy(copy));
+                return Err(faults::outdated_partition_copy(&self.ctx.label(copy.key)));
             }
             tracing::info!(%copy, ?report, elapsed_us = began.elapsed().as_micros(), "log opened");
             log
         } else if partition_log_was_created(assignment) && !self.is_lost_to_a_restore(assignment) {
-            return Err(faults::log_missing(copy));
+            return Err(faults::log_missing(&self.ctx.label(copy.key)));
         } else {
             if partition_log_was_created(assignment) {
                 tracing::error!(%copy, "the restored copy does not have this partition: any records that it has had are lost, it begins anew");
             }
             let log = Log::create(&self.root, copy, &self.options)
                 .await
-                .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+                .map_err(|error| {
+                    faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
+                })?;
             tracing::info!(%copy, "log made");
             log
         };
         if crate::deliver::children::reconcile_child_cursors(&self.ctx.applied_metadata(), &log) {
-            log.persist_meta()
-                .await
-                .map_err(|error| faults::log_open_failed(copy, &error.to_string()))?;
+            log.persist_meta().await.map_err(|error| {
+                faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
+            })?;
         }
         if exists {
             self.clear_install_mark(&log);
@@ -305,7 +309,7 @@ impl Shard {
             }
             Err(error) => {
                 tracing::warn!(%copy, %error, "a new log is not confirmed yet");
-                Err(faults::log_still_opening(slot.key))
+                Err(faults::log_still_opening(&self.ctx.label(slot.key)))
             }
         }
     }

@@ -29,6 +29,7 @@ use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
 use narad_base::faults;
 use narad_base::messages::{ReplayBatch, ReplayRange};
+use narad_base::names::PartitionLabel;
 use narad_core::ids::{CopyId, PartitionKey, RaftIndex, WallMs};
 use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, OffsetRange};
 use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
@@ -137,6 +138,10 @@ impl Partition {
         self.copy.key
     }
 
+    pub(crate) fn label(&self) -> PartitionLabel {
+        self.ctx.label(self.key())
+    }
+
     /// Feeds the applied metadata to the lease table and the source state machine, if it has changed.
     pub(crate) fn apply_latest_metadata(self: &Rc<Self>) {
         let state = self.signals.metadata.get();
@@ -193,7 +198,7 @@ impl Partition {
         let mut from = range.from.max(self.log.start());
         if range.from_time > WallMs(0) {
             let found = self.log.offset_at(range.from_time).await;
-            from = from.max(found.map_err(|error| faults::read_failed(self.key(), &error))?);
+            from = from.max(found.map_err(|error| faults::read_failed(&self.label(), &error))?);
         }
         let hwm = self.log.hwm();
         let mut upper = range.to.min(hwm);
@@ -218,7 +223,7 @@ impl Partition {
             .log
             .read(from, range.max_records.min(wanted), range.max_bytes)
             .await
-            .map_err(|error| faults::read_failed(self.key(), &error))?;
+            .map_err(|error| faults::read_failed(&self.label(), &error))?;
         batch.next = read.next.min(upper);
         // A read that passes gaps can find damage beyond the range.
         let expected = read.stored_within(OffsetRange {

@@ -85,6 +85,7 @@ impl NodeExecutors {
         dir: &DataDir,
         listeners: BoundTcpListeners,
         memory: MemlockBudget,
+        meta: watch::Sender<Arc<MetaState>>,
         events: &Sender<MainThreadEvent>,
     ) -> Result<Self, ServeError> {
         narad_wire::runtime::barrier::before_sleep(narad_storage::wake_copies);
@@ -95,7 +96,6 @@ impl NodeExecutors {
             CpuAssignments::choose_and_claim(&config.cpus, config.node_id.as_str(), config.shards);
         let (stop, stopping) = watch::channel(false);
         let (stop_control, control_stopping) = watch::channel(false);
-        let (meta, meta_applied) = watch::channel(Arc::new(MetaState::default()));
         let (confirmed, confirmed_seen) = watch::channel(false);
         let (control_handle, requests) =
             ExecutorRequestSender::channel(limits::CONTROL_CHANNEL_CAPACITY);
@@ -122,7 +122,7 @@ impl NodeExecutors {
             restored: dir.is_restored_copy(),
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
-            meta: meta_applied,
+            meta: meta.subscribe(),
             confirmed: confirmed_seen,
             lease: MoveLeaseExpiry::default(),
             steered: Default::default(),

@@ -1,9 +1,11 @@
 //! The log goes to standard error, and its latest lines are kept for bug reports.
 
+use narad_core::meta::MetaState;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::watch;
 
 /// How many recent log lines are kept in memory, and how many bytes of each: 1 MiB at most.
 const LINES: usize = 1_000;
@@ -15,7 +17,7 @@ static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
 
 /// Starts the log, at the levels in `NARAD_LOG`.
-pub fn start() {
+pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
     use tracing_subscriber::EnvFilter;
     // Raft's library logs every step of an election and every message that a dead peer misses. To see those, name
     // `openraft` in `NARAD_LOG`.
@@ -27,10 +29,11 @@ pub fn start() {
     };
     let filter = EnvFilter::try_new(format!("{QUIET},{}", with_crate_targets(asked)))
         .unwrap_or_else(|_| EnvFilter::new(format!("{QUIET},info")));
+    let writer = StderrLogWriter { metadata };
     // This fails only if a tracing subscriber is installed already, and that one should stay.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| StderrLogWriter)
+        .with_writer(move || writer.clone())
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         .try_init();
 }
@@ -76,14 +79,24 @@ fn with_public_target(line: Cow<'_, str>) -> Cow<'_, str> {
 }
 
 /// The log writer. It expects one line per write, and appends the topic's name to lines that contain a topic id.
-struct StderrLogWriter;
+#[derive(Clone)]
+struct StderrLogWriter {
+    metadata: watch::Receiver<Arc<MetaState>>,
+}
 
 impl Write for StderrLogWriter {
     fn write(&mut self, given: &[u8]) -> io::Result<usize> {
         let text = with_public_target(String::from_utf8_lossy(given));
         // Append no topic name to an audit log line, which must end with its JSON.
         let topic = crate::names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
-        let named = topic.map(|topic| format!("{} topic={topic}\n", text.trim_end()));
+        let named = topic.and_then(|id| {
+            let state = self.metadata.borrow().clone();
+            Some(format!(
+                "{} topic={}\n",
+                text.trim_end(),
+                state.topics.get(&id)?.name
+            ))
+        });
         let line = named.as_ref().map_or(text.as_bytes(), String::as_bytes);
         let kept = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
             .trim_end()

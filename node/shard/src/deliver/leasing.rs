@@ -240,7 +240,7 @@ impl Partition {
     /// Records a failed read, so that consumers get its error instead of an empty response.
     pub(super) fn set_consumer_read_error(&self, at: Offset, error: &StorageError) {
         self.record_read_failure(at, error);
-        let fault = unreadable_partition_error(faults::read_failed(self.key(), error));
+        let fault = unreadable_partition_error(faults::read_failed(&self.label(), error));
         self.delivery.set_consumer_error(at, fault);
     }
 

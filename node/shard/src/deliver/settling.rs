@@ -150,7 +150,7 @@ impl Shard {
         let partition = match self.get_open_partition(key) {
             Ok(partition) => partition,
             Err(_) if self.is_handoff_target(&state, key) => {
-                return Err(faults::log_still_opening(key));
+                return Err(faults::log_still_opening(&self.ctx.label(key)));
             }
             Err(fault) => {
                 let never_opened = state
@@ -158,7 +158,7 @@ impl Shard {
                     .is_some_and(|now| !partition_log_was_created(now));
                 let is_known = fault.code == ErrorCode::Unavailable && *self.ctx.confirmed.borrow();
                 return Err(if never_opened && is_known {
-                    faults::stale_lease(key)
+                    faults::stale_lease(&self.ctx.label(key))
                 } else {
                     fault
                 });
@@ -180,7 +180,7 @@ impl Shard {
         drop(table);
         knows
             .then_some(partition)
-            .ok_or_else(|| faults::log_still_opening(key))
+            .ok_or_else(|| faults::log_still_opening(&self.ctx.label(key)))
     }
 
     /// Whether this node is about to become the partition's owner by a move. Other nodes may already see it as the
@@ -215,7 +215,7 @@ impl Partition {
             }
             let acked = u64::from(matches!(how, Settle::Ack | Settle::AckInTime) && result.is_ok());
             self.signals.flow.acked.update(|sum| sum + acked);
-            result.map_err(|_| faults::stale_lease(self.key()))
+            result.map_err(|_| faults::stale_lease(&self.label()))
         });
         let results = settled.collect();
         drop(table);

@@ -59,11 +59,8 @@ pub(crate) struct HandoverSource {
     stream: LeaseSyncCursor,
 }
 
-fn no_table(copy: CopyId) -> WireFault {
-    let message = format!(
-        "this node has no lease table of {} for that call",
-        narad_base::names::partition_display_name(copy.key)
-    );
+fn no_table(partition: &narad_base::names::PartitionLabel) -> WireFault {
+    let message = format!("this node has no lease table of {partition} for that call");
     WireFault::new(ErrorCode::Refused, message).hint("go on without it")
 }
 
@@ -76,7 +73,7 @@ impl Shard {
     ) -> Result<LeaseTableUpdate, WireFault> {
         let state = self.ctx.applied_metadata();
         let member = state.members.get(node).filter(|_| state.is_alive(node));
-        let member = member.ok_or_else(|| no_table(source))?;
+        let member = member.ok_or_else(|| no_table(&self.ctx.label(source.key)))?;
         let deadline =
             Duration::from_millis(PEER_CALL_TIMEOUT_MS.min(LEASE_HANDOVER_TIMEOUT_MS / 2));
         let asked =
@@ -316,7 +313,9 @@ impl Shard {
             )),
             None => self.moves.tables.left.borrow().get(&copy).cloned(),
         };
-        let (table, dead_lettering) = found.filter(|_| may_ask).ok_or_else(|| no_table(copy))?;
+        let (table, dead_lettering) = found
+            .filter(|_| may_ask)
+            .ok_or_else(|| no_table(&self.ctx.label(copy.key)))?;
         // Wait for dead letters in flight, or the partition's next owner would send them again.
         let _idle = match call.handover {
             true => Some(dead_lettering.lock().await),
@@ -324,7 +323,9 @@ impl Shard {
         };
         let mut table = table.borrow_mut();
         if !table.accept_sync_request(call) {
-            return Err(narad_base::faults::log_still_opening(copy.key));
+            return Err(narad_base::faults::log_still_opening(
+                &self.ctx.label(copy.key),
+            ));
         }
         Ok(encode_update(
             &table.next_sync_update(LeaseUpdateReceiver::Target, mono_ms()),

@@ -210,7 +210,7 @@ async fn serve_copy(shard: &Rc<Shard>, copy: CopyId) -> Result<Instant, WireFaul
         })
         .await
     {
-        return Err(faults::log_still_opening(copy.key));
+        return Err(faults::log_still_opening(&shard.ctx.label(copy.key)));
     }
     let partition = shard
         .open_partition_in_slot(&shard.get_or_create_slot(copy.key))

@@ -369,10 +369,7 @@ impl Shard {
             if batch.next <= at {
                 return Err(RetireError::Fault(faults::internal(
                     "salvage makes no progress",
-                    format!(
-                        "at {at} of {}",
-                        narad_base::names::partition_display_name(copy.key)
-                    ),
+                    format!("at {at} of {}", self.ctx.label(copy.key)),
                 )));
             }
             at = batch.next;

@@ -118,7 +118,9 @@ impl Partition {
             self.ctx.sessions.close(self.key(), move_id);
         }
         for call in calls {
-            let _ = call.answer.send(Err(faults::log_still_opening(self.key())));
+            let _ = call
+                .answer
+                .send(Err(faults::log_still_opening(&self.label())));
         }
     }
 
@@ -201,7 +203,7 @@ impl Partition {
     fn answer_capture(&self, handoff_id: HandoffId) {
         let calls = self.source.take_freezes(handoff_id);
         if let Some(reason) = self.log.failed() {
-            let fault = faults::log_open_failed(self.copy, &reason);
+            let fault = faults::log_open_failed(&self.label(), &reason);
             for call in calls {
                 let _ = call.answer.send(Err(fault.clone()));
             }
@@ -329,7 +331,7 @@ impl Partition {
             .log
             .digest_prefix(segment.id, segment.durable_len)
             .await
-            .map_err(|error| faults::read_failed(self.key(), &error))?;
+            .map_err(|error| faults::read_failed(&self.label(), &error))?;
         Ok(digest == Some(segment.digest))
     }
 
@@ -346,7 +348,7 @@ impl Partition {
             .log
             .recheck(segment)
             .await
-            .map_err(|error| faults::read_failed(self.key(), &error))?;
+            .map_err(|error| faults::read_failed(&self.label(), &error))?;
         if report.unreadable {
             // The log and the server that sends its segments must treat the same blocks as unreadable, or a move's
             // digests would never match.

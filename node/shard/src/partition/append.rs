@@ -76,12 +76,12 @@ impl Partition {
         let checked = self.source.machine().may_append(mono_ms(), lease_until);
         match checked {
             Ok(()) if self.appends.marked_opened.get() => Ok(()),
-            Ok(()) => Err(faults::log_still_opening(self.key())),
-            Err(AppendRefusal::Frozen { .. }) => Err(faults::partition_frozen(self.key())),
+            Ok(()) => Err(faults::log_still_opening(&self.label())),
+            Err(AppendRefusal::Frozen { .. }) => Err(faults::partition_frozen(&self.label())),
             Err(AppendRefusal::NotOwner) => {
                 Err(faults::not_owner(&self.ctx.applied_metadata(), self.key()))
             }
-            Err(AppendRefusal::NoLease) => Err(faults::move_write_lease_expired(self.key())),
+            Err(AppendRefusal::NoLease) => Err(faults::move_write_lease_expired(&self.label())),
         }
     }
 
@@ -95,7 +95,7 @@ impl Partition {
         {
             Ok(()) => Ok(()),
             Err(AppendConfirmRefusal::NotOwner | AppendConfirmRefusal::NoLease) => {
-                Err(faults::append_outcome_unknown(self.key()))
+                Err(faults::append_outcome_unknown(&self.label()))
             }
         }
     }
@@ -125,7 +125,7 @@ impl Partition {
         if let Some(reason) = self.log.failed() {
             // The reconcile loop recovers the failed log. Until then, produced records are rerouted.
             self.signals.reconcile_queue.add(self.key());
-            let fault = faults::append_failed(self.key(), &AppendError::Closed { reason });
+            let fault = faults::append_failed(&self.label(), &AppendError::Closed { reason });
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
         // During a move, ownership or the lease may be lost before the ack. Keep a copy of the
@@ -138,7 +138,7 @@ impl Partition {
             if matches!(error, AppendError::Closed { .. }) {
                 self.signals.reconcile_queue.add(self.key());
             }
-            AppendFailure::not_reroutable(faults::append_failed(self.key(), &error))
+            AppendFailure::not_reroutable(faults::append_failed(&self.label(), &error))
         };
         // Record the storage time even without child topics: this node may not know of a newly attached child yet.
         let batch = batch.stamped(self.ctx.clock.timestamp_for_record());
@@ -184,7 +184,7 @@ impl Partition {
         self.check_append_allowed()?;
         self.refuse_if_steering_writes()?;
         if let Some(reason) = self.log.failed() {
-            return Err(faults::log_open_failed(self.copy, &reason));
+            return Err(faults::log_open_failed(&self.label(), &reason));
         }
         let mark = self.log.mark(wal);
         let last = seqs.last().copied().unwrap_or_default();

@@ -220,7 +220,7 @@ impl Partition {
             self.check_append_allowed().map_err(elsewhere)?;
             if let Some(reason) = self.log.failed() {
                 self.signals.reconcile_queue.add(self.key());
-                return Err(elsewhere(faults::log_open_failed(self.copy, &reason)));
+                return Err(elsewhere(faults::log_open_failed(&self.label(), &reason)));
             }
             let rule = self.dedup_rule();
             let ids: Vec<Option<TimestampedIdHash>> = batch
@@ -241,7 +241,7 @@ impl Partition {
                     return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
                 }
                 if left_ms == 0 {
-                    return Err(elsewhere(faults::log_still_opening(self.key())));
+                    return Err(elsewhere(faults::log_still_opening(&self.label())));
                 }
                 select(pin!(changed), pin!(sleep_ms(left_ms))).await;
                 continue;
@@ -257,7 +257,7 @@ impl Partition {
                     sleep_ms(LEASE_HANDOVER_RETRY_MS).await
                 }
                 Err(AdmitError::Uncertain) => {
-                    return Err(elsewhere(faults::awaiting_handover(self.key())));
+                    return Err(elsewhere(faults::awaiting_handover(&self.label())));
                 }
                 Err(AdmitError::NoRoom) => {
                     return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));

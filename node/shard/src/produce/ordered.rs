@@ -159,7 +159,7 @@ async fn store(
             }
             // The forwarding node has learnt before this one that this node is the new owner.
             Some(_) if shard.is_handoff_target(&state, key) => {
-                Attempt::Again(records, faults::log_still_opening(key))
+                Attempt::Again(records, faults::log_still_opening(&shard.ctx.label(key)))
             }
             Some(_) => refused(faults::not_owner(&state, key), records.len()),
         };
@@ -218,7 +218,7 @@ async fn forward(
             records.len(),
         ),
         Ok(placed) if placed.iter().all(has_moved) => {
-            Attempt::Again(records, faults::log_still_opening(key))
+            Attempt::Again(records, faults::log_still_opening(&shard.ctx.label(key)))
         }
         Ok(placed) => Attempt::Over(placed),
         Err(error) if error_proves_nothing_stored(&error) => {

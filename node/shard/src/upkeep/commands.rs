@@ -11,12 +11,12 @@ use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
+use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
 use narad_base::messages::commands::{
     ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
     RecordPosition,
 };
-use narad_base::{faults, names};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -70,7 +70,7 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
             "it goes to the dead-letter topic; redrive it from there",
         ),
     };
-    let place = names::partition_display_name(partition.key());
+    let place = partition.label();
     WireFault::new(
         ErrorCode::Refused,
         format!("record {offset} of {place} {what}"),
@@ -235,7 +235,7 @@ impl Shard {
         if offset >= hwm {
             let message = format!(
                 "{} has no record {offset}: it ends before {hwm}",
-                names::partition_display_name(key)
+                self.ctx.label(key)
             );
             return Err(faults::invalid(
                 message,
@@ -312,7 +312,7 @@ impl Shard {
             Err(_) if *self.ctx.stop.borrow() => "its owner is shutting down".into(),
             Err(error) => error.to_string(),
         };
-        let place = names::partition_display_name(partition.key());
+        let place = partition.label();
         let message = format!("the command is carried out in {place}, but is not saved: {cause}");
         Err(WireFault::new(ErrorCode::UnknownOutcome, message)
             .hint("give it again; see the node's log"))

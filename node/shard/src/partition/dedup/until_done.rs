@@ -11,7 +11,7 @@ use crate::limits::{
 use crate::partition::Partition;
 use crate::sleep_ms;
 use narad_base::clock::mono_ms;
-use narad_base::{faults, names};
+use narad_base::faults;
 use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
@@ -151,7 +151,7 @@ impl Partition {
         if !save.await || self.check_may_confirm_append().is_err() {
             let message = format!(
                 "the owner of {} could not save the cancel, or may have lost the partition",
-                names::partition_display_name(self.key())
+                self.label()
             );
             return Err(WireFault::new(ErrorCode::UnknownOutcome, message)
                 .hint("the job may still be delivered; cancel it again"));
@@ -182,7 +182,7 @@ impl Partition {
                 ),
                 false => ("is still reading", "try again shortly", ""),
             };
-            let place = names::partition_display_name(self.key());
+            let place = self.label();
             let message = format!("the owner of {place} {is} the ids of its unfinished jobs");
             return Err(WireFault::new(ErrorCode::Unavailable, message)
                 .hint(hint)
@@ -194,13 +194,13 @@ impl Partition {
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
         let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
-        let ended = ended.ok_or_else(|| faults::awaiting_handover(self.key()))?;
+        let ended = ended.ok_or_else(|| faults::awaiting_handover(&self.label()))?;
         let hides_ids = |run: &OffsetRange| run.to > self.log.hwm();
         if ended.is_empty()
             && rule.hidden_end.is_some()
             && self.log.with_ids(WallMs(0)).iter().any(hides_ids)
         {
-            let place = names::partition_display_name(self.key());
+            let place = self.label();
             let message = format!(
                 "the job may be among the records of {place} that a forced promotion has hidden"
             );
