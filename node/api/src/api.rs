@@ -67,8 +67,8 @@ pub(crate) struct Api {
     pub(crate) receipts: Rc<Receipts>,
     pub(crate) caller: Caller,
     /// The connection's state: whether it is open, and its unwritten answer bytes.
-    pub(crate) line: ConnectionState,
-    pub(crate) seat: Rc<ConnectionMemorySlot>,
+    pub(crate) connection: ConnectionState,
+    pub(crate) memory_slot: Rc<ConnectionMemorySlot>,
 }
 
 /// The permits that a call holds while it runs.
@@ -78,17 +78,21 @@ struct CallPermits {
 }
 
 impl Api {
-    pub(crate) fn new(frontend: Frontend, caller: Caller, seat: Rc<ConnectionMemorySlot>) -> Self {
+    pub(crate) fn new(
+        frontend: Frontend,
+        caller: Caller,
+        memory_slot: Rc<ConnectionMemorySlot>,
+    ) -> Self {
         Self {
             frontend,
             placement: Rc::default(),
             gate: CallLimiter::new(),
             attempts: Rc::default(),
             sessions: Rc::default(),
-            receipts: Receipts::new(seat.line.clone()),
+            receipts: Receipts::new(memory_slot.connection.clone()),
             caller,
-            line: seat.line.clone(),
-            seat,
+            connection: memory_slot.connection.clone(),
+            memory_slot,
         }
     }
 
@@ -102,9 +106,9 @@ impl Api {
 
     /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
     async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
-        self.seat.credit.charge_for_call();
+        self.memory_slot.credit.charge_for_call();
         let call = self.gate.acquire_call_permit().await?;
-        if self.line.is_closing() {
+        if self.connection.is_closing() {
             return Err(faults::shutting_down());
         }
         self.authorize(operation, name).await?;
@@ -114,18 +118,22 @@ impl Api {
         faults::check_name_length(name)?;
         // Even a small response waits if this connection has many unread ones. The user's other connections are
         // unaffected.
-        if self.line.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
-            drop(self.line.reserve_memory(MemoryShare::Answers, 0).await);
+        if self.connection.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
+            drop(
+                self.connection
+                    .reserve_memory(MemoryShare::Answers, 0)
+                    .await,
+            );
         }
         let list = match operation {
             Operation::Look => Some(
                 self.gate
-                    .reserve_response_memory(LargeResponseKind::List, &self.line)
+                    .reserve_response_memory(LargeResponseKind::List, &self.connection)
                     .await?,
             ),
             // Producers wait for this call, so it does not queue behind listing requests. It is answered from memory.
             Operation::Locate => {
-                self.line
+                self.connection
                     .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
                     .await;
                 None
@@ -140,12 +148,12 @@ impl Api {
 
     /// Ensures that the connection is charged to a memory account. Its user may have been created after it connected.
     fn admit(&self) -> Result<(), WireFault> {
-        if self.seat.is_admitted() {
+        if self.memory_slot.is_admitted() {
             return Ok(());
         }
         self.shard()
             .memory
-            .charge_connection_to_caller(self.ctx(), &self.seat, &self.caller)
+            .charge_connection_to_caller(self.ctx(), &self.memory_slot, &self.caller)
     }
 
     /// Refuses what [`Self::enter`] will refuse, before a request's body is read.

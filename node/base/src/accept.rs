@@ -80,9 +80,9 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
 /// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
 pub async fn run_client_connection(
     ctx: &Arc<NodeContext>,
-    seat: &ConnectionMemorySlot,
+    memory_slot: &ConnectionMemorySlot,
     from: SocketAddr,
-    connection: impl Future<Output = ()>,
+    serving: impl Future<Output = ()>,
 ) {
     let anybody = Caller {
         from,
@@ -91,11 +91,15 @@ pub async fn run_client_connection(
     };
     let is_admitted = ctx.security.tls.is_none()
         && ShardMemory::for_current_shard(ctx)
-            .charge_connection_to_caller(ctx, seat, &anybody)
+            .charge_connection_to_caller(ctx, memory_slot, &anybody)
             .is_ok();
     select(
-        pin!(with_login_deadline(!is_admitted, &seat.line, connection)),
-        pin!(seat.closing.notified()),
+        pin!(with_login_deadline(
+            !is_admitted,
+            &memory_slot.connection,
+            serving
+        )),
+        pin!(memory_slot.closing.notified()),
     )
     .await;
 }
@@ -103,43 +107,47 @@ pub async fn run_client_connection(
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
 pub fn admit_if_authenticated(
     ctx: &Arc<NodeContext>,
-    seat: &ConnectionMemorySlot,
+    memory_slot: &ConnectionMemorySlot,
     caller: &Caller,
 ) {
-    if !seat.is_admitted() && caller.is_authenticated(ctx) {
+    if !memory_slot.is_admitted() && caller.is_authenticated(ctx) {
         // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
-        let _ = ShardMemory::for_current_shard(ctx).charge_connection_to_caller(ctx, seat, caller);
+        let _ = ShardMemory::for_current_shard(ctx).charge_connection_to_caller(
+            ctx,
+            memory_slot,
+            caller,
+        );
     }
 }
 
 /// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
-/// once the byte allowance of `line` is lifted.
+/// once the byte allowance of `connection` is lifted.
 pub async fn with_login_deadline(
     is_stranger: bool,
-    line: &ConnectionState,
-    connection: impl Future<Output = ()>,
+    connection: &ConnectionState,
+    serving: impl Future<Output = ()>,
 ) {
     if !is_stranger {
-        return connection.await;
+        return serving.await;
     }
-    line.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
+    connection.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
     let (place, evicted) = oneshot::channel();
     STRANGERS.with_borrow_mut(|all| {
-        all.retain(|(line, place)| {
-            line.unauthenticated_bytes_left().is_some() && !place.is_closed()
+        all.retain(|(connection, place)| {
+            connection.unauthenticated_bytes_left().is_some() && !place.is_closed()
         });
         if all.len() >= STRANGERS_MAX {
             all.pop_front();
         }
-        all.push_back((line.clone(), place));
+        all.push_back((connection.clone(), place));
     });
     let cut = async {
         select(evicted, pin!(sleep(STRANGER_TIME))).await;
-        if line.unauthenticated_bytes_left().is_none() {
+        if connection.unauthenticated_bytes_left().is_none() {
             std::future::pending::<()>().await;
         }
     };
-    select(pin!(connection), pin!(cut)).await;
+    select(pin!(serving), pin!(cut)).await;
 }
 
 /// Performs the TLS handshake if the client starts one. Returns `None` if the connection has ended.
@@ -211,23 +219,23 @@ pub async fn close_gracefully(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 /// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the client and closes.
 pub async fn run_rpc_until_shutdown(
     ctx: &NodeContext,
-    line: &ConnectionState,
-    connection: impl Future<Output = ()>,
+    connection: &ConnectionState,
+    serving: impl Future<Output = ()>,
 ) {
     // Shutdown waits until this receiver is dropped.
     let mut goodbye = ctx.close_connections.subscribe();
     let closing = async {
         let _ = goodbye.wait_for(|now| *now).await;
-        line.begin_closing();
-        line.answered().await;
+        connection.begin_closing();
+        connection.answered().await;
         // Closing would return the leases of any consume response whose receipt the client has not released yet.
-        select(pin!(line.receipts_released()), pin!(sleep(LINGER))).await;
-        line.say_goodbye();
-        line.answered().await;
+        select(pin!(connection.receipts_released()), pin!(sleep(LINGER))).await;
+        connection.say_goodbye();
+        connection.answered().await;
         // An idle client may not notice the shutdown notice and close.
         sleep(LINGER).await;
     };
-    select(pin!(connection), pin!(closing)).await;
+    select(pin!(serving), pin!(closing)).await;
 }
 
 /// Runs the message loop of a Cap'n Proto connection, which counts as open meanwhile.

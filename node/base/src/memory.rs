@@ -44,7 +44,7 @@ const DELETED_GRACE: Duration = Duration::from_secs(10);
 /// One connection's entry in its shard's memory accounting.
 #[derive(Default)]
 pub struct ConnectionMemorySlot {
-    pub line: ConnectionState,
+    pub connection: ConnectionState,
     pub credit: Rc<ConnectionReadCredit>,
     /// The caller's identity, address and memory charge, once the connection is admitted.
     admitted: RefCell<Option<(Principal, SocketAddr, MemoryReservation)>>,
@@ -64,7 +64,7 @@ type Account = (Rc<MemoryAccount>, Rc<PerUserSchedulingState>);
 pub struct ShardMemory {
     pool: Rc<Pool>,
     users: RefCell<HashMap<String, User>>,
-    seats: RefCell<Vec<Weak<ConnectionMemorySlot>>>,
+    memory_slots: RefCell<Vec<Weak<ConnectionMemorySlot>>>,
     /// This shard's last published memory usage, for each share of the budget and for the caches.
     published: [Cell<u64>; MemoryShare::ALL.len() + 1],
 }
@@ -91,7 +91,7 @@ impl ShardMemory {
         let memory = Rc::new(Self {
             pool: Pool::new(shares),
             users: RefCell::default(),
-            seats: RefCell::default(),
+            memory_slots: RefCell::default(),
             published: Default::default(),
         });
         let metrics = &ctx.metrics.memory;
@@ -123,21 +123,21 @@ impl ShardMemory {
 
     /// Registers a new connection.
     pub fn register_connection(&self) -> Rc<ConnectionMemorySlot> {
-        let (seat, mut seats) = (
+        let (memory_slot, mut memory_slots) = (
             Rc::<ConnectionMemorySlot>::default(),
-            self.seats.borrow_mut(),
+            self.memory_slots.borrow_mut(),
         );
-        if seats.len() == seats.capacity() {
-            seats.retain(|seat| seat.strong_count() > 0);
-            let len = seats.len();
-            seats.reserve(len);
+        if memory_slots.len() == memory_slots.capacity() {
+            memory_slots.retain(|memory_slot| memory_slot.strong_count() > 0);
+            let len = memory_slots.len();
+            memory_slots.reserve(len);
         }
-        seats.push(Rc::downgrade(&seat));
-        seat
+        memory_slots.push(Rc::downgrade(&memory_slot));
+        memory_slot
     }
 
-    fn seats(&self) -> Vec<Rc<ConnectionMemorySlot>> {
-        self.seats
+    fn memory_slots(&self) -> Vec<Rc<ConnectionMemorySlot>> {
+        self.memory_slots
             .borrow()
             .iter()
             .filter_map(Weak::upgrade)
@@ -176,7 +176,7 @@ impl ShardMemory {
     pub fn charge_connection_to_caller(
         &self,
         ctx: &NodeContext,
-        seat: &ConnectionMemorySlot,
+        memory_slot: &ConnectionMemorySlot,
         caller: &Caller,
     ) -> Result<(), WireFault> {
         let user = self.account_of(ctx, &caller.who);
@@ -187,7 +187,7 @@ impl ShardMemory {
                     .hint("use fewer connections"),
             );
         }
-        seat.admit(user, caller.who.clone(), caller.from);
+        memory_slot.admit(user, caller.who.clone(), caller.from);
         Ok(())
     }
 
@@ -195,12 +195,12 @@ impl ShardMemory {
     pub fn admit_moved(
         &self,
         ctx: &NodeContext,
-        seat: &Rc<ConnectionMemorySlot>,
+        memory_slot: &Rc<ConnectionMemorySlot>,
         who: Principal,
         from: SocketAddr,
     ) {
-        seat.admit(self.account_of(ctx, &who), who, from);
-        seat.close_if_login_ended(ctx);
+        memory_slot.admit(self.account_of(ctx, &who), who, from);
+        memory_slot.close_if_login_ended(ctx);
     }
 
     /// The use of the fullest share of this shard's memory.
@@ -285,10 +285,13 @@ impl ShardMemory {
     }
 
     fn log_shortage(&self, share: MemoryShare, name: &str) {
-        let held = |seat: &Rc<ConnectionMemorySlot>| {
-            seat.line.account().map_or(0, |account| account.held(share))
+        let held = |memory_slot: &Rc<ConnectionMemorySlot>| {
+            memory_slot
+                .connection
+                .account()
+                .map_or(0, |account| account.held(share))
         };
-        let largest = self.seats().into_iter().max_by_key(held);
+        let largest = self.memory_slots().into_iter().max_by_key(held);
         let holder = largest.as_deref().map(ConnectionMemorySlot::describe);
         let (used_bytes, limit_bytes) = (self.pool.used(share), self.pool.limit(share));
         tracing::warn!(
@@ -303,14 +306,14 @@ impl ShardMemory {
     /// Closes stalled connections, those with the most memory first, until their share of the budget is half free.
     fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
         const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
-        let mut stalled = self.seats();
-        stalled.retain(|seat| {
-            let holds = !seat.credit.is_waiting_for_credit()
-                && HELD
-                    .iter()
-                    .any(|share| seat.line.held_bytes(*share) > MEMORY_PER_CONNECTION_BYTES);
-            let now = seat.line.progress_bytes();
-            let before = seat.progress_bytes.replace(holds.then_some(now));
+        let mut stalled = self.memory_slots();
+        stalled.retain(|memory_slot| {
+            let holds = !memory_slot.credit.is_waiting_for_credit()
+                && HELD.iter().any(|share| {
+                    memory_slot.connection.held_bytes(*share) > MEMORY_PER_CONNECTION_BYTES
+                });
+            let now = memory_slot.connection.progress_bytes();
+            let before = memory_slot.progress_bytes.replace(holds.then_some(now));
             was_watched && holds && before.is_some_and(|before| now - before < PROGRESS_BYTES)
         });
         for share in HELD {
@@ -318,21 +321,23 @@ impl ShardMemory {
                 .pool
                 .used(share)
                 .saturating_sub(self.pool.limit(share) / 2);
-            stalled.sort_by_key(|seat| std::cmp::Reverse(seat.line.held_bytes(share)));
-            for seat in &stalled {
-                let held_bytes = seat.line.held_bytes(share);
+            stalled.sort_by_key(|memory_slot| {
+                std::cmp::Reverse(memory_slot.connection.held_bytes(share))
+            });
+            for memory_slot in &stalled {
+                let held_bytes = memory_slot.connection.held_bytes(share);
                 if excess == 0 || held_bytes <= MEMORY_PER_CONNECTION_BYTES {
                     break;
                 }
                 excess = excess.saturating_sub(held_bytes);
                 tracing::warn!(
-                    holder = seat.describe(),
+                    holder = memory_slot.describe(),
                     ?share,
                     held_bytes,
                     "a connection is closed: it has stalled, and others wait for its memory"
                 );
                 ctx.metrics.memory.closed_connections.inc();
-                seat.closing.notify_one();
+                memory_slot.closing.notify_one();
             }
         }
     }
@@ -352,8 +357,8 @@ impl ShardMemory {
             {
                 return;
             }
-            for seat in self.seats() {
-                seat.close_if_login_ended(&ctx);
+            for memory_slot in self.memory_slots() {
+                memory_slot.close_if_login_ended(&ctx);
             }
         }
     }
@@ -377,9 +382,9 @@ impl ConnectionMemorySlot {
     fn admit(&self, (account, turns): Account, who: Principal, from: SocketAddr) {
         let charge = account.charge(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES);
         self.admitted.replace(Some((who, from, charge)));
-        self.line.charge_to(account);
+        self.connection.charge_to(account);
         self.credit.assign_user(turns);
-        self.line.set_unauthenticated_byte_limit(None);
+        self.connection.set_unauthenticated_byte_limit(None);
     }
 
     fn close_if_login_ended(self: &Rc<Self>, ctx: &NodeContext) {
@@ -394,11 +399,14 @@ impl ConnectionMemorySlot {
         }
         // Revoke the connection's admission. A new login, or a call of another session on it, restores that.
         self.admitted.take();
-        let seat = Rc::downgrade(self);
+        let memory_slot = Rc::downgrade(self);
         crate::task::spawn("closing a deleted user's connection", async move {
             sleep(DELETED_GRACE).await;
-            if let Some(seat) = seat.upgrade().filter(|seat| !seat.is_admitted()) {
-                seat.closing.notify_one();
+            if let Some(memory_slot) = memory_slot
+                .upgrade()
+                .filter(|memory_slot| !memory_slot.is_admitted())
+            {
+                memory_slot.closing.notify_one();
             }
         });
     }

@@ -396,23 +396,26 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let seat = narad_base::memory::ConnectionMemorySlot::default();
+        let memory_slot = narad_base::memory::ConnectionMemorySlot::default();
         let served = async {
-            let negotiated = accept::negotiate_tls(&ctx, "control", stream, seat.credit.clone());
+            let negotiated =
+                accept::negotiate_tls(&ctx, "control", stream, memory_slot.credit.clone());
             let Some((stream, caller)) = negotiated.await else {
                 return;
             };
             // Only cluster nodes may use the control endpoint.
             if caller.is_granted(&ctx, Operation::Peer, "") {
-                seat.line.set_unauthenticated_byte_limit(None);
+                memory_slot.connection.set_unauthenticated_byte_limit(None);
             }
             let bootstrap = narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),
             });
-            let message_loop = serve_over_library(stream, bootstrap, seat.line.clone());
+            let message_loop =
+                serve_over_library(stream, bootstrap, memory_slot.connection.clone());
             accept::run_rpc_task(&ctx, "control", message_loop).await;
         };
-        accept::with_login_deadline(ctx.security.tls.is_some(), &seat.line, served).await;
+        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot.connection, served)
+            .await;
     });
 }

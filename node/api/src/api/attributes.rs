@@ -97,7 +97,7 @@ impl Api {
         let _permit = self.enter(Operation::Look, "").await?;
         self.catch_up().await?;
         let _room = self
-            .line
+            .connection
             .reserve_memory(MemoryShare::Answers, max as u64 * LIST_RESPONSE_ITEM_BYTES)
             .await;
         let state = self.ctx().applied_metadata();

@@ -111,7 +111,7 @@ impl CallLimiter {
     pub(crate) async fn reserve_response_memory(
         &self,
         answer: LargeResponseKind,
-        line: &ConnectionState,
+        connection: &ConnectionState,
     ) -> Result<CallAdmissionPermit, WireFault> {
         let (kind, bytes) = match answer {
             LargeResponseKind::Leases { max_bytes } => (0, max_bytes),
@@ -125,7 +125,8 @@ impl CallLimiter {
             .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
             .await
             .map_err(|_| faults::shutting_down())?;
-        line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
+        connection
+            .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
             .await;
         // Topic listings reserve more response memory once their size is known.
         let bytes = if matches!(answer, LargeResponseKind::List) {
@@ -135,7 +136,7 @@ impl CallLimiter {
         };
         Ok(CallAdmissionPermit {
             _permit: permit,
-            _charge: line.reserve_memory(MemoryShare::Answers, bytes).await,
+            _charge: connection.reserve_memory(MemoryShare::Answers, bytes).await,
         })
     }
 
@@ -145,13 +146,13 @@ impl CallLimiter {
     /// `busy` when too many are parked already.
     pub(crate) fn acquire_poll_permit(
         &self,
-        line: &ConnectionState,
+        connection: &ConnectionState,
     ) -> Result<CallAdmissionPermit, WireFault> {
         let permit =
             self.parked.clone().try_acquire_owned().map_err(|_| {
                 faults::node_overloaded("this connection's number of parked consumers")
             })?;
-        let charge = line.try_reserve_memory(MemoryShare::Polls, MEMORY_PER_LONG_POLL_BYTES);
+        let charge = connection.try_reserve_memory(MemoryShare::Polls, MEMORY_PER_LONG_POLL_BYTES);
         Ok(CallAdmissionPermit {
             _permit: permit,
             _charge: charge.ok_or_else(|| {
@@ -168,8 +169,11 @@ mod tests {
 
     #[test]
     fn large_answers_count_before_they_are_read_and_each_kind_apart() {
-        let (gate, line) = (CallLimiter::new(), ConnectionState::default());
-        let reserve = |answer| gate.reserve_response_memory(answer, &line).now_or_never();
+        let (gate, connection) = (CallLimiter::new(), ConnectionState::default());
+        let reserve = |answer| {
+            gate.reserve_response_memory(answer, &connection)
+                .now_or_never()
+        };
         let all = |answer| {
             std::iter::from_fn(|| reserve(answer))
                 .take(1_000)
@@ -191,7 +195,7 @@ mod tests {
         assert_eq!(all(LargeResponseKind::List).len(), replays.len());
         replays.pop();
         assert!(reserve(largest).is_some());
-        line.add_unsent_bytes(CONNECTION_UNSENT_MAX_BYTES);
+        connection.add_unsent_bytes(CONNECTION_UNSENT_MAX_BYTES);
         assert!(reserve(largest).is_none() && reserve(LargeResponseKind::List).is_none());
     }
 

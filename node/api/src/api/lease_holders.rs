@@ -117,7 +117,7 @@ impl Api {
         let (_permits, topic) = self.look_at("list_consumers", name, None).await?;
         let _room = self
             .gate
-            .reserve_response_memory(LargeResponseKind::List, &self.line)
+            .reserve_response_memory(LargeResponseKind::List, &self.connection)
             .await?;
         let (mut found, missing) = self.sightings(&topic, |_| true).await;
         let recent = found
@@ -179,7 +179,10 @@ impl Api {
         let room = LargeResponseKind::Replay {
             max_bytes: READ_MAX_BYTES,
         };
-        let _room = self.gate.reserve_response_memory(room, &self.line).await?;
+        let _room = self
+            .gate
+            .reserve_response_memory(room, &self.connection)
+            .await?;
         let last = if query.one_partition {
             from.0
         } else {

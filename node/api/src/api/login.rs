@@ -40,9 +40,11 @@ impl Api {
     /// A session on the same connection, which is charged to its user from now on.
     pub(super) fn new_session_for(&self, who: Principal) -> Result<Self, WireFault> {
         let session = self.resume_session(who);
-        self.shard()
-            .memory
-            .charge_connection_to_caller(self.ctx(), &self.seat, &session.caller)?;
+        self.shard().memory.charge_connection_to_caller(
+            self.ctx(),
+            &self.memory_slot,
+            &session.caller,
+        )?;
         Ok(session)
     }
 

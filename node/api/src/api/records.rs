@@ -65,7 +65,7 @@ fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
 
 impl Api {
     pub(super) fn charge_call_memory(&self, bytes: usize) -> MemoryReservation {
-        self.line
+        self.connection
             .charge(MemoryShare::Requests, (bytes + CALL_COST_BYTES) as u64)
     }
 
@@ -86,7 +86,7 @@ impl Api {
         &self,
         mut request: ParsedProduceRequest,
     ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
-        let (topic, terms) = (&request.topic, &mut request.terms);
+        let (topic, options) = (&request.topic, &mut request.options);
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
         // who could detach the child anyway.
         let may_forward = || {
@@ -100,30 +100,35 @@ impl Api {
             self.caller
                 .is_granted(self.ctx(), Operation::Consume, topic)
         };
-        if terms.hops > 0 && (may_forward() || may_requeue()) {
-            terms.sender = Sender::Forwarder;
+        if options.hops > 0 && (may_forward() || may_requeue()) {
+            options.sender = Sender::Forwarder;
         }
-        if terms.hops > 0 && !may_forward() {
-            terms.hops = 0;
+        if options.hops > 0 && !may_forward() {
+            options.hops = 0;
         }
         let shard = self.shard();
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let charge = self.line.charge(MemoryShare::Requests, request.cost_bytes);
+        let charge = self
+            .connection
+            .charge(MemoryShare::Requests, request.cost_bytes);
         let producing = shard.produce.producing.clone();
         let _permit = self.enter(Operation::Produce, topic).await?;
-        if terms.named.is_none()
+        if options.named.is_none()
             && !self.placement.has_moved()
             && self.gate.is_first_produce_to(topic)
         {
             shard.rotate_sticky_partition(topic);
         }
         // Records that another node forwards have passed the quota check there.
-        if terms.hops == 0 || self.caller.who.user().is_some() {
+        if options.hops == 0 || self.caller.who.user().is_some() {
             check_quota(&shard.applied_metadata(), topic)?;
         }
-        let unsynced = self.seat.credit.track_unsynced_bytes(request.cost_bytes);
+        let unsynced = self
+            .memory_slot
+            .credit
+            .track_unsynced_bytes(request.cost_bytes);
         let may_move = shard.ctx.config.move_connections;
         let id = may_move.then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
         let placed =
@@ -152,7 +157,7 @@ impl Api {
                 .await)
         };
         // A long poll must not delay closing the connection at shutdown.
-        let leased = match select(pin!(leasing), pin!(self.line.closing())).await {
+        let leased = match select(pin!(leasing), pin!(self.connection.closing())).await {
             Either::Left((leased, _)) => leased,
             Either::Right(_) => Err(faults::shutting_down()),
         };
@@ -189,9 +194,9 @@ impl Api {
             return Err(fault.hint("ask again").retry_after_ms(POST_STALL_WINDOW_MS));
         }
         // A long poll has reserved no memory for its response.
-        if self.line.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
+        if self.connection.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
             || self
-                .line
+                .connection
                 .try_reserve_memory(MemoryShare::Answers, 0)
                 .is_none()
         {
@@ -222,7 +227,7 @@ impl Api {
         let max_bytes = spec.max_bytes;
         let answer_memory = self
             .gate
-            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.line)
+            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.connection)
             .await?;
         drop(reservation);
         let mut leased = local::lease(self.shard(), spec, None, answer_memory).await;
@@ -234,7 +239,7 @@ impl Api {
         }
         if request.wait_ms > 0 {
             drop(permit);
-            let _parked = self.gate.acquire_poll_permit(&self.line)?;
+            let _parked = self.gate.acquire_poll_permit(&self.connection)?;
             let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
             let parked = router.long_poll(&spec, user, until);
             leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
@@ -318,7 +323,7 @@ impl Api {
             Box::pin(self.require(Feature::JobControl)).await?;
         }
         let _answer = self
-            .line
+            .connection
             .reserve_memory(
                 MemoryShare::Answers,
                 leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES,
@@ -348,7 +353,7 @@ impl Api {
         let max_bytes = range.max_bytes;
         let answer_permit = self
             .gate
-            .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.line)
+            .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.connection)
             .await?;
         let (shard, topic) = (self.shard().clone(), topic.to_owned());
         task::finish_even_if_cancelled("a replay", async move {

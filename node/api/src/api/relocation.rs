@@ -127,7 +127,7 @@ impl Api {
         if self.ctx().config.move_connections {
             let key = partition.map(|partition| PartitionKey { topic, partition });
             let owner = key.map(|key| self.ctx().shard_index_for_partition(key));
-            let is_alone = !self.line.has_concurrent_calls();
+            let is_alone = !self.connection.has_concurrent_calls();
             (self.placement.affinity.borrow_mut()).note_call(topic, owner, is_alone);
         }
     }
@@ -167,7 +167,7 @@ impl Api {
             Destination::Host(to) => (to, &hosts.of(to).take),
             Destination::Back(to) => (to, &hosts.of(shard.index).send_back),
         };
-        let charged_to = self.seat.charged_to()?;
+        let charged_to = self.memory_slot.charged_to()?;
         let goodbye = shard.ctx.close_connections.subscribe();
         if shard.ctx.closing.load(Relaxed) || !take_one(quota) {
             return None;
@@ -246,9 +246,10 @@ impl Departure {
         serve: impl FnOnce(Api, AcceptedStream, RawFd) -> F,
     ) {
         let shard = frontend.router.shard.clone();
-        let seat = shard.memory.register_connection();
-        (shard.memory).admit_moved(&shard.ctx, &seat, self.charged_to, self.caller.from);
-        let resumed = accept::resume_stream(&shard.ctx, self.socket, tls, seat.credit.clone());
+        let memory_slot = shard.memory.register_connection();
+        (shard.memory).admit_moved(&shard.ctx, &memory_slot, self.charged_to, self.caller.from);
+        let resumed =
+            accept::resume_stream(&shard.ctx, self.socket, tls, memory_slot.credit.clone());
         let (stream, socket) = match resumed.await {
             Ok(resumed) => resumed,
             Err(error) => return tracing::debug!(%error, "a connection ended as it moved"),
@@ -257,14 +258,14 @@ impl Departure {
         if let Some(key) = self.placement.produced_to.get() {
             shard.note_producer_arrived(key);
         }
-        let mut api = Api::new(frontend, self.caller, seat.clone());
+        let mut api = Api::new(frontend, self.caller, memory_slot.clone());
         api.attempts.set(self.failed_logins);
         api.placement = Rc::new(self.placement);
         let mut serving = pin!(serve(api, stream, socket));
         // From its first poll on, the connection itself delays a shutdown.
         if futures::poll!(&mut serving).is_pending() {
             drop(self.goodbye);
-            select(serving, pin!(seat.closing.notified())).await;
+            select(serving, pin!(memory_slot.closing.notified())).await;
         }
     }
 }

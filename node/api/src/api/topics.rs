@@ -93,7 +93,7 @@ impl Api {
                 1 + topic.children.len() + usize::from(with_partitions) * topic.partitions.len()
             })
             .sum();
-        self.line
+        self.connection
             .reserve_memory(
                 MemoryShare::Answers,
                 items as u64 * LIST_RESPONSE_ITEM_BYTES,

@@ -124,10 +124,10 @@ pub(super) async fn read_body(
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
     let mut charge = api
-        .line
+        .connection
         .reserve_memory(MemoryShare::Requests, most_bytes)
         .await;
-    api.line.set_incoming_request_bytes(most_bytes);
+    api.connection.set_incoming_request_bytes(most_bytes);
     let read = async {
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
@@ -144,7 +144,7 @@ pub(super) async fn read_body(
         HandlerResult::Ok(whole.into())
     };
     let read = read.await;
-    api.line.set_incoming_request_bytes(0);
+    api.connection.set_incoming_request_bytes(0);
     let whole = read?;
     charge.resize(whole.len() as u64);
     Ok((whole, charge))

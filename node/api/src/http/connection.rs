@@ -40,8 +40,8 @@ pub(super) type Login = (HeaderValue, Principal);
 pub(super) struct HttpConnection {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) caller: Caller,
-    pub(super) line: ConnectionState,
-    seat: Rc<ConnectionMemorySlot>,
+    pub(super) state: ConnectionState,
+    memory_slot: Rc<ConnectionMemorySlot>,
     socket: RawFd,
     /// `None` for a connection that has moved here, and so has its session.
     opening: Option<ShardReadyFuture>,
@@ -83,15 +83,15 @@ impl HttpConnection {
     pub(super) fn new(
         ctx: Arc<NodeContext>,
         caller: Caller,
-        seat: Rc<ConnectionMemorySlot>,
+        memory_slot: Rc<ConnectionMemorySlot>,
         socket: RawFd,
         opening: Option<ShardReadyFuture>,
     ) -> Self {
         Self {
             ctx,
             caller,
-            line: seat.line.clone(),
-            seat,
+            state: memory_slot.connection.clone(),
+            memory_slot,
             socket,
             opening,
             anonymous: OnceCell::new(),
@@ -104,7 +104,13 @@ impl HttpConnection {
     /// A connection that has moved here, with its latest login.
     pub(super) fn resume(api: Api, socket: RawFd, login: Option<Login>) -> Self {
         let ctx = api.shard().ctx.clone();
-        let resumed = Self::new(ctx, api.caller.clone(), api.seat.clone(), socket, None);
+        let resumed = Self::new(
+            ctx,
+            api.caller.clone(),
+            api.memory_slot.clone(),
+            socket,
+            None,
+        );
         let session = login.map(|(header, who)| (header, Rc::new(api.resume_session(who))));
         resumed.session.replace(session);
         resumed.anonymous.get_or_init(|| Rc::new(api));
@@ -136,7 +142,11 @@ impl HttpConnection {
                     .and_then(Result::ok)
                     .ok_or_else(faults::shutting_down)?;
                 self.anonymous.get_or_init(|| {
-                    Rc::new(Api::new(frontend, self.caller.clone(), self.seat.clone()))
+                    Rc::new(Api::new(
+                        frontend,
+                        self.caller.clone(),
+                        self.memory_slot.clone(),
+                    ))
                 })
             }
         };
@@ -233,7 +243,7 @@ impl HttpConnection {
         let mut goodbye = self.ctx.close_connections.subscribe();
         let _ = goodbye.wait_for(|now| *now).await;
         while self.deadline.get().is_none() {
-            self.line.begin_closing();
+            self.state.begin_closing();
             sleep(Duration::from_millis(
                 narad_base::limits::READINESS_POLL_INTERVAL_MS,
             ))

@@ -239,7 +239,7 @@ pub(super) async fn route_http_request(
         || joined_header_values(&head.headers, "connection").contains("keep-alive");
     if !stays
         || call.body_unread.get()
-        || connection.line.unauthenticated_bytes_left().is_some()
+        || connection.state.unauthenticated_bytes_left().is_some()
         || matches!(reply.status().as_u16(), 401 | 429)
     {
         reply

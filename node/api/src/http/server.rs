@@ -57,13 +57,13 @@ pub(crate) async fn accept_http_connections(
     accept::accept_loop(listener, |stream| {
         let (ctx, opening) = (ctx.clone(), opening.clone());
         async move {
-            let seat = ShardMemory::for_current_shard(&ctx).register_connection();
+            let memory_slot = ShardMemory::for_current_shard(&ctx).register_connection();
             if let Ok(from) = stream.peer_addr() {
                 accept::run_client_connection(
                     &ctx,
-                    &seat,
+                    &memory_slot,
                     from,
-                    serve(ctx.clone(), opening, stream, seat.clone()),
+                    serve(ctx.clone(), opening, stream, memory_slot.clone()),
                 )
                 .await;
             }
@@ -76,16 +76,16 @@ async fn serve(
     ctx: Arc<NodeContext>,
     opening: ShardReadyFuture,
     stream: TcpStream,
-    seat: Rc<ConnectionMemorySlot>,
+    memory_slot: Rc<ConnectionMemorySlot>,
 ) {
     let socket = stream.as_raw_fd();
     let Some((stream, caller)) =
-        accept::negotiate_tls(&ctx, "http", stream, seat.credit.clone()).await
+        accept::negotiate_tls(&ctx, "http", stream, memory_slot.credit.clone()).await
     else {
         return;
     };
-    accept::admit_if_authenticated(&ctx, &seat, &caller);
-    let connection = HttpConnection::new(ctx, caller, seat, socket, Some(opening));
+    accept::admit_if_authenticated(&ctx, &memory_slot, &caller);
+    let connection = HttpConnection::new(ctx, caller, memory_slot, socket, Some(opening));
     run(connection, stream, Bytes::new()).await;
 }
 
@@ -121,7 +121,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
         async move {
             let reply = routes::route_http_request(connection, request).await;
             connection.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
-            connection.line.add_unsent_bytes(reply.body().len() as u64);
+            connection.state.add_unsent_bytes(reply.body().len() as u64);
             // After a failure, the request's body may be unread.
             stays_open
                 .set(reply.status().is_success() && !reply.headers().contains_key(CONNECTION));
@@ -132,7 +132,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
         }
     });
     let io = HyperIoAdapter {
-        stream: MonitoredStream::new(&mut stream, connection.line.clone()),
+        stream: MonitoredStream::new(&mut stream, connection.state.clone()),
         unread,
         activity,
     };

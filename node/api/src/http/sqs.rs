@@ -262,7 +262,7 @@ impl Exchange<'_> {
         );
         let ours = |text: String| HeaderValue::try_from(text).expect("it is ASCII");
         let code = failed.filter(|_| self.protocol == Protocol::Json);
-        let closes = !self.may_stay || self.connection.line.unauthenticated_bytes_left().is_some();
+        let closes = !self.may_stay || self.connection.state.unauthenticated_bytes_left().is_some();
         for (name, value) in [
             ("x-amzn-requestid", Some(ours(self.request_id))),
             (

@@ -39,20 +39,21 @@ async fn serve_new(frontend: Frontend, mut stream: TcpStream) {
     let (shard, Ok(from)) = (frontend.router.shard.clone(), stream.peer_addr()) else {
         return;
     };
-    let (ctx, seat) = (&shard.ctx, shard.memory.register_connection());
-    accept::run_client_connection(ctx, &seat, from, async {
+    let (ctx, memory_slot) = (&shard.ctx, shard.memory.register_connection());
+    accept::run_client_connection(ctx, &memory_slot, from, async {
         match Endpoint::read_preamble(&mut stream).await {
             Ok(Endpoint::Shard) => {
                 let socket = stream.as_raw_fd();
                 let served = async {
-                    let negotiated = accept::negotiate_tls(ctx, "rpc", stream, seat.credit.clone());
+                    let negotiated =
+                        accept::negotiate_tls(ctx, "rpc", stream, memory_slot.credit.clone());
                     if let Some((stream, caller)) = negotiated.await {
-                        accept::admit_if_authenticated(ctx, &seat, &caller);
-                        let api = Api::new(frontend, caller, seat.clone());
+                        accept::admit_if_authenticated(ctx, &memory_slot, &caller);
+                        let api = Api::new(frontend, caller, memory_slot.clone());
                         accept::run_rpc_task(ctx, "rpc", serve(api, stream, socket, None)).await;
                     }
                 };
-                accept::run_rpc_until_shutdown(ctx, &seat.line, served).await;
+                accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, served).await;
             }
             Ok(Endpoint::Control) => hand_on(&shard, &stream).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),
@@ -72,9 +73,9 @@ fn serve_moved(
     moved: Moved,
 ) -> LocalBoxFuture<'static, ()> {
     async move {
-        let (ctx, line) = (api.shard().ctx.clone(), api.line.clone());
+        let (ctx, connection) = (api.shard().ctx.clone(), api.connection.clone());
         let served = accept::run_rpc_task(&ctx, "rpc", serve(api, stream, socket, Some(moved)));
-        accept::run_rpc_until_shutdown(&ctx, &line, served).await;
+        accept::run_rpc_until_shutdown(&ctx, &connection, served).await;
     }
     .boxed_local()
 }
@@ -87,7 +88,11 @@ async fn serve(
     moved: Option<Moved>,
 ) -> Result<(), narad_wire::error::WireError> {
     let api = Rc::new(api);
-    let mut server = RpcServer::new(stream, new_shared_client(api.clone()), api.line.clone());
+    let mut server = RpcServer::new(
+        stream,
+        new_shared_client(api.clone()),
+        api.connection.clone(),
+    );
     if let Some((rpc, logins)) = moved {
         let successors = logins.into_iter().map(|(address, who)| {
             let session = who.map(|who| api.resume_session(who).into_shared_session());

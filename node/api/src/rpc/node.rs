@@ -77,7 +77,7 @@ async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResul
     let server = PeerServer::new(
         api.shard().clone(),
         calls::authorize_peer(api.ctx(), &api.caller, &params)?,
-        api.line.clone(),
+        api.connection.clone(),
     );
     results.get().set_peer(narad_wire::rpc::new_client(server));
     Ok(())

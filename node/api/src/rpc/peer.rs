@@ -36,22 +36,23 @@ use std::rc::Rc;
 pub(crate) struct PeerServer {
     pub(crate) shard: Rc<Shard>,
     pub(crate) gate: CallLimiter,
-    line: ConnectionState,
+    connection: ConnectionState,
     calls: ControlCalls,
 }
 
 impl PeerServer {
     /// Creates the server for one peer's connection.
-    pub(crate) fn new(shard: Rc<Shard>, sender: PeerIdentity, line: ConnectionState) -> Self {
+    pub(crate) fn new(shard: Rc<Shard>, sender: PeerIdentity, connection: ConnectionState) -> Self {
         // Without TLS, using the peer interface is what distinguishes a node from a client.
-        line.account()
+        connection
+            .account()
             .inspect(|account| account.is_privileged.set(true));
         tracing::debug!(?sender, "a peer connects");
         Self {
             calls: ControlCalls::new(shard.ctx.clone(), sender),
             shard,
             gate: CallLimiter::new(),
-            line,
+            connection,
         }
     }
 
@@ -63,7 +64,7 @@ impl PeerServer {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
         let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
-        let room = self.line.charge(MemoryShare::Requests, cost as u64);
+        let room = self.connection.charge(MemoryShare::Requests, cost as u64);
         let _permit = self.gate.acquire_call_permit().await?;
         let ctx = self.shard.ctx.clone();
         // Run in a separate task, so that the whole batch is appended even if the sender disconnects.
@@ -176,7 +177,7 @@ async fn relay(
     let (key, batch) = read_relay(params)?;
     let count = batch.len();
     let cost = batch.bytes() + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
-    let room = server.line.charge(MemoryShare::Requests, cost as u64);
+    let room = server.connection.charge(MemoryShare::Requests, cost as u64);
     let _permit = server.gate.acquire_call_permit().await?;
     let is_full = || server.ctx().full_of_delays.refusal_if_full(key).is_some();
     if count == 0 {

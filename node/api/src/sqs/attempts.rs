@@ -44,7 +44,7 @@ pub(super) type SharedReceiptHandleFields = (TopicId, WallMs, u32);
 pub(super) struct CachedSqsReceive {
     /// Each lease with its record's delivery count and first delivery time.
     pub(super) leases: Vec<(LeaseRef, u32, Option<WallMs>)>,
-    pub(super) terms: SharedReceiptHandleFields,
+    pub(super) handle_fields: SharedReceiptHandleFields,
 }
 
 fn kept() -> MutexGuard<'static, Kept> {
@@ -60,7 +60,7 @@ pub(super) fn find_cached_receive(key: &ReceiveAttemptKey) -> Option<CachedSqsRe
 pub(super) fn cache_receive_response(
     key: ReceiveAttemptKey,
     leased: &[DeliveredRecord],
-    terms: SharedReceiptHandleFields,
+    handle_fields: SharedReceiptHandleFields,
 ) {
     let leases = leased
         .iter()
@@ -75,6 +75,14 @@ pub(super) fn cache_receive_response(
         kept.by_key.remove(&oldest);
     }
     kept.by_age.push_back((now, key.clone()));
-    kept.by_key
-        .insert(key, (now, CachedSqsReceive { leases, terms }));
+    kept.by_key.insert(
+        key,
+        (
+            now,
+            CachedSqsReceive {
+                leases,
+                handle_fields,
+            },
+        ),
+    );
 }

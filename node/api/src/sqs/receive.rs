@@ -143,7 +143,7 @@ impl SqsCall<'_> {
                 first,
             }));
         }
-        Ok(Some((leased, earlier.terms)))
+        Ok(Some((leased, earlier.handle_fields)))
     }
 }
 

@@ -35,7 +35,7 @@ type Change = (LeaseRef, Option<MonoMs>);
 
 /// One connection's receipts that its client has not released.
 pub struct Receipts {
-    line: ConnectionState,
+    connection: ConnectionState,
     /// By serial number, so the oldest comes first.
     open: RefCell<BTreeMap<u64, Weak<Receipt>>>,
     next_serial: Cell<u64>,
@@ -47,9 +47,9 @@ pub struct Receipts {
 }
 
 impl Receipts {
-    pub fn new(line: ConnectionState) -> Rc<Self> {
+    pub fn new(connection: ConnectionState) -> Rc<Self> {
         Rc::new(Self {
-            line,
+            connection,
             open: RefCell::default(),
             next_serial: Cell::new(0),
             changes: RefCell::default(),
@@ -67,11 +67,11 @@ impl Receipts {
             serial: self.next_serial.replace(self.next_serial.get() + 1),
             ends_at: Cell::new(mono_ms().plus_ms(guard.lease_ms(visibility_ms))),
             guard: RefCell::new(guard),
-            memory: RefCell::new(self.line.charge(MemoryShare::Answers, bytes)),
+            memory: RefCell::new(self.connection.charge(MemoryShare::Answers, bytes)),
         });
         let entry = Rc::downgrade(&receipt);
         self.open.borrow_mut().insert(receipt.serial, entry);
-        self.line.receipt_sent();
+        self.connection.receipt_sent();
         if !self.has_timer.replace(true) {
             task::spawn("sweeping receipts", sweep_regularly(Rc::downgrade(self)));
         }
@@ -109,14 +109,14 @@ impl Receipts {
         let (mut held_bytes, mut running) = (0, Vec::new());
         for entry in open {
             match entry.upgrade().map_or(0, |one| one.update(&changes, now)) {
-                0 => self.line.retire_capability(entry, Retire::Now),
+                0 => self.connection.retire_capability(entry, Retire::Now),
                 bytes => {
                     held_bytes += bytes;
                     running.push((entry, bytes));
                 }
             }
         }
-        let is_short = (self.line.account())
+        let is_short = (self.connection.account())
             .is_some_and(|account| !account.admits(MemoryShare::Answers, READ_MAX_BYTES as u64));
         let kept_bytes = match is_short {
             true => (held_bytes / 2).clamp(HELD_MIN_BYTES, HELD_MAX_BYTES),
@@ -128,7 +128,7 @@ impl Receipts {
                 break;
             }
             held_bytes -= bytes;
-            self.line.retire_capability(entry, Retire::IfFinished);
+            self.connection.retire_capability(entry, Retire::IfFinished);
         }
     }
 }
@@ -193,11 +193,11 @@ impl receipt::Server for Receipt {}
 impl Drop for Receipt {
     fn drop(&mut self) {
         let (receipts, guard) = (&self.receipts, self.guard.get_mut());
-        if receipts.line.has_ended() {
+        if receipts.connection.has_ended() {
             guard.abandon();
         }
         guard.retain(|_| false);
-        receipts.line.receipt_released();
+        receipts.connection.receipt_released();
         let mut open = receipts.open.borrow_mut();
         open.remove(&self.serial);
         if open.is_empty() {

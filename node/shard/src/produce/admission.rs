@@ -16,11 +16,11 @@ use std::rc::Rc;
 pub(super) fn check_topic_accepts_produce(
     state: &MetaState,
     topic: &Topic,
-    terms: ProduceCallOptions,
+    options: ProduceCallOptions,
 ) -> Result<(), WireFault> {
     if let Some((parent, child)) = state.attached_parent(topic)
         && child.delay_ms > 0
-        && terms.hops == 0
+        && options.hops == 0
     {
         let message = format!(
             "{} is a delay child: a record produced to it would not be delayed",
@@ -30,7 +30,7 @@ pub(super) fn check_topic_accepts_produce(
             .hint(format!("produce to its parent {}", parent.name)));
     }
     let count = topic.partitions.len();
-    match terms.named.filter(|index| index.0 as usize >= count) {
+    match options.named.filter(|index| index.0 as usize >= count) {
         Some(index) => Err(faults::unknown_partition(topic.name.as_str(), index, count)),
         None => Ok(()),
     }
@@ -136,7 +136,7 @@ impl RecordValidator {
             Some(Err(fault)) => Err(WireFault::clone(fault)),
             Some(Ok(clock)) => extras::validate_and_resolve_extras(
                 record,
-                call.terms.sender,
+                call.options.sender,
                 &topic.settings,
                 *clock,
             ),

@@ -34,7 +34,7 @@ pub(super) struct ProduceCallMetrics {
 
 pub(super) struct PendingProduce {
     pub(super) topic: Arc<Topic>,
-    pub(super) terms: ProduceCallOptions,
+    pub(super) options: ProduceCallOptions,
     outcomes: RefCell<Vec<Option<ProducedRecordOutcome>>>,
     answer: Option<oneshot::Sender<Vec<ProducedRecordOutcome>>>,
     metered: Option<ProduceCallMetrics>,
@@ -44,14 +44,14 @@ impl PendingProduce {
     /// Creates a pending produce call, and a future that resolves to the outcome of each record.
     pub(super) fn begin(
         topic: Arc<Topic>,
-        terms: ProduceCallOptions,
+        options: ProduceCallOptions,
         records: usize,
         metered: Option<ProduceCallMetrics>,
     ) -> (Rc<Self>, impl Future<Output = Vec<ProducedRecordOutcome>>) {
         let (answer, answered) = oneshot::channel();
         let call = Self {
             topic,
-            terms,
+            options,
             outcomes: RefCell::new(vec![None; records]),
             answer: Some(answer),
             metered,

@@ -179,7 +179,7 @@ pub(super) async fn write_to_wal_or_forward(
 ) {
     for part in split_by_size(entries, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
-        let placed = accept_part(&shard, &call.topic, call.terms, entries).await;
+        let placed = accept_part(&shard, &call.topic, call.options, entries).await;
         std::iter::zip(indexes, placed)
             .for_each(|(index, one)| call.set_record_outcome(index, one));
     }
@@ -188,7 +188,7 @@ pub(super) async fn write_to_wal_or_forward(
 async fn accept_part(
     shard: &Rc<Shard>,
     topic: &Topic,
-    terms: ProduceCallOptions,
+    options: ProduceCallOptions,
     entries: Vec<WalEntry>,
 ) -> Vec<ProducedRecordOutcome> {
     let count = entries.len();
@@ -196,9 +196,9 @@ async fn accept_part(
         let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
         return Box::pin(shard.forward_produce_to_peer(
             topic.name.as_str(),
-            terms.named,
+            options.named,
             &records,
-            terms.hops,
+            options.hops,
         ))
         .await;
     }

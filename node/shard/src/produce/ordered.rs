@@ -44,13 +44,13 @@ fn refused(fault: WireFault, records: usize) -> Attempt {
 fn home(
     topic: &Topic,
     record: &Record,
-    terms: &ProduceCallOptions,
+    options: &ProduceCallOptions,
 ) -> Result<PartitionIndex, WireFault> {
     let home = record
         .key
         .as_ref()
         .map(|key| partition_for_key(key, topic.partitions.len() as u32));
-    match (home, terms.named) {
+    match (home, options.named) {
         (Some(home), Some(named)) if named != home => Err(faults::invalid(
             format!(
                 "{} is ordered, and this key belongs to partition {home}, not {named}",
@@ -60,7 +60,7 @@ fn home(
         )),
         (Some(home), _) => Ok(home),
         // A dead letter may have no key, and is passed on like any other record.
-        (None, Some(named)) if terms.sender == Sender::Forwarder => Ok(named),
+        (None, Some(named)) if options.sender == Sender::Forwarder => Ok(named),
         (None, _) => Err(faults::invalid(
             format!(
                 "{} is ordered, so a record needs a key: order holds among the records of one key",
@@ -78,14 +78,14 @@ pub(super) async fn produce_to_ordered_topic(
     records: Vec<Record>,
     checks: RecordValidator,
 ) {
-    let (shard, topic, terms) = (&shard, &*call.topic, &call.terms);
+    let (shard, topic, options) = (&shard, &*call.topic, &call.options);
     let admit = |record| {
         let record = checks.validate_record(&call, record)?;
         let key = PartitionKey {
             topic: topic.id,
-            partition: home(topic, &record, terms)?,
+            partition: home(topic, &record, options)?,
         };
-        shard.check_delayed_record_capacity(key, record.as_ref(), terms.hops)?;
+        shard.check_delayed_record_capacity(key, record.as_ref(), options.hops)?;
         Ok::<_, WireFault>((key, record))
     };
     let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
@@ -119,7 +119,7 @@ pub(super) async fn produce_to_ordered_topic(
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
             let placed = match failure.clone() {
                 Some(failure) => vec![failure; records.len()],
-                None => store(shard, (topic, key), records, terms.hops).await,
+                None => store(shard, (topic, key), records, options.hops).await,
             };
             failure = placed
                 .iter()

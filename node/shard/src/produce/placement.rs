@@ -38,9 +38,9 @@ pub async fn validate_and_store_records(
 ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
     let began = Instant::now();
     let topic = shard
-        .resolve_topic(&request.topic, request.terms.named)
+        .resolve_topic(&request.topic, request.options.named)
         .await?;
-    check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.terms)?;
+    check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.options)?;
     let checks = RecordValidator::for_request(shard, &request).await;
     let (id, count) = (topic.id, request.sizes.len());
     let metered = ProduceCallMetrics {
@@ -49,7 +49,7 @@ pub async fn validate_and_store_records(
         sizes: request.sizes,
         _reservation: reservation,
     };
-    let (call, outcomes) = PendingProduce::begin(topic, request.terms, count, Some(metered));
+    let (call, outcomes) = PendingProduce::begin(topic, request.options, count, Some(metered));
     if call.topic.settings.ordered {
         let work = ordered::produce_to_ordered_topic(
             shard.clone(),
@@ -77,12 +77,12 @@ pub(crate) async fn store_accepted_records(
     topic: &Arc<Topic>,
     records: Vec<Record>,
 ) -> Vec<ProducedRecordOutcome> {
-    let terms = ProduceCallOptions {
+    let options = ProduceCallOptions {
         named: None,
         hops: 0,
         sender: Sender::Forwarder,
     };
-    let (call, outcomes) = PendingProduce::begin(topic.clone(), terms, records.len(), None);
+    let (call, outcomes) = PendingProduce::begin(topic.clone(), options, records.len(), None);
     let admitted = ValidatedRecords {
         call,
         batch: records.into(),

@@ -38,7 +38,7 @@ pub struct ProduceCallOptions {
 /// The records of a produce call, and where they are to go.
 pub struct ParsedProduceRequest {
     pub topic: String,
-    pub terms: ProduceCallOptions,
+    pub options: ProduceCallOptions,
     /// The memory that the produce call takes until it is answered.
     pub cost_bytes: u64,
     pub(super) records: ProduceRecords,
@@ -80,7 +80,7 @@ impl ParsedProduceRequest {
         };
         Ok(Self {
             topic,
-            terms: ProduceCallOptions {
+            options: ProduceCallOptions {
                 named,
                 hops,
                 sender,

@@ -48,7 +48,7 @@ pub(super) fn route_records_to_partitions(
         }
     };
     routes.clear();
-    match call.terms.named {
+    match call.options.named {
         Some(named) => routes.resize(
             batch.len(),
             Some(route(PartitionAffinity::Pinned(named), 0)),
@@ -71,7 +71,7 @@ pub(super) fn route_records_to_partitions(
                 topic: topic.id,
                 partition,
             })
-            && let Err(fault) = shard.check_delayed_record_capacity(key, record, call.terms.hops)
+            && let Err(fault) = shard.check_delayed_record_capacity(key, record, call.options.hops)
         {
             call.refuse_record(indexes.as_ref().map_or(nth, |indexes| indexes[nth]), fault);
             *route = None;
