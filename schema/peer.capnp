@@ -86,7 +86,7 @@ interface Peer {
   # stops serving consumers for good. refused: this node does not have the table, or the call is late.
 
   queueOrder @19 (order :Data) -> (outcome :Data, error :Common.Error);
-  # JSON: an operator's query or command about one topic, for every shard of this node (node/src/messages/commands.rs).
+  # JSON: an operator's query or command about one topic, for every shard of this node (node/base/src/messages/commands.rs).
 
   relay @20 (partition :Common.Partition, records :List(Common.Record))
     -> (slots :List(Slot), error :Common.Error, fullOfDelays :Bool);

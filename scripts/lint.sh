@@ -22,5 +22,6 @@ step "scripts" scripts_parse
 step "format" cargo fmt --all --check
 step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
 step "client without glommio" cargo check --locked -p narad-client
+step "client commands without glommio" cargo check --locked -p narad-cli
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "dependencies" scripts/deny.sh

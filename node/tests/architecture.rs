@@ -1,7 +1,6 @@
 //! Who may import whom, and that the decisions know nothing of the machine.
 //!
-//! Invariants: the table in `node/docs/ARCHITECTURE.md` is what the manifests say; a
-//! new arrow is a decision that somebody makes here, not an accident.
+//! Invariants: a new arrow between crates is a decision that somebody makes here, not an accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,48 +8,47 @@ use std::path::{Path, PathBuf};
 // As `build.rs` asks the linker to.
 narad_wire::runtime_hooks!();
 
-/// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 14] = [
-    ("node/launch", "narad-launch", &[]),
-    ("storage/tests", "narad-storage-tests", &[]),
-    ("wire/client", "narad-client", &["narad-wire"]),
-    ("node/hooks", "narad-hooks", &[]),
-    ("node/hooks/cflags", "shlex", &[]),
-    ("node/core", "narad-core", &[]),
-    ("storage", "narad-storage", &["narad-core", "narad-hooks"]),
-    ("node/raft", "narad-raft", &["narad-hooks", "narad-storage"]),
-    ("node/sqs", "narad-sqs", &["narad-core"]),
-    ("schema", "narad-schema", &[]),
+/// Crate directory, and what of this workspace it may depend on, without the prefix `narad-`.
+const ARROWS: [(&str, &str); 21] = [
+    ("node/launch", ""),
+    ("storage/tests", ""),
+    ("node/hooks", ""),
+    ("node/hooks/cflags", ""),
+    ("node/core", ""),
+    ("schema", ""),
+    ("storage", "core hooks"),
+    ("node/raft", "hooks storage"),
+    ("node/sqs", "core"),
+    ("wire", "core hooks schema"),
+    ("wire/client", "wire"),
+    ("node/sim", "core storage"),
+    ("bench", "core launch schema sqs storage wire"),
+    ("node/text", "core wire"),
+    ("node/cli", "text core wire"),
+    ("node/base", "text core raft schema storage wire"),
+    ("node/control", "base text core raft schema storage wire"),
+    ("node/mover", "base text core schema storage wire"),
+    ("node/shard", "base text core schema sqs storage wire"),
     (
-        "wire",
-        "narad-wire",
-        &["narad-core", "narad-hooks", "narad-schema"],
+        "node/api",
+        "shard control base text core schema sqs storage wire",
     ),
     (
         "node",
-        "narad",
-        &[
-            "narad-core",
-            "narad-raft",
-            "narad-schema",
-            "narad-sqs",
-            "narad-storage",
-            "narad-wire",
-        ],
+        "api cli shard control mover base text core raft storage wire",
     ),
-    ("node/sim", "narad-sim", &["narad-core", "narad-storage"]),
-    (
-        "bench",
-        "narad-bench",
-        &[
-            "narad-core",
-            "narad-launch",
-            "narad-schema",
-            "narad-sqs",
-            "narad-storage",
-            "narad-wire",
-        ],
-    ),
+];
+
+/// The crates that only the program uses, and the program itself.
+const PROGRAM: [&str; 8] = [
+    "node",
+    "node/api",
+    "node/base",
+    "node/cli",
+    "node/control",
+    "node/mover",
+    "node/shard",
+    "node/text",
 ];
 
 /// What the decisions may use from outside the workspace.
@@ -92,21 +90,29 @@ fn no_arrow_outside_the_table() {
         .iter()
         .map(|member| member.as_str().expect("a path").to_owned())
         .collect();
-    let known: BTreeSet<String> = ARROWS.iter().map(|(dir, _, _)| (*dir).to_owned()).collect();
+    let known: BTreeSet<String> = ARROWS.iter().map(|(dir, _)| (*dir).to_owned()).collect();
     assert_eq!(
         members, known,
         "every crate of the workspace stands in the table"
     );
-    let ours: BTreeSet<&str> = ARROWS.iter().map(|(_, name, _)| *name).collect();
-    for (dir, name, allowed) in ARROWS {
-        let manifest = manifest(&root().join(dir));
-        assert_eq!(manifest["package"]["name"].as_str(), Some(name));
-        for dependency in dependencies(&manifest) {
-            assert!(
-                !ours.contains(dependency.as_str()) || allowed.contains(&dependency.as_str()),
-                "{name} must not import {dependency}"
-            );
+    for (dir, allowed) in ARROWS {
+        let dependencies = dependencies(&manifest(&root().join(dir)));
+        for name in dependencies.iter().filter(|name| name.starts_with("narad")) {
+            let is_allowed = allowed
+                .split(' ')
+                .any(|short| *name == format!("narad-{short}"));
+            assert!(is_allowed, "{dir} must not import {name}");
         }
+    }
+}
+
+#[test]
+fn client_commands_need_no_glommio() {
+    for dir in ["node/cli", "node/text"] {
+        let manifest = manifest(&root().join(dir));
+        assert!(!dependencies(&manifest).contains("glommio"), "{dir}");
+        let wire = &manifest["dependencies"]["narad-wire"];
+        assert_eq!(wire["default-features"].as_bool(), Some(false), "{dir}");
     }
 }
 
@@ -299,42 +305,20 @@ fn only_a_module_and_its_own_children_import_each_other() {
 }
 
 #[test]
-fn modules_of_the_node_import_only_earlier_ones() {
+fn the_architecture_page_names_every_crate_and_only_files_that_exist() {
     let page = include_str!("../docs/ARCHITECTURE.md");
-    let section = page
-        .split("\n## ")
-        .find(|part| part.starts_with("Inside `node`"))
-        .unwrap();
-    let cells = section
-        .lines()
-        .rev()
-        .filter_map(|row| row.split('|').nth(1));
-    let order: Vec<&str> = cells
-        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
-        .chain(["lib"])
-        .collect();
-    let rank = |name: &str| order.iter().position(|known| *known == name);
-    let source = root().join("node/src");
-    each_source(&source, &mut |path, text| {
-        let first = path.strip_prefix(&source).unwrap().iter().next().unwrap();
-        let module = first.to_str().unwrap().trim_end_matches(".rs");
-        assert!(
-            rank(module).is_some(),
-            "{module} is missing in ARCHITECTURE.md"
-        );
-        let paths = Source::of(text).paths;
-        for other in paths
-            .iter()
-            .filter(|path| path[0] == "crate")
-            .map(|path| &path[1])
-        {
-            assert!(
-                rank(other) <= rank(module),
-                "{} imports {other}",
-                path.display()
-            );
-        }
-    });
+    let quoted: Vec<_> = page.split('`').skip(1).step_by(2).collect();
+    for (dir, _) in ARROWS {
+        let is_part_of_another = dir.ends_with("/tests") || dir.ends_with("/cflags");
+        assert!(is_part_of_another || quoted.contains(&dir), "{dir}");
+    }
+    let tops = ["node/", "storage/", "wire/", "schema/", "scripts/"];
+    for path in quoted
+        .iter()
+        .filter(|text| tops.iter().any(|top| text.starts_with(top)))
+    {
+        assert!(root().join(path.replace('*', ".rs")).exists(), "{path}");
+    }
 }
 
 #[test]
@@ -346,15 +330,17 @@ fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_
         "log.compact(",
         "log.cut_to_limit(",
     ];
-    for dir in ["node/src", "node/raft/src", "storage/src", "wire/src"] {
-        each_source(&root().join(dir), &mut |path, text| {
+    let mut deleting_files = 0;
+    for dir in PROGRAM.into_iter().chain(["node/raft", "storage", "wire"]) {
+        each_source(&root().join(dir).join("src"), &mut |path, text| {
             let text: String = text
                 .split("#[cfg(test)]")
                 .take(1)
                 .flat_map(str::split_whitespace)
                 .collect();
-            let may_delete = dir != "node/src" || path.ends_with("barrier.rs");
+            let may_delete = !PROGRAM.contains(&dir) || path.ends_with("base/src/barrier.rs");
             let deletes = deletions.iter().any(|call| text.contains(call));
+            deleting_files += usize::from(deletes && PROGRAM.contains(&dir));
             assert!(may_delete || !deletes, "{path:?} needs a `RaftReadBarrier`");
             assert!(
                 !text.contains(".spawn_blocking("),
@@ -362,6 +348,7 @@ fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_
             );
         });
     }
+    assert_eq!(deleting_files, 1);
 }
 
 /// A watched value stays locked to the end of the statement that reads it, and a spawned task runs at once. A second read
@@ -396,8 +383,8 @@ fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
             }
         }
     };
-    for dir in ["node/src", "node/raft/src"] {
-        each_source(&root().join(dir), &mut look);
+    for dir in PROGRAM.into_iter().chain(["node/raft"]) {
+        each_source(&root().join(dir).join("src"), &mut look);
     }
     assert!(seen >= 5, "{seen}");
     assert!(!harmless(
@@ -447,7 +434,7 @@ fn decisions_know_nothing_of_the_machine() {
 #[test]
 fn every_file_says_what_it_is_for() {
     let mut looked_at = 0;
-    for (dir, _, _) in ARROWS.iter().filter(|(dir, ..)| !dir.ends_with("tests")) {
+    for (dir, _) in ARROWS.iter().filter(|(dir, ..)| !dir.ends_with("tests")) {
         each_source(&root().join(dir).join("src"), &mut |path, text| {
             looked_at += 1;
             assert!(text.starts_with("//! "), "{} has no header", path.display());

@@ -1,6 +1,6 @@
 //! Records with dedup ids, in every order: one partition over the real table of ids, with J5 checked after every step.
 //!
-//! Invariants: it follows `node/src/shard/partition/dedup.rs`; the checks know only what producers were
+//! Invariants: it follows `node/shard/src/partition/dedup.rs`; the checks know only what producers were
 //! told and what the logs hold. A WAL has no marks here, so its ids alone have to catch a second dispatch.
 
 use crate::bound::{Bound::*, Bounds};

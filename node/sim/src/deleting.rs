@@ -1,7 +1,7 @@
 //! Deleting what is acked, in every order: one partition whose owner learns of children and settings late, or only by
 //! a barrier. Each record has a segment of its own.
 //!
-//! Invariants: it follows `node/src/shard/upkeep/trim.rs` and `compaction.rs`; the owner goes by the metadata that it has
+//! Invariants: it follows `node/shard/src/upkeep/trim.rs` and `compaction.rs`; the owner goes by the metadata that it has
 //! applied, and the checks go by what is committed.
 
 use crate::bound::{Bound::*, Bounds};

@@ -1,7 +1,7 @@
 //! What a node does around a lease table: its journal, the target's standby, the opening and the
 //! handover. The main world and the world of single features both use it.
 //!
-//! Invariants: it follows `node/src/shard/moves/handover.rs` and
+//! Invariants: it follows `node/shard/src/moves/handover.rs` and
 //! `storage/src/log/leases.rs`; every rule of delivery state is switched off here and nowhere else.
 
 use crate::disk::{Copy, Frame};

@@ -1,6 +1,6 @@
 //! An ordered topic with two keys, in every order. J6 is checked at every delivery, and J1 and J3 after every step.
 //!
-//! Invariants: it follows `node/src/shard/produce/placement/ordered.rs`; the checks know the order only from the
+//! Invariants: it follows `node/shard/src/produce/ordered.rs`; the checks know the order only from the
 //! producer, and look ahead only in a copy of the model.
 
 use crate::bound::{Bound, Bound::*, Bounds};

@@ -1,7 +1,7 @@
 //! Purge and pause, in every order: two nodes with a partition each, and one ingress WAL. The first node's partition
 //! may go to the second.
 //!
-//! Invariants: it follows `node/src/api/queues.rs`, `shard/upkeep/commands.rs` and
+//! Invariants: it follows `node/api/src/api/queues.rs`, `node/shard/src/upkeep/commands.rs` and
 //! `shard/produce/flush.rs`; no consumer acks, so only a purge ends a record.
 
 use crate::bound::{Bound, Bound::*, Bounds};

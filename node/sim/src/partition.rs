@@ -2,7 +2,7 @@
 //! and its journal. Unlike in the main world, every save and every call is a step of its own.
 //!
 //! Invariants: only this module opens, saves and moves a feature's table, in the order of
-//! `node/src/shard/open.rs`, `deliver/saving.rs` and `moves/handover.rs`.
+//! `node/shard/src/open.rs`, `deliver/saving.rs` and `moves/handover.rs`.
 
 mod leasing;
 

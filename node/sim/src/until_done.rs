@@ -1,6 +1,6 @@
 //! Ids that count until their jobs are done, and cancels, over the real tables of ids and leases. It checks J10.
 //!
-//! Invariants: it follows `node/src/shard/partition/dedup/until_done.rs` and `produce/relay.rs`; the checks
+//! Invariants: it follows `node/shard/src/partition/dedup/until_done.rs` and `produce/relay.rs`; the checks
 //! never look at the table of ids.
 
 use crate::bound::{Bound::*, Bounds};

@@ -1,6 +1,6 @@
 //! One record that is nacked, postponed and rejected, also late and twice, through stops and moves. It checks J9.
 //!
-//! Invariants: it follows `node/src/shard/deliver/settling.rs`; the expected count comes from what
+//! Invariants: it follows `node/shard/src/deliver/settling.rs`; the expected count comes from what
 //! consumers have said about their own leases.
 
 use crate::bound::{Bound::*, Bounds};

@@ -1,6 +1,6 @@
 //! How a record gets from the log to a consumer.
 //!
-//! Invariants: it follows `node/src/shard/deliver/leasing.rs` and `scheduling.rs`; an owner knows due
+//! Invariants: it follows `node/shard/src/deliver/leasing.rs` and `scheduling.rs`; an owner knows due
 //! times and keys only from its log.
 
 use super::{Owner, Partition, Side};
