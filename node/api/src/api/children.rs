@@ -1,0 +1,251 @@
+//! Attaching and detaching children, and growing topics. [`Api::describe_topic`] lists a parent's children with their
+//! lag.
+
+use super::Api;
+use narad_base::clock::wall_ms;
+use narad_base::faults::{self, refusal};
+use narad_base::lookup::{resolve_topic, topic_in_local_metadata};
+use narad_core::access::Operation;
+use narad_core::features::Feature;
+use narad_core::ids::{Epoch, Offset, TopicId, TopicName};
+use narad_core::meta::{
+    AttachedChildTopic, ChildAttachmentSpec, Command, Refusal, Reply, Topic, TopicSettings,
+};
+use narad_core::retention::Retention;
+use narad_shard::limits::{ATTACH_CHILD_ATTEMPTS_MAX, ATTACH_CHILD_RETRY_MS};
+use narad_shard::upkeep::describe::topic_view_from_metadata;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};
+use std::time::Duration;
+
+/// Refuses to attach a first child to a feed-only topic if waiting records before the child's start would count as
+/// acked.
+fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
+    let is_empty = |one: &PartitionView| one.known && one.waiting() + one.backlog.in_flight == 0;
+    if parent.partitions.iter().all(is_empty) {
+        return Ok(());
+    }
+    let name = &parent.name;
+    let message =
+        format!("{name} only feeds children, so nobody would get the records that may wait in it");
+    Err(WireFault::new(ErrorCode::Refused, message).hint(format!(
+        "attach with --from start (from_start), or end them first: narad topic purge {name}"
+    )))
+}
+
+impl Api {
+    /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
+    pub(crate) async fn create_child_topic(
+        &self,
+        name: TopicName,
+        partitions: u32,
+        settings: TopicSettings,
+        attach: &Attach,
+    ) -> Result<AttachedView, WireFault> {
+        let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
+        self.check_topic_settings(name.as_str(), &settings).await?;
+        let attached = self
+            .attach(name.as_str(), attach, |parent, attachment| {
+                Command::CreateChild {
+                    name: name.clone(),
+                    partitions: if partitions == 0 {
+                        parent.partitions.len() as u32
+                    } else {
+                        partitions
+                    },
+                    settings: settings.clone(),
+                    full: Vec::new(),
+                    attachment,
+                }
+            })
+            .await?;
+        if self.caller.who.user().is_some() {
+            self.record_topic_creation(TopicId(attached.topic.id))
+                .await?;
+        }
+        Ok(attached)
+    }
+
+    pub(crate) async fn attach_child_topic(
+        &self,
+        name: &str,
+        attach: &Attach,
+    ) -> Result<AttachedView, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let child = resolve_topic(self.ctx(), name).await?.id;
+        self.attach(name, attach, |_, attachment| Command::AttachChild {
+            child,
+            attachment,
+        })
+        .await
+    }
+
+    /// Detaches a child topic. If `parent` is given, the child must be attached to that topic.
+    pub(crate) async fn detach_child_topic(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+    ) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (_, child) = self.find_parent_attachment(name, parent).await?;
+        self.change(Command::DetachChild {
+            child: child.topic,
+            epoch: child.epoch,
+        })
+        .await
+        .map(drop)
+    }
+
+    /// The parent of a topic that the caller may detach, and how it feeds the topic, as a leader confirms them.
+    pub(super) async fn find_parent_attachment(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+    ) -> Result<(TopicId, AttachedChildTopic), WireFault> {
+        self.ctx().raft_read_barrier().await?;
+        let state = self.ctx().applied_metadata();
+        let topic = topic_in_local_metadata(&state, name)?;
+        self.may_still_change(name)?;
+        let unattached = || {
+            refusal::refusal_to_wire_fault(&Refusal::Conflict {
+                detail: format!(
+                    "{name} is not attached to {}",
+                    faults::truncated_and_redacted(parent.unwrap_or("a parent"))
+                ),
+            })
+        };
+        state
+            .attached_parent(&topic)
+            .filter(|(from, _)| parent.is_none_or(|parent| parent == from.name.as_str()))
+            .map(|(from, child)| (from.id, child.clone()))
+            .ok_or_else(unattached)
+    }
+
+    /// Increases a topic's partition count.
+    pub(crate) async fn grow_topic(
+        &self,
+        name: &str,
+        partitions: u32,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        self.confirm_fan_out().await?;
+        let topic = topic_in_local_metadata(&self.ctx().applied_metadata(), name)?.id;
+        self.may_still_change(name)?;
+        self.change(Command::GrowTopic {
+            topic,
+            partitions,
+            full: Vec::new(),
+        })
+        .await?;
+        let state = self.ctx().applied_metadata();
+        topic_in_local_metadata(&state, name)
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, &topic)))
+    }
+
+    /// Catches up with the leader, and refuses while a member could not apply these commands.
+    async fn confirm_fan_out(&self) -> Result<(), WireFault> {
+        self.ctx().raft_read_barrier().await?;
+        if self
+            .ctx()
+            .applied_metadata()
+            .all_members_support(Feature::FanOut)
+        {
+            return Ok(());
+        }
+        let fault = WireFault::new(
+            ErrorCode::Unsupported,
+            "children and more partitions need release 0.3.0 on every member",
+        );
+        Err(fault.hint("upgrade the members that hold back fan_out in narad cluster members"))
+    }
+
+    /// Fetches the end offsets of the parent's partitions and proposes the attach. Retries if an owner changes
+    /// meanwhile.
+    async fn attach(
+        &self,
+        name: &str,
+        attach: &Attach,
+        command: impl Fn(&Topic, ChildAttachmentSpec) -> Command,
+    ) -> Result<AttachedView, WireFault> {
+        // A child topic reads all of its parent's records, and delays their deletion.
+        self.authorize(Operation::ChangeTopic, &attach.parent)
+            .await?;
+        self.authorize(Operation::Consume, &attach.parent).await?;
+        self.authorize(Operation::Produce, name).await?;
+        let ctx = self.ctx();
+        for tries_left in (0..ATTACH_CHILD_ATTEMPTS_MAX).rev() {
+            self.confirm_fan_out().await?;
+            let parent = topic_in_local_metadata(&ctx.applied_metadata(), &attach.parent)?;
+            self.may_still_change(&attach.parent)?;
+            let described = match attach.from_start {
+                true => None,
+                false => self
+                    .describe_topics(&[parent.id], Retention::default())
+                    .await
+                    .pop(),
+            };
+            let partitions = described.iter().flat_map(|parent| &parent.partitions);
+            let tails: Vec<_> = partitions
+                .map(|one| one.known.then_some((Epoch(one.epoch), Offset(one.hwm))))
+                .collect();
+            let all_answered = !tails.contains(&None);
+            if !all_answered && tries_left > 0 {
+                glommio::timer::sleep(Duration::from_millis(ATTACH_CHILD_RETRY_MS)).await;
+                continue;
+            }
+            if let Some(described) = &described
+                && parent.settings.feed_only
+                && parent.children.is_empty()
+            {
+                refuse_to_skip_waiting(described)?;
+            }
+            // Owners that did not respond start the child at this time, and would skip records if it were in the
+            // future.
+            let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
+                let fault = WireFault::new(
+                    ErrorCode::Unavailable,
+                    "an owner of the parent does not answer, and this node doubts its clock",
+                );
+                return Err(fault.hint("ask another node, or attach from the start"));
+            };
+            let attachment = ChildAttachmentSpec {
+                parent: parent.id,
+                delay_ms: attach.delay_ms,
+                at,
+                tails,
+            };
+            match self.propose(command(&parent, attachment)).await? {
+                Reply::Refused {
+                    refusal: Refusal::ChangedSince { .. },
+                } => {}
+                reply => return self.done(reply).and_then(|_| self.attached(name)),
+            }
+        }
+        Err(WireFault::new(
+            ErrorCode::Unavailable,
+            "the parent's partitions keep changing hands",
+        )
+        .hint("try again in a moment"))
+    }
+
+    fn attached(&self, name: &str) -> Result<AttachedView, WireFault> {
+        let state = self.ctx().applied_metadata();
+        let topic = topic_in_local_metadata(&state, name)?;
+        let (_, child) = state
+            .attached_parent(&topic)
+            .ok_or_else(|| faults::internal("attach", "the child was detached at once"))?;
+        Ok(AttachedView {
+            topic: self.redact_topic(topic_view_from_metadata(&state, &topic)),
+            epoch: child.epoch.0,
+            begins: child
+                .begins
+                .iter()
+                .map(|begin| begin.unwrap_or_default().0)
+                .collect(),
+            unanswered: (0..)
+                .zip(&child.begins)
+                .filter_map(|(index, begin)| begin.is_none().then_some(index))
+                .collect(),
+        })
+    }
+}

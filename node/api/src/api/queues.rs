@@ -1,0 +1,552 @@
+//! Operator commands for a queue: purge, pause, and settling a single record.
+//!
+//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; the
+//! response lists every node that did not execute the command.
+
+use super::Api;
+use super::move_retry::{is_changing_owner, retry_during_moves};
+use futures::future::join_all;
+use narad_base::faults;
+use narad_base::lookup::{read_barrier_with_timeout, resolve_topic};
+use narad_base::messages::commands::{
+    QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
+};
+use narad_core::access::Operation;
+use narad_core::features::Feature;
+use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
+use narad_core::meta::{Command, EpochEndCause, PurgedDedupRange, Setting, Topic, TopicSettings};
+use narad_core::plural::count_with_noun;
+use narad_core::reclaim::partition_log_was_created;
+use narad_core::retention::Retention;
+use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
+use narad_shard::upkeep::commands;
+use narad_shard::{peers, sleep_ms};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
+use serde_json::json;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Pause before a partition that is changing its owner is asked again.
+const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
+
+/// The outcome of a purge.
+pub(crate) struct PurgeOutcome {
+    pub(crate) view: PurgeView,
+    /// Whether the dedup ids of purged records may still cause new records to be dropped as duplicates.
+    pub(crate) ids_still_count: bool,
+}
+
+/// Each partition's epoch and end offset.
+type Ends = BTreeMap<PartitionIndex, (Epoch, Offset)>;
+
+/// The nodes that did not execute a command, each with its first error.
+#[derive(Default)]
+pub(super) struct UnreachedNodes(BTreeMap<NodeId, String>);
+
+impl UnreachedNodes {
+    pub(super) fn merge(&mut self, other: Self) {
+        for (node, reason) in other.0 {
+            self.add(&node, reason);
+        }
+    }
+
+    fn add(&mut self, node: &NodeId, reason: impl ToString) {
+        self.0
+            .entry(node.clone())
+            .or_insert_with(|| reason.to_string());
+    }
+
+    /// Adds the nodes whose disks may still hold records to salvage after a forced promotion, of all partitions or
+    /// `only` one.
+    fn add_unsalvaged(&mut self, topic: &Topic, only: Option<PartitionIndex>) {
+        let all = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+        for (index, one) in all.filter(|(index, _)| only.is_none_or(|only| only == *index)) {
+            for ended in one
+                .ended
+                .iter()
+                .filter(|ended| matches!(ended.end, EpochEndCause::Promoted { .. }))
+            {
+                self.add(
+                    &ended.owner,
+                    format!("its old copy of partition {index} is not salvaged yet"),
+                );
+            }
+        }
+    }
+
+    /// Whether each partition with a log has executed the command, or has its owner listed as unreached.
+    fn explains(&self, topic: &Topic, outcome: &QueueCommandOutcome) -> bool {
+        silent(topic, outcome).all(|(_, owner)| self.0.contains_key(owner))
+    }
+
+    pub(super) fn into_views(self) -> Vec<Unreached> {
+        let view = |(node, reason): (NodeId, _)| Unreached {
+            node: node.0,
+            reason,
+        };
+        self.0.into_iter().map(view).collect()
+    }
+}
+
+/// The partitions that have a log and have not executed the command, with their owners.
+fn silent<'a>(
+    topic: &'a Topic,
+    outcome: &QueueCommandOutcome,
+) -> impl Iterator<Item = (PartitionIndex, &'a NodeId)> {
+    let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+    partitions
+        .filter(|(index, one)| {
+            partition_log_was_created(one) && !outcome.partitions.contains(index)
+        })
+        .map(|(index, one)| (index, &one.owner))
+}
+
+const fn key(topic: &Topic, partition: PartitionIndex) -> PartitionKey {
+    PartitionKey {
+        topic: topic.id,
+        partition,
+    }
+}
+
+fn owners(topic: &Topic) -> BTreeSet<NodeId> {
+    topic
+        .partitions
+        .iter()
+        .map(|one| one.owner.clone())
+        .collect()
+}
+
+impl Api {
+    /// Sends a queue command to one node.
+    pub(super) async fn send_command_to_node(
+        &self,
+        node: &NodeId,
+        topic: &Topic,
+        what: QueueCommand,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let state = self.ctx().applied_metadata();
+        let order = QueueCommandRequest {
+            topic: topic.id,
+            applied: state.applied,
+            what,
+        };
+        match state.members.get(node) {
+            _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &order).await,
+            Some(member) if state.is_alive(node) => {
+                let deadline = Duration::from_millis(match order.what {
+                    QueueCommand::Consumers | QueueCommand::Jobs { .. } => PEER_STATS_TIMEOUT_MS,
+                    _ => COMMAND_CALL_TIMEOUT_MS,
+                });
+                let asked = peers::send_queue_command(&self.shard().pool, member, &order, deadline);
+                asked.await.map_err(WireError::into_fault)
+            }
+            _ => Err(
+                WireFault::new(ErrorCode::Dead, format!("{node} is marked dead"))
+                    .hint("start it again; narad cluster members shows who is alive"),
+            ),
+        }
+    }
+
+    /// Sends a queue command to several nodes concurrently, and merges their responses.
+    async fn order_all(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        topic: &Topic,
+        what: &QueueCommand,
+        missing: &mut UnreachedNodes,
+    ) -> QueueCommandOutcome {
+        let asked = nodes.into_iter().map(async |node| {
+            let outcome = self.send_command_to_node(&node, topic, what.clone()).await;
+            (node, outcome)
+        });
+        let mut all = QueueCommandOutcome::default();
+        for (node, outcome) in join_all(asked).await {
+            match outcome {
+                Ok(QueueCommandOutcome {
+                    records: left @ 1..,
+                    ..
+                }) if matches!(what, QueueCommand::Ingress { wait: true, .. }) => {
+                    missing.add(
+                        &node,
+                        format!(
+                            "its ingress WAL has {} not take",
+                            count_with_noun(
+                                left,
+                                "record that its owner does",
+                                "records that their owners do"
+                            )
+                        ),
+                    );
+                }
+                Ok(outcome) => all.merge(outcome),
+                Err(fault) => missing.add(&node, fault.message),
+            }
+        }
+        all
+    }
+
+    /// Sends [`QueueCommand::Ingress`] to every member. Those that may still hold confirmed records outside of their
+    /// partitions are added to `missing`.
+    pub(super) async fn ask_ingress_wals(
+        &self,
+        topic: &Topic,
+        wait: bool,
+        ids_in: Option<PartitionIndex>,
+        missing: &mut UnreachedNodes,
+    ) -> QueueCommandOutcome {
+        let members = Vec::from_iter(self.ctx().applied_metadata().members.keys().cloned());
+        let ingress = QueueCommand::Ingress { wait, ids_in };
+        let outcome = self.order_all(members, topic, &ingress, missing).await;
+        missing.add_unsalvaged(topic, ids_in);
+        outcome
+    }
+
+    /// Reports as unreached the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
+    async fn name_silent(
+        &self,
+        topic: &Topic,
+        outcome: &QueueCommandOutcome,
+        wanted: impl Fn(PartitionIndex) -> bool,
+        missing: &mut UnreachedNodes,
+    ) {
+        for (index, owner) in silent(topic, outcome).filter(|(index, _)| wanted(*index)) {
+            if !missing.0.contains_key(owner) {
+                let cause = self.why_silent(topic, index).await;
+                missing.add(owner, format!("its partition {index} {cause}"));
+            }
+        }
+    }
+
+    /// Why a partition did not execute a command although its owner responded.
+    async fn why_silent(&self, topic: &Topic, index: PartitionIndex) -> String {
+        let described = self
+            .shard()
+            .describe_topics(&[topic.id], Retention::default())
+            .await;
+        let view = described
+            .first()
+            .and_then(|view| view.partitions.get(index.0 as usize));
+        match view.filter(|view| !view.failure.is_empty()) {
+            Some(view) => format!("has failed: {}", view.failure),
+            None if is_changing_owner(&self.ctx().applied_metadata(), key(topic, index)) => {
+                "is changing its owner".into()
+            }
+            None => "is being opened".into(),
+        }
+    }
+
+    /// Sends a command to the owners of the `wanted` partitions and to `others`. Retries for partitions that move
+    /// meanwhile.
+    pub(super) async fn send_command_to_owners(
+        &self,
+        topic: &Arc<Topic>,
+        what: &QueueCommand,
+        wanted: impl Fn(PartitionIndex) -> bool,
+        others: &[NodeId],
+    ) -> (QueueCommandOutcome, UnreachedNodes) {
+        let ask = async || {
+            let now = self
+                .ctx()
+                .applied_metadata()
+                .topics
+                .get(&topic.id)
+                .unwrap_or(topic)
+                .clone();
+            let partitions = (0..).map(PartitionIndex).zip(now.partitions.iter());
+            let owners = partitions
+                .filter(|(index, _)| wanted(*index))
+                .map(|(_, one)| &one.owner);
+            let nodes: BTreeSet<_> = owners.chain(others).cloned().collect();
+            let mut missing = UnreachedNodes::default();
+            let outcome = self.order_all(nodes, &now, what, &mut missing).await;
+            (now, outcome, missing)
+        };
+        let lacks = |(now, outcome, _): &(Arc<Topic>, QueueCommandOutcome, UnreachedNodes)| {
+            let lacking = silent(now, outcome).filter(|(index, _)| wanted(*index));
+            lacking.map(|(index, _)| key(now, index)).collect()
+        };
+        let (now, outcome, mut missing) = retry_during_moves(self.ctx(), ask, lacks).await;
+        self.name_silent(&now, &outcome, &wanted, &mut missing)
+            .await;
+        (outcome, missing)
+    }
+
+    /// The topic as a leader has just confirmed it, for a caller who may change it.
+    async fn confirmed(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
+        let confirmed = read_barrier_with_timeout(self.ctx()).await;
+        confirmed.map_err(|why| {
+            WireFault::new(
+                ErrorCode::Unavailable,
+                format!("no leader confirms who owns the partitions of {name}: {why}"),
+            )
+            .hint("try again; narad cluster members shows who is away")
+        })?;
+        let topic = resolve_topic(self.ctx(), name).await?;
+        self.may_still_change(name)?;
+        self.require(Feature::QueueCommands).await?;
+        Ok(topic)
+    }
+
+    /// Acks every record that was confirmed to its producer before this call. A dry run only counts them.
+    pub(crate) async fn purge_topic(
+        &self,
+        name: &str,
+        dry_run: bool,
+        forget_ids: bool,
+    ) -> Result<PurgeOutcome, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (topic, mut missing) = (self.confirmed(name).await?, UnreachedNodes::default());
+        if forget_ids {
+            self.require(Feature::JobControl).await?;
+        }
+        if !dry_run {
+            self.audit(json!({ "command": "purge_topic", "name": name }));
+        }
+        let mut outcome = self
+            .ask_ingress_wals(&topic, !dry_run, None, &mut missing)
+            .await;
+        outcome.partitions.clear();
+        // The WALs may have delivered to an owner that is not known here yet.
+        self.confirmed(name).await?;
+        let ends = RefCell::new(Ends::new());
+        let round =
+            async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
+                let purged = self.purge_round(now, dry_run, outcome, missing).await;
+                ends.borrow_mut().extend(purged);
+            };
+        let now = self
+            .at_every_partition(&topic, &mut outcome, &mut missing, round)
+            .await?;
+        missing.add_unsalvaged(&now, None);
+        if forget_ids && !now.settings.dedup_until_done {
+            self.forget_ids(&now, ends.take(), &mut missing).await?;
+        }
+        Ok(PurgeOutcome {
+            view: PurgeView {
+                records: outcome.records,
+                unreached: missing.into_views(),
+            },
+            ids_still_count: outcome.has_ids && !forget_ids,
+        })
+    }
+
+    /// Frees the dedup ids of the purged records, below each partition's end offset.
+    async fn forget_ids(
+        &self,
+        topic: &Topic,
+        ends: Ends,
+        missing: &mut UnreachedNodes,
+    ) -> Result<(), WireFault> {
+        if ends.is_empty() {
+            return Ok(());
+        }
+        let at = narad_base::clock::wall_ms();
+        let purged = ends
+            .into_iter()
+            .map(|(partition, (epoch, end))| PurgedDedupRange {
+                partition,
+                epoch,
+                end,
+                at,
+            });
+        let command = Command::ForgetIds {
+            topic: topic.id,
+            purged: purged.collect(),
+        };
+        // The purge has already taken effect, so the error must not be one that clients retry.
+        self.change(command).await.map_err(|fault| {
+            let message = format!(
+                "the records are purged, but their ids may still count: {}",
+                fault.message
+            );
+            WireFault::new(ErrorCode::UnknownOutcome, message)
+                .hint("purge again; that also ends the records that have come since")
+        })?;
+        self.await_owners(topic, missing).await
+    }
+
+    /// Waits until the partition owners have applied this node's metadata. Any later change of owner follows it in the
+    /// Raft log.
+    async fn await_owners(
+        &self,
+        topic: &Topic,
+        missing: &mut UnreachedNodes,
+    ) -> Result<(), WireFault> {
+        let round =
+            async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
+                outcome.merge(
+                    self.order_all(owners(now), now, &QueueCommand::Follow, missing)
+                        .await,
+                );
+            };
+        self.at_every_partition(topic, &mut QueueCommandOutcome::default(), missing, round)
+            .await
+            .map(drop)
+    }
+
+    /// Repeats a round of requests to the partition owners until every partition has taken part, for a bounded time:
+    /// one may be between two owners. Returns the topic as it is then.
+    async fn at_every_partition(
+        &self,
+        topic: &Topic,
+        outcome: &mut QueueCommandOutcome,
+        missing: &mut UnreachedNodes,
+        round: impl AsyncFn(&Topic, &mut QueueCommandOutcome, &mut UnreachedNodes),
+    ) -> Result<Arc<Topic>, WireFault> {
+        let until = Instant::now() + Duration::from_millis(COMMAND_CALL_TIMEOUT_MS);
+        loop {
+            let now = self.ctx().applied_metadata().topics.get(&topic.id).cloned();
+            let now = now.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
+            round(&now, outcome, missing).await;
+            if missing.explains(&now, outcome) || Instant::now() >= until {
+                self.name_silent(&now, outcome, |_| true, missing).await;
+                return Ok(now);
+            }
+            sleep_ms(AGAIN_MS).await;
+        }
+    }
+
+    /// Purges the partitions that are not purged yet, and returns those that it has purged.
+    async fn purge_round(
+        &self,
+        topic: &Topic,
+        dry_run: bool,
+        outcome: &mut QueueCommandOutcome,
+        missing: &mut UnreachedNodes,
+    ) -> Ends {
+        let described = self
+            .describe_topics(&[topic.id], Retention::default())
+            .await;
+        let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
+        for one in described.iter().flat_map(|view| &view.partitions) {
+            let index = PartitionIndex(one.index);
+            if !one.known || outcome.partitions.contains(&index) {
+                continue;
+            }
+            if dry_run || one.hwm == 0 {
+                outcome.records += one.waiting() + one.backlog.in_flight;
+                outcome.partitions.insert(index);
+            } else {
+                ends.insert(index, (Epoch(one.epoch), Offset(one.hwm)));
+                nodes.insert(NodeId(one.owner.clone()));
+            }
+        }
+        let what = QueueCommand::Purge { ends: ends.clone() };
+        outcome.merge(self.order_all(nodes, topic, &what, missing).await);
+        ends.retain(|index, _| outcome.partitions.contains(index));
+        ends
+    }
+
+    /// Stops or resumes deliveries. Returns once the partition owners have applied the change.
+    pub(crate) async fn set_topic_paused(
+        &self,
+        name: &str,
+        paused: bool,
+    ) -> Result<PauseView, WireFault> {
+        let settings = TopicSettings {
+            paused,
+            ..TopicSettings::default()
+        };
+        self.alter_topic(name, settings, vec![Setting::Paused])
+            .await?;
+        let command = if paused {
+            "pause_topic"
+        } else {
+            "resume_topic"
+        };
+        self.audit(json!({ "command": command, "name": name }));
+        let (topic, mut missing) = (
+            resolve_topic(self.ctx(), name).await?,
+            UnreachedNodes::default(),
+        );
+        self.await_owners(&topic, &mut missing).await?;
+        Ok(PauseView {
+            paused,
+            unreached: missing.into_views(),
+        })
+    }
+
+    /// Gives back, dead-letters or discards one record, even if a consumer holds it.
+    pub(crate) async fn force_settle_job(
+        &self,
+        name: &str,
+        place: RecordPosition,
+        action: JobAction,
+    ) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (topic, (index, offset)) = (self.confirmed(name).await?, place);
+        let assignment = topic.partitions.get(index.0 as usize);
+        let assignment = assignment
+            .ok_or_else(|| faults::unknown_partition(name, index, topic.partitions.len()))?;
+        if !partition_log_was_created(assignment) {
+            let message = format!("{name}/{index} has no records");
+            return Err(faults::invalid(
+                message,
+                "narad peek --json shows partitions and offsets",
+            ));
+        }
+        self.audit(json!({ "command": "settle_job", "name": name, "partition": index, "offset": offset, "action": action }));
+        let by = self
+            .caller
+            .who
+            .user()
+            .map_or_else(|| "an operator".into(), |user| format!("user {user}"));
+        self.settle_at_owner(&topic, place, action, by).await
+    }
+
+    /// Sends a command for one record to its partition's owner, and retries at the new owner after a move.
+    async fn settle_at_owner(
+        &self,
+        topic: &Topic,
+        place: RecordPosition,
+        action: JobAction,
+        by: String,
+    ) -> Result<(), WireFault> {
+        let (index, what) = (place.0, QueueCommand::Settle { place, action, by });
+        // Set if a former owner executed the command. The change then reaches the new owner with the lease table.
+        let was_begun = Cell::new(false);
+        let give = async || {
+            let owner = self
+                .ctx()
+                .applied_metadata()
+                .assignment(key(topic, index))
+                .map(|now| now.owner.clone());
+            let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
+            match self.send_command_to_node(&owner, topic, what.clone()).await {
+                Ok(outcome) => {
+                    was_begun.set(was_begun.get() || outcome.records > 0);
+                    // Releasing the record a second time could end the lease of the record's next consumer.
+                    let is_final = was_begun.get() && action == JobAction::GiveBack;
+                    Ok(is_final || !outcome.partitions.is_empty())
+                }
+                Err(fault)
+                    if was_begun.get() && fault.detail == commands::JOB_FINISHED_ERROR_DETAIL =>
+                {
+                    Ok(true)
+                }
+                Err(fault) => Err(fault),
+            }
+        };
+        let lacks = |done: &Result<bool, WireFault>| {
+            Vec::from_iter(matches!(done, Ok(false)).then(|| key(topic, index)))
+        };
+        if retry_during_moves(self.ctx(), give, lacks).await? {
+            return Ok(());
+        }
+        let message = format!(
+            "{}/{index} {}",
+            topic.name,
+            self.why_silent(topic, index).await
+        );
+        let code = match was_begun.get() {
+            true => ErrorCode::UnknownOutcome,
+            false => ErrorCode::Unavailable,
+        };
+        Err(WireFault::new(code, message)
+            .hint("repeat the command once narad topic describe shows the partition's statistics")
+            .retry_after_ms(100))
+    }
+}

@@ -1,0 +1,191 @@
+//! Sorts leased dead letters by destination, and sends them there.
+//!
+//! Invariants: a record is acked only after it is durable in its new place.
+
+use super::limits::{REDRIVE_ACK_RETRY_MAX_MS, REDRIVE_IDLE_PAUSE_MS};
+use crate::api::Api;
+use crate::api::records::ParsedProduceRequest;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::messages::{DeliveredRecord, LeaseRef, Settle};
+use narad_core::ids::PartitionIndex;
+use narad_core::meta::{MetaState, Redrive, Topic};
+use narad_core::record::Record;
+use narad_core::redrive::{RedriveRecord, source_topic};
+use narad_shard::consumers::owners::SettleResults;
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_shard::sleep_ms;
+use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
+use std::collections::BTreeMap;
+
+/// The destination that the records of one produce call share.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RedriveDestination {
+    pub(super) topic: String,
+    partition: Option<PartitionIndex>,
+    needs_hand_over: bool,
+}
+
+#[derive(Default)]
+pub(super) struct DeadLettersByDestination<'a> {
+    /// Each dead letter with the record that it becomes.
+    pub(super) going: BTreeMap<RedriveDestination, Vec<(&'a DeliveredRecord, Record)>>,
+    pub(super) homeless: Vec<&'a DeliveredRecord>,
+}
+
+/// The result of producing the records of one [`RedriveDestination`].
+pub(super) struct RedriveSendResult<'a> {
+    pub(super) way: RedriveDestination,
+    pub(super) refused: Vec<(&'a DeliveredRecord, WireFault)>,
+    /// One ack result for each record that was stored.
+    pub(super) acks: SettleResults,
+}
+
+/// The topics that send their dead letters to this one.
+pub(super) fn dead_letter_sources(state: &MetaState, from: &Topic) -> Vec<String> {
+    let all = state.topics.values();
+    all.filter(|topic| topic.settings.dead_letter.as_ref() == Some(&from.name))
+        .map(|topic| topic.name.0.clone())
+        .collect()
+}
+
+pub(super) fn group_by_destination<'a>(
+    state: &MetaState,
+    from: &Topic,
+    redrive: &Redrive,
+    leased: Vec<&'a DeliveredRecord>,
+) -> DeadLettersByDestination<'a> {
+    let (sources, mut sorted) = (
+        dead_letter_sources(state, from),
+        DeadLettersByDestination::default(),
+    );
+    for one in leased {
+        let letter = one.record.to_record();
+        let name = match &redrive.to {
+            Some(to) => Some(to.as_str()),
+            None if redrive.is_sqs_move_task() && letter.origin().is_none() => None,
+            None => source_topic(&letter, &sources),
+        };
+        let Some(name) = name else {
+            sorted.homeless.push(one);
+            continue;
+        };
+        let to = state.names.get(name).and_then(|id| state.topics.get(id));
+        let source = to.filter(|to| to.settings.dead_letter.as_ref() == Some(&from.name));
+        let feed = source.and_then(|source| state.attached_parent(source));
+        let skips_delay = feed.is_some_and(|(_, child)| child.delay_ms > 0);
+        let partitions = to.map_or(0, |to| to.partitions.len());
+        let redriven = match redrive.is_sqs_move_task() {
+            true => RedriveRecord {
+                record: new_message(from, one, letter),
+                partition: None,
+                needs_hand_over: skips_delay,
+            },
+            false => RedriveRecord::new(letter, name, partitions, skips_delay),
+        };
+        let way = RedriveDestination {
+            topic: name.into(),
+            partition: redriven.partition,
+            needs_hand_over: redriven.needs_hand_over,
+        };
+        sorted
+            .going
+            .entry(way)
+            .or_default()
+            .push((one, redriven.record));
+    }
+    sorted
+}
+
+/// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved again after a crash.
+fn new_message(from: &Topic, one: &DeliveredRecord, letter: Record) -> Record {
+    let (record, lease) = (narad_sqs::message::moved(letter), one.lease);
+    match from.settings.ordered {
+        true => record.dedup_id(format!("{}-{}-{}", from.id, lease.partition, lease.offset)),
+        false => record,
+    }
+}
+
+/// Why a move task fails at a message that has no destination.
+pub(super) fn no_destination_error(
+    state: &MetaState,
+    from: &Topic,
+    one: &DeliveredRecord,
+) -> WireFault {
+    let (letter, source) = (one.record.to_record(), &from.name);
+    let message = match letter.origin() {
+        None => format!("a message was sent to {source} directly"),
+        Some((name, _)) if state.names.get(name).is_none() => format!(
+            "a message came from {}, which does not exist any more",
+            faults::truncated_and_redacted(name)
+        ),
+        Some((name, _)) => {
+            format!("a message came from {name}, whose dead letters no longer go to {source}")
+        }
+    };
+    faults::invalid(message, "start a task with a DestinationArn")
+}
+
+pub(super) async fn produce_and_ack_dead_letters<'a>(
+    api: &Api,
+    from: &Topic,
+    (way, going): (RedriveDestination, Vec<(&'a DeliveredRecord, Record)>),
+) -> RedriveSendResult<'a> {
+    let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
+    let request = ParsedProduceRequest::new(
+        way.topic.clone(),
+        records.iter().map(Record::as_ref).collect(),
+        way.partition,
+        way.needs_hand_over.into(),
+    );
+    drop(records);
+    let (mut stored, mut refused) = (Vec::new(), Vec::new());
+    match async { api.produce(request?).await }.await {
+        Err(fault) => refused.extend(letters.into_iter().map(|one| (one, fault.clone()))),
+        Ok(placed) => {
+            for (one, placed) in letters.into_iter().zip(placed) {
+                match placed {
+                    ProducedRecordOutcome::Refused(fault) => refused.push((one, *fault)),
+                    ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
+                        stored.push(one.lease)
+                    }
+                }
+            }
+        }
+    }
+    let acks = ack(api, from, stored).await;
+    RedriveSendResult { way, refused, acks }
+}
+
+/// Acks moved records, retrying for a while, because an unacked record would be moved twice.
+async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResults {
+    let (until, mut acks) = (mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS), Vec::new());
+    while !leases.is_empty() {
+        let asked = std::mem::take(&mut leases);
+        let settled = api.settle_or_extend_leases(
+            from.name.as_str(),
+            Settle::Ack.into(),
+            asked.clone(),
+            false,
+            "",
+        );
+        let settled = settled
+            .await
+            .unwrap_or_else(|fault| vec![Err(fault); asked.len()]);
+        for (lease, outcome) in asked.into_iter().zip(settled) {
+            match outcome {
+                Err(fault) if is_transient(&fault) && mono_ms() < until => leases.push(lease),
+                outcome => acks.push(outcome),
+            }
+        }
+        if !leases.is_empty() {
+            sleep_ms(REDRIVE_IDLE_PAUSE_MS).await;
+        }
+    }
+    acks
+}
+
+/// Whether an error is transient.
+pub(super) fn is_transient(fault: &WireFault) -> bool {
+    code_is_transient(fault.code) || fault.code == ErrorCode::Dead
+}

@@ -1,0 +1,326 @@
+//! The operators' routes: health, metrics, members and cluster commands.
+
+use super::bodies::{Json, NoQuery};
+use super::call::{HttpCall, joined_header_values};
+use super::exposition;
+use super::reply::{HandlerResult, Problem, Reply, response_with_body};
+use futures::future::Either;
+use hyper::Method;
+use narad_core::ids::NodeId;
+use narad_core::meta::Refusal;
+use narad_wire::client::{FullMovesView, LossView, MembersView, PlanView};
+use narad_wire::error::refused;
+use narad_wire::error::{ErrorCode, WireFault};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Health {
+    status: &'static str,
+    /// Says that the disk is full. The node stays ready, because consumers free space.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+}
+
+pub(super) async fn health(_: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+    Ok(Json(Health {
+        status: "ok",
+        warning: None,
+    }))
+}
+
+pub(super) async fn ready(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+    let ctx = &call.connection.ctx;
+    let warning = narad_base::faults::warning_if_disk_full(&ctx.config.data_dir);
+    let not_ready = |why| {
+        let why = match &warning {
+            Some(warning) => format!("{why}; {warning}"),
+            None => why,
+        };
+        Problem::new(503, "notReady", why, "wait, or look at the node's log")
+    };
+    crate::ready::check_node_readiness(ctx)
+        .await
+        .map_err(not_ready)?;
+    Ok(Json(Health {
+        status: "ready",
+        warning,
+    }))
+}
+
+pub(super) async fn metrics(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
+    let (content_type, body) = exposition::negotiate_metrics_format(
+        &joined_header_values(&call.head.headers, "accept"),
+        call.connection.ctx.render_metrics().await,
+    );
+    Ok(response_with_body(200, content_type, body))
+}
+
+pub(super) async fn members(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<MembersView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .list_cluster_members()
+            .await?,
+    ))
+}
+
+pub(super) async fn moves(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<FullMovesView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .list_partition_moves()
+            .await?,
+    ))
+}
+
+pub(super) async fn plan(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .preview_rebalance_plan(None)
+            .await?,
+    ))
+}
+
+pub(super) async fn dry_run(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<PlanView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .preview_rebalance_plan(Some(node(call)?))
+            .await?,
+    ))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct DrainQuery {
+    /// `true`: start only if nothing is known to block the drain.
+    #[serde(default)]
+    if_possible: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Drain {
+    draining: bool,
+    id: String,
+    /// The node has already been removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    removed: bool,
+}
+
+pub(super) async fn decommission(
+    call: &HttpCall<'_>,
+    query: DrainQuery,
+    (): (),
+) -> HandlerResult<Either<Json<Drain>, Json<Drain, 202>>> {
+    let (api, id) = (call.caller_api_session().await?, node(call)?);
+    let drain = |removed: bool| Drain {
+        draining: !removed,
+        id: id.0.clone(),
+        removed,
+    };
+    let removed = || Ok(Either::Left(Json(drain(true))));
+    if query.if_possible {
+        let blocked = match api.decommission_plan(&id, true).await {
+            Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
+            plan => plan?.blocked,
+        };
+        if !blocked.is_empty() {
+            let hint =
+                "do something about that first; without ?if_possible=true it is started and waits";
+            return Err(Problem::new(
+                409,
+                "refused",
+                format!("it would not end: {}", blocked.join("; ")),
+                hint,
+            ));
+        }
+    }
+    match api.set_draining(&id, true).await {
+        Ok(()) => Ok(Either::Right(Json(drain(false)))),
+        Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => removed(),
+        Err(fault) => Err(not_done(fault)),
+    }
+}
+
+pub(super) async fn keep(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
+    let (api, id) = (call.caller_api_session().await?, node(call)?);
+    api.set_draining(&id, false).await.map_err(not_done)?;
+    Ok(Json(Drain {
+        draining: false,
+        id: id.0,
+        removed: false,
+    }))
+}
+
+pub(super) async fn loss(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<LossView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .preview_forget_node(&node(call)?)
+            .await?,
+    ))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ForgetQuery {
+    /// Must be `true`, to accept that the dead node's records are lost.
+    #[serde(default)]
+    accept_loss: bool,
+    /// `deaths` from the loss report. The request is refused if the node has been alive since.
+    deaths: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Forgotten {
+    forgotten: bool,
+    id: String,
+}
+
+pub(super) async fn forget(
+    call: &HttpCall<'_>,
+    query: ForgetQuery,
+    (): (),
+) -> HandlerResult<Json<Forgotten>> {
+    let (api, id) = (call.caller_api_session().await?, node(call)?);
+    if !query.accept_loss {
+        return Err(Problem::bad_request(
+            format!("giving {id} up loses what only its disk holds"),
+            "GET this path lists it; POST it with ?accept_loss=true to do it",
+        ));
+    }
+    let deaths = query.deaths.map(|named| {
+        named.parse().map_err(|_| {
+            Problem::bad_request(
+                format!("deaths={named:?} is no number"),
+                "GET this path says it",
+            )
+        })
+    });
+    api.forget_node(&id, deaths.transpose()?)
+        .await
+        .map_err(not_done)?;
+    Ok(Json(Forgotten {
+        forgotten: true,
+        id: id.0,
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Pause {
+    paused: bool,
+}
+
+pub(super) async fn pause(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Pause>> {
+    let set = match call.head.method {
+        Method::POST => Some(true),
+        Method::DELETE => Some(false),
+        _ => None,
+    };
+    let paused = call
+        .caller_api_session()
+        .await?
+        .get_or_set_rebalance_pause(set)
+        .await
+        .map_err(not_done)?;
+    Ok(Json(Pause { paused }))
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Throttle {
+    /// The copy rate limit of each node; 0: unlimited.
+    bytes_per_s: Option<u64>,
+    /// `true`, in place of a rate: copies slow down when produce latency rises.
+    #[serde(default)]
+    adaptive: bool,
+}
+
+async fn limit(call: &HttpCall<'_>, set: Option<(u64, bool)>) -> HandlerResult<Json<Throttle>> {
+    let (rate, adaptive) = call
+        .caller_api_session()
+        .await?
+        .get_or_set_copy_rate(set)
+        .await
+        .map_err(not_done)?;
+    Ok(Json(Throttle {
+        bytes_per_s: Some(rate),
+        adaptive,
+    }))
+}
+
+pub(super) async fn throttle(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<Throttle>> {
+    limit(call, None).await
+}
+
+pub(super) async fn set_throttle(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    Json(wanted): Json<Throttle>,
+) -> HandlerResult<Json<Throttle>> {
+    match (wanted.bytes_per_s, wanted.adaptive) {
+        (None | Some(0), true) => limit(call, Some((0, true))).await,
+        (Some(rate), false) => limit(call, Some((rate, false))).await,
+        _ => Err(Problem::bad_request(
+            "a throttle is a rate or adaptive",
+            "send either bytes_per_s, 0 for unlimited, or adaptive: true",
+        )),
+    }
+}
+
+fn node(call: &HttpCall<'_>) -> Result<NodeId, Problem> {
+    let id = call.args[0];
+    NodeId::parse(id).map_err(|error| {
+        Problem::bad_request(
+            format!("{id:?} {error}"),
+            "see /v1/cluster/members for the ids",
+        )
+    })
+}
+
+/// Converts an operator command's error for HTTP, with hints that name routes instead of CLI commands.
+fn not_done(fault: WireFault) -> Problem {
+    let refusal = match (fault.code, fault.detail.as_str()) {
+        (ErrorCode::UnknownOutcome, _) => {
+            return fault
+                .hint("look at /v1/cluster/members before doing it again; repeating it is harmless")
+                .into();
+        }
+        (ErrorCode::NotMember, refused::REASON_NODE_REMOVED | refused::REASON_NODE_FORGOTTEN) => {
+            Some(Refusal::MemberRemoved)
+        }
+        (ErrorCode::NotMember, "") => Some(Refusal::UnknownMember),
+        (_, detail) => serde_json::from_str(detail).ok(),
+    };
+    let Some(refusal) = refusal else {
+        return fault.into();
+    };
+    let (status, code) = match refusal {
+        Refusal::TargetHoldsOldCopy => {
+            return fault.hint("GET this path shows what is lost").into();
+        }
+        Refusal::WrongStatus | Refusal::OtherDeath => {
+            return Problem::new(409, "refused", fault.message, "see /v1/cluster/members");
+        }
+        Refusal::UnknownMember => (404, "notMember"),
+        Refusal::MemberRemoved => (410, "notMember"),
+        _ => (409, "refused"),
+    };
+    Problem::new(status, code, refusal.to_string(), "see /v1/cluster/members")
+}

@@ -1,0 +1,362 @@
+//! Acks, nacks, postpones, rejects and extensions, of one lease or of many.
+
+use super::bodies::{BatchRequestBody, EmptyResponse};
+use super::call::HttpCall;
+use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
+use super::query::parse_lease_ms;
+use super::reply::{HandlerResult, Problem};
+use narad_base::messages::{self, LeaseRef, Settle};
+use narad_base::metrics::Call as Counted;
+use narad_core::ids::{Nonce, Offset, PartitionIndex};
+use narad_shard::consumers::owners::SettleResults;
+use narad_text::json::input_error::quote_truncated;
+use narad_wire::error::{ErrorCode, WireFault};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+fn lease(receipt_handle: &str) -> HandlerResult<LeaseRef> {
+    let parse = || {
+        let (partition, rest) = receipt_handle.split_once(':')?;
+        let (offset, nonce) = rest.split_once(':')?;
+        Some(LeaseRef {
+            partition: PartitionIndex(partition.parse().ok()?),
+            offset: Offset(offset.parse().ok()?),
+            nonce: Nonce(nonce.parse().ok()?),
+        })
+    };
+    parse().ok_or_else(|| {
+        let message = format!(
+            "a malformed receipt_handle: {}",
+            quote_truncated(receipt_handle)
+        );
+        Problem::bad_request(message, "send it as it was delivered")
+    })
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Nack {
+    /// How long until the record is delivered again, as in `30s`; default: the topic's retry backoff, or at once.
+    delay: Option<String>,
+    /// Why the job has failed; cut to 512 bytes. A dead letter has that of its last delivery.
+    reason: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(super) struct Postpone {
+    /// How long until the record is delivered again, as in `30s`; default: 5s.
+    delay: Option<String>,
+    /// Refused unless empty: a postponed job has not failed, so no reason is kept.
+    #[serde(default)]
+    reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(super) struct Reject {
+    /// Why the job can never succeed; cut to 512 bytes. Its dead letter has it as `narad.reason`.
+    reason: Option<String>,
+}
+
+/// A line of `acks`, `nacks`, `postpones`, `rejects` or `extends`.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Line {
+    receipt_handle: String,
+    /// In `nacks` and `rejects`: why this job has failed, in place of the query's reason.
+    reason: Option<serde_json::Value>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Extend {
+    /// How long the lease lasts from now on, as in `5m`; default: the topic's.
+    visibility: Option<String>,
+    /// The consumer name used for the lease, for nodes that have restarted since.
+    #[serde(default)]
+    consumer: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Ack {
+    /// Absent, empty or `false`: ack. `true` or `1`: extend, with `visibility`. `0`: nack, with `delay`.
+    #[serde(default)]
+    extend: String,
+    #[serde(flatten)]
+    longer: Extend,
+    #[serde(flatten)]
+    later: Nack,
+}
+
+/// The parameters of a route that settles leases.
+pub(super) trait SettleParams {
+    /// An extension by 0 ms stands for the topic's visibility.
+    fn how(&self) -> HandlerResult<Settle>;
+
+    /// Whether a delay is given, even one of 0.
+    fn names_delay(&self) -> bool {
+        false
+    }
+
+    /// The consumer name given with a lease extension.
+    fn consumer(&self) -> &str {
+        ""
+    }
+
+    /// Why the jobs have failed; empty if that is not said.
+    fn reason(&self) -> &str {
+        ""
+    }
+}
+
+impl SettleParams for Nack {
+    fn how(&self) -> HandlerResult<Settle> {
+        let delay_ms = parse_lease_ms("delay", self.delay.as_deref())?.into();
+        Ok(Settle::Nack { delay_ms })
+    }
+
+    fn names_delay(&self) -> bool {
+        self.delay.as_ref().is_some_and(|text| !text.is_empty())
+    }
+
+    fn reason(&self) -> &str {
+        self.reason.as_deref().unwrap_or_default()
+    }
+}
+
+impl SettleParams for Postpone {
+    fn how(&self) -> HandlerResult<Settle> {
+        let given = self.delay.as_deref().filter(|text| !text.is_empty());
+        let delay_ms = parse_lease_ms("delay", given.or(Some("5s")))?.into();
+        Ok(Settle::Postpone { delay_ms })
+    }
+
+    fn reason(&self) -> &str {
+        &self.reason
+    }
+}
+
+impl SettleParams for Reject {
+    fn how(&self) -> HandlerResult<Settle> {
+        Ok(Settle::Reject)
+    }
+
+    fn reason(&self) -> &str {
+        self.reason.as_deref().unwrap_or_default()
+    }
+}
+
+impl Extend {
+    fn extension(&self) -> HandlerResult<Settle> {
+        let visibility_ms = parse_lease_ms("visibility", self.visibility.as_deref())?.into();
+        Ok(Settle::Extend { visibility_ms })
+    }
+}
+
+impl SettleParams for Extend {
+    fn consumer(&self) -> &str {
+        &self.consumer
+    }
+
+    /// Other queues release a record for a visibility of 0, but `ack?extend=true` must keep treating 0 as the topic's
+    /// default.
+    fn how(&self) -> HandlerResult<Settle> {
+        let is_given = self
+            .visibility
+            .as_ref()
+            .is_some_and(|text| !text.is_empty());
+        match self.extension()? {
+            Settle::Extend { visibility_ms: 0 } if is_given => Err(Problem::bad_request(
+                "a lease cannot be extended by a visibility of 0",
+                "nack gives the record back; without visibility, the topic's counts",
+            )),
+            how => Ok(how),
+        }
+    }
+}
+
+impl SettleParams for Ack {
+    fn consumer(&self) -> &str {
+        &self.longer.consumer
+    }
+
+    fn how(&self) -> HandlerResult<Settle> {
+        let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
+        let how = match (
+            self.extend.as_str(),
+            narad_text::user_input::parse_boolean(&self.extend),
+        ) {
+            ("0", _) => self.later.how()?,
+            ("", _) | (_, Some(false)) => Settle::Ack,
+            (_, Some(true)) => self.longer.extension()?,
+            (other, None) => {
+                let message = format!(
+                    "extend={} is neither true, false nor 0",
+                    quote_truncated(other)
+                );
+                return Err(Problem::bad_request(message, hint));
+            }
+        };
+        if self.longer.visibility.is_some() && !matches!(how, Settle::Extend { .. }) {
+            return Err(Problem::bad_request("visibility needs extend=true", hint));
+        }
+        if self.later.delay.is_some() && !matches!(how, Settle::Nack { .. }) {
+            return Err(Problem::bad_request("delay needs extend=0", hint));
+        }
+        Ok(how)
+    }
+
+    fn names_delay(&self) -> bool {
+        self.later.names_delay()
+    }
+
+    fn reason(&self) -> &str {
+        self.later.reason()
+    }
+}
+
+async fn settle(
+    call: &HttpCall<'_>,
+    verdict: &impl SettleParams,
+    lines: &[Line],
+) -> HandlerResult<SettleResults> {
+    let mut how = verdict.how()?;
+    let (api, topic) = (call.caller_api_session().await?, call.args[0]);
+    let leases = lines.iter().map(|line| lease(&line.receipt_handle));
+    let mut leases = leases.collect::<HandlerResult<Vec<_>>>()?.into_iter();
+    let counted = match &mut how {
+        Settle::Ack | Settle::AckInTime => Counted::Ack,
+        // To the owner, 0 asks for the topic's backoff.
+        Settle::Nack { delay_ms } if *delay_ms == 0 && verdict.names_delay() => {
+            let backoff = api.lease_settings(topic).await?.retry_backoff;
+            *delay_ms = backoff.is_some().into();
+            Counted::Nack
+        }
+        Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => Counted::Nack,
+        Settle::Postpone { .. } => Counted::Postpone,
+        Settle::Reject => Counted::Reject,
+        Settle::Extend { visibility_ms } => {
+            if *visibility_ms == 0 {
+                *visibility_ms = api.lease_settings(topic).await?.visibility_ms;
+            }
+            Counted::Extend
+        }
+    };
+    // Workers also put results into lines that they ack, so a reason counts only for a nack or reject.
+    let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
+    if !has_failed && lines.iter().any(|line| line.reason.is_some()) {
+        call.ignored.note("reason");
+    }
+    if !matches!(how, Settle::Extend { .. }) && !verdict.consumer().is_empty() {
+        call.ignored.note("consumer");
+    }
+    let mut settled = Vec::with_capacity(lines.len());
+    let runs = lines.chunk_by(|one, next| !has_failed || one.reason == next.reason);
+    for run in runs.chain(lines.is_empty().then_some(lines)) {
+        let own = run
+            .first()
+            .and_then(|line| line.reason.as_ref())
+            .filter(|_| has_failed);
+        let own = own
+            .cloned()
+            .map(narad_text::json::scalar::json_to_unquoted_text);
+        let said = messages::SettleAction::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
+        let leases = leases.by_ref().take(run.len()).collect();
+        let results = api.settle_or_extend_leases(topic, said, leases, false, verdict.consumer());
+        settled.extend(call.count_in_metrics(counted, results.await)?);
+    }
+    let explained = settled
+        .into_iter()
+        .map(|one| one.map_err(|fault| gone(fault, topic)));
+    Ok(explained.collect())
+}
+
+/// Rewrites errors about a receipt handle's partition or topic incarnation: the handle is opaque, so the client cannot
+/// correct those.
+fn gone(fault: WireFault, topic: &str) -> WireFault {
+    match fault.code {
+        ErrorCode::StaleLease => WireFault {
+            message: format!(
+                "topic {topic} has no such lease: it has ended, or it is another topic's"
+            ),
+            ..fault
+        },
+        ErrorCode::UnknownPartition | ErrorCode::UnknownTopic => WireFault::new(
+            ErrorCode::StaleLease,
+            format!("there is no such lease: {}", fault.message),
+        )
+        .hint("it is of another topic, or of a deleted one; do not send it again"),
+        _ => fault,
+    }
+}
+
+/// Carries `deny_unknown_fields` over from a flattened type.
+fn as_strict_as<V: JsonSchema>(schema: &mut schemars::Schema) {
+    if let Some(rule) = schemars::schema_for!(V).remove("additionalProperties") {
+        schema.insert("additionalProperties".into(), rule);
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[schemars(transform = as_strict_as::<V>)]
+pub(super) struct One<V> {
+    receipt_handle: String,
+    #[serde(flatten)]
+    verdict: V,
+}
+
+pub(super) async fn one<V: SettleParams>(
+    call: &HttpCall<'_>,
+    query: One<V>,
+    (): (),
+) -> HandlerResult<EmptyResponse> {
+    let line = Line {
+        receipt_handle: query.receipt_handle,
+        reason: None,
+    };
+    let mut settled = settle(call, &query.verdict, &[line]).await?;
+    settled.pop().transpose()?;
+    Ok(EmptyResponse)
+}
+
+/// Performs the ack that is piggybacked on a consume request.
+pub(super) async fn ack_before_consume(
+    call: &HttpCall<'_>,
+    receipt_handle: &str,
+) -> HandlerResult<()> {
+    let (api, topic) = (call.caller_api_session().await?, call.args[0]);
+    let acking = api.settle_or_extend_leases(
+        topic,
+        Settle::Ack.into(),
+        vec![lease(receipt_handle)?],
+        false,
+        "",
+    );
+    let acked = acking.await.and_then(|mut settled| {
+        settled
+            .pop()
+            .unwrap_or(Ok(()))
+            .map_err(|fault| gone(fault, topic))
+    });
+    // Count only a failed ack here. Otherwise the metrics count the call when it leases.
+    acked.or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)))
+}
+
+pub(super) async fn many<V: SettleParams>(
+    call: &HttpCall<'_>,
+    verdict: V,
+    body: BatchRequestBody<Line>,
+) -> HandlerResult<BatchOutcomesResponse> {
+    let lines = body.parse_items(&call.ignored).or_else(|why| {
+        let has_failed = matches!(verdict.how(), Ok(Settle::Nack { .. } | Settle::Reject));
+        let mended = has_failed.then(|| body.with_repaired_text()).flatten();
+        mended.map_or(Err(why), |body| body.parse_items(&call.ignored))
+    })?;
+    drop(body);
+    let settled = settle(call, &verdict, &lines).await?;
+    let outcomes = settled.into_iter().map(|one| match one {
+        Ok(()) => Outcome::Done { ok: true },
+        Err(fault) => Outcome::Refused {
+            error: fault.into(),
+        },
+    });
+    build_batch_response(outcomes.collect())
+}

@@ -1,0 +1,344 @@
+//! Which handler answers which request, and the checks that come before it.
+
+use super::bodies::{Json, NoQuery, RequestBody};
+use super::call::{HttpCall, is_cross_origin, joined_header_values};
+use super::connection::HttpConnection;
+use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
+use super::query::RouteInputs;
+use super::reply::{HandlerResult, Problem, Reply};
+use super::{
+    batches, children, cluster, go, limits, openapi, page, queues, records, redrive, sqs, topics,
+    users,
+};
+use futures::future::LocalBoxFuture;
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONNECTION, HeaderValue};
+use hyper::http::request::Parts;
+use narad_core::access::Operation;
+use narad_text::json::line::{NewRecord, PRINTED_RECORD_FIELDS};
+use narad_text::json::options::{self, AcceptedFieldNames, KnownRequestOption};
+use std::sync::LazyLock;
+
+struct Route {
+    method: &'static str,
+    path: &'static str,
+    summary: &'static str,
+    operation: Operation,
+    describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
+    takes: fn() -> &'static RouteInputs,
+    run: for<'a> fn(
+        &'a HttpCall<'a>,
+        Incoming,
+        &'static RouteInputs,
+    ) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
+}
+
+macro_rules! routes {
+    ($($method:ident $path:literal => $handler:path, $summary:literal;)*) => {
+        &[$(Route {
+            method: stringify!($method),
+            path: $path,
+            summary: $summary,
+            operation: Operation::for_method_or_route(concat!(stringify!($method), " ", $path)),
+            describe: |schemas| openapi::operation(schemas, $handler),
+            takes: || {
+                static TAKES: LazyLock<RouteInputs> = LazyLock::new(|| takes($handler));
+                &TAKES
+            },
+            run: |call, body, takes| Box::pin(call.run(body, takes, $handler)),
+        }),*]
+    };
+}
+
+/// The route table, busiest first. Each route is also listed in `narad_core::access`.
+static ROUTES: &[Route] = routes! {
+    POST "/v1/topics/{topic}/produce" => records::produce, "Store one record";
+    GET "/v1/topics/{topic}/consume" => records::consume, "Lease one record, or read the one at an offset; 410 if that is deleted or damaged";
+    POST "/v1/topics/{topic}/ack" => leases::one::<Ack>, "Ack, extend or give back one lease";
+    GET "/v1/topics/{topic}/records" => batches::replay, "Read records without leases";
+    POST "/v1/topics/{topic}/records" => batches::produce, "Store many records";
+    POST "/v1/topics/{topic}/leases" => batches::consume, "Lease many records";
+    POST "/v1/topics/{topic}/acks" => leases::many::<Ack>, "Ack, extend or give back many leases";
+    POST "/v1/topics/{topic}/nack" => leases::one::<Nack>, "Give back one lease";
+    POST "/v1/topics/{topic}/nacks" => leases::many::<Nack>, "Give back many leases";
+    POST "/v1/topics/{topic}/extend" => leases::one::<Extend>, "Extend one lease";
+    POST "/v1/topics/{topic}/extends" => leases::many::<Extend>, "Extend many leases";
+    POST "/v1/topics/{topic}/postpone" => leases::one::<Postpone>, "Give back one lease for later, without counting its delivery";
+    POST "/v1/topics/{topic}/postpones" => leases::many::<Postpone>, "Postpone many leases";
+    POST "/v1/topics/{topic}/reject" => leases::one::<Reject>, "Make a dead letter of one leased record";
+    POST "/v1/topics/{topic}/rejects" => leases::many::<Reject>, "Reject many leases";
+    POST "/v1/topics/{topic}/cancel" => queues::cancel, "End the unfinished job that has a dedup id; 404 if there is none";
+    GET "/v1/topics" => topics::list, "List topics";
+    POST "/v1/topics" => topics::create, "Create a topic";
+    GET "/v1/topics/{topic}" => topics::describe, "Describe a topic";
+    PATCH "/v1/topics/{topic}" => topics::alter, "Change a topic's settings, or add partitions";
+    DELETE "/v1/topics/{topic}" => topics::delete, "Delete a topic with its records; the header Narad-Touches names other affected topics";
+    GET "/v1/topics/{topic}/age" => topics::age, "The age of the oldest waiting record";
+    POST "/v1/topics/{topic}/purge" => queues::purge, "End every record of a topic; 503 if a node was left out";
+    POST "/v1/topics/{topic}/pause" => queues::pause, "Stop a topic's deliveries";
+    DELETE "/v1/topics/{topic}/pause" => queues::pause, "Resume a topic's deliveries";
+    GET "/v1/topics/{topic}/consumers" => queues::consumers, "List a topic's consumers";
+    GET "/v1/topics/{topic}/jobs" => queues::jobs, "List waiting, leased or delayed records";
+    POST "/v1/topics/{topic}/give-back" => queues::give_back, "Make one record due now, whoever holds it";
+    POST "/v1/topics/{topic}/dead-letter" => queues::dead_letter, "Move one record to the dead-letter topic";
+    POST "/v1/topics/{topic}/discard" => queues::discard, "Ack one record, whoever holds it";
+    POST "/v1/topics/{topic}/redrive" => redrive::start, "Start to send a topic's dead letters back; 409 if a redrive runs, or the topic is paused or is no dead-letter topic";
+    GET "/v1/topics/{topic}/redrive" => redrive::latest, "How far the latest redrive has come";
+    DELETE "/v1/topics/{topic}/redrive" => redrive::cancel, "Cancel the running redrive";
+    GET "/v1/topics/{topic}/children" => children::list, "List a topic's children";
+    POST "/v1/topics/{topic}/children" => children::attach, "Attach a child";
+    DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child; the header Narad-Touches counts the records that it will not get";
+    GET "/v1/users" => users::list, "List users";
+    POST "/v1/users" => users::add, "Add a user";
+    GET "/v1/users/{username}" => users::describe, "Describe a user";
+    DELETE "/v1/users/{username}" => users::delete, "Delete a user";
+    PUT "/v1/users/{username}/grants" => users::set_grants, "Replace a user's grants";
+    PUT "/v1/users/{username}/quota" => users::set_quota, "Set how many partitions a user may create";
+    PUT "/v1/users/{username}/password" => users::set_password, "Replace a user's password";
+    GET "/v1/cluster/members" => cluster::members, "List members";
+    GET "/v1/cluster/moves" => cluster::moves, "List running and finished moves";
+    GET "/v1/cluster/plan" => cluster::plan, "What the planner would move";
+    GET "/v1/cluster/members/{id}/decommission" => cluster::dry_run, "What a decommission would move";
+    POST "/v1/cluster/members/{id}/decommission" => cluster::decommission, "Drain a node and remove it";
+    DELETE "/v1/cluster/members/{id}/decommission" => cluster::keep, "Cancel a decommission";
+    GET "/v1/cluster/members/{id}/forget" => cluster::loss, "What giving up a dead node would lose";
+    POST "/v1/cluster/members/{id}/forget" => cluster::forget, "Give up a dead node";
+    GET "/v1/cluster/pause" => cluster::pause, "Whether rebalancing is paused";
+    POST "/v1/cluster/pause" => cluster::pause, "Pause rebalancing";
+    DELETE "/v1/cluster/pause" => cluster::pause, "Resume rebalancing";
+    GET "/v1/cluster/throttle" => cluster::throttle, "How fast copies may be";
+    PUT "/v1/cluster/throttle" => cluster::set_throttle, "Set how fast copies may be";
+    GET "/healthz" => cluster::health, "Whether the process runs";
+    GET "/readyz" => cluster::ready, "Whether the node serves";
+    GET "/metrics" => cluster::metrics, "Metrics for Prometheus";
+    GET "/v1/openapi.json" => document, "This description";
+    GET "/" => page::file, "The web page";
+    GET "/page.js" => page::file, "Its script";
+    GET "/figures.js" => page::file, "A part of its script";
+    GET "/orders.js" => page::file, "A part of its script";
+    GET "/parts.js" => page::file, "A part of its script";
+    GET "/redrive.js" => page::file, "A part of its script";
+    GET "/topic.js" => page::file, "A part of its script";
+    GET "/page.css" => page::file, "Its style";
+};
+
+/// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
+pub static LINE_NAMES: LazyLock<AcceptedFieldNames> = LazyLock::new(|| {
+    let schema = schemars::schema_for!(NewRecord<'_>);
+    AcceptedFieldNames::from_json_schema(schema.as_value(), PRINTED_RECORD_FIELDS, all_options)
+});
+
+fn takes<Q: schemars::JsonSchema, B: RequestBody, R>(
+    _handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
+) -> RouteInputs {
+    RouteInputs::from_handler_types::<Q, B>(all_options)
+}
+
+fn all_options() -> &'static [KnownRequestOption] {
+    static ALL: LazyLock<Vec<KnownRequestOption>> = LazyLock::new(|| {
+        options::collect_known_options(ROUTES.iter().flat_map(|route| {
+            let takes = (route.takes)();
+            [&takes.query, &takes.body].map(|names| (route.method, route.path, names))
+        }))
+    });
+    &ALL
+}
+
+async fn document(
+    _: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<&'static serde_json::Value>> {
+    static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| {
+        openapi::build_document(ROUTES.iter().map(|route| openapi::RouteEntry {
+            method: route.method,
+            path: route.path,
+            summary: route.summary,
+            describe: route.describe,
+        }))
+    });
+    Ok(Json(&*DOCUMENT))
+}
+
+impl Route {
+    /// Matches a URL path against this route, and returns the values of the path parameters.
+    fn args<'a>(&self, path: &'a str) -> Option<Vec<&'a str>> {
+        let mut given = path.split('/').filter(|part| !part.is_empty());
+        let mut args = Vec::new();
+        for wanted in self.path.split('/').filter(|part| !part.is_empty()) {
+            match given.next()? {
+                arg if wanted.starts_with('{') => args.push(arg),
+                part if part == wanted => {}
+                _ => return None,
+            }
+        }
+        given.next().is_none().then_some(args)
+    }
+
+    /// Whether the route is read-only. Consuming is a GET, and takes a lease.
+    fn is_safe(&self) -> bool {
+        self.method == "GET" && !self.path.ends_with("/consume")
+    }
+
+    fn answers(&self, method: &str) -> bool {
+        self.method == method || (method == "HEAD" && self.is_safe())
+    }
+}
+
+pub(super) async fn route_http_request(
+    connection: &HttpConnection,
+    request: hyper::Request<Incoming>,
+) -> Reply {
+    let (head, body) = request.into_parts();
+    if sqs::is_sqs_request(&head) {
+        // In SQS, even a GET can change state.
+        let checked = check(connection, &head, false);
+        // Boxed, so that the future of every other request stays small.
+        return Box::pin(sqs::handle_sqs_request(connection, &head, body, checked)).await;
+    }
+    let below = head
+        .uri
+        .path()
+        .strip_prefix(go::GO_CLIENT_PATH_PREFIX)
+        .filter(|path| path.starts_with('/'));
+    let (path, go) = (below.unwrap_or(head.uri.path()), below.is_some());
+    let found = ROUTES
+        .iter()
+        .filter(|route| route.answers(head.method.as_str()))
+        .find_map(|route| Some((route, route.args(path)?)));
+    let (route, args) = found.unzip();
+    let call = HttpCall {
+        connection,
+        head: &head,
+        args: args.unwrap_or_default(),
+        go,
+        operation: route.map_or(Operation::Greet, |route| route.operation),
+        body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
+        ignored: Default::default(),
+    };
+    let answered = async {
+        check(
+            connection,
+            &head,
+            route.map_or(head.method.is_safe(), Route::is_safe),
+        )?;
+        match route {
+            Some(route) => (route.run)(&call, body, (route.takes)()).await,
+            None => Ok(no_route(path)),
+        }
+    };
+    let mut reply = answered.await.unwrap_or_else(Problem::into_http_response);
+    let template = route.map_or("", |route| route.path);
+    if go {
+        reply = go::rewrite_for_go_client(template, &head.method, reply);
+    }
+    super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
+    // Admin routes close the connection unless keep-alive is requested, since scripts read their responses to EOF.
+    let stays = go
+        || template.starts_with("/v1/topics/{topic}/")
+        || joined_header_values(&head.headers, "connection").contains("keep-alive");
+    if !stays
+        || call.body_unread.get()
+        || connection.state.unauthenticated_bytes_left().is_some()
+        || matches!(reply.status().as_u16(), 401 | 429)
+    {
+        reply
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    reply
+}
+
+fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerResult<()> {
+    let too_large = |message| {
+        Err(Problem::new(
+            431,
+            "invalid",
+            message,
+            "send fewer or shorter headers",
+        ))
+    };
+    if head.headers.len() > limits::HTTP_HEADERS_MAX {
+        return too_large("too many headers");
+    }
+    let url = head.uri.path_and_query().map_or("", |url| url.as_str());
+    let header_bytes: usize = head
+        .headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    let excess = (url.len() + header_bytes).saturating_sub(limits::HTTP_HEAD_MAX_BYTES);
+    // A long nack reason is truncated later, so it must not trip this size limit. The read buffer bounds it.
+    let mut pairs = head.uri.query().unwrap_or_default().split('&');
+    if excess > 0
+        && excess
+            > pairs
+                .find(|pair| pair.starts_with("reason="))
+                .map_or(0, str::len)
+    {
+        return too_large("the head of the request is too large");
+    }
+    if !is_safe && is_cross_origin(&head.headers) {
+        return Err(Problem::new(
+            403,
+            "crossOrigin",
+            "a web page of another origin may not change anything here",
+            "use narad, curl or another program",
+        ));
+    }
+    // Ignoring a method override header would turn the DELETE that cancels a decommission into the POST that starts
+    // one.
+    if let Some((_, method)) = head
+        .headers
+        .iter()
+        .find(|(name, _)| name.as_str() == "x-http-method-override")
+        && method != head.method.as_str()
+    {
+        return Err(Problem::bad_request(
+            "X-HTTP-Method-Override is not taken",
+            "send the request with that method",
+        ));
+    }
+    Ok(connection
+        .caller
+        .authorize(&connection.ctx, Operation::Greet, "")?)
+}
+
+fn no_route(path: &str) -> Reply {
+    let methods: Vec<_> = ROUTES
+        .iter()
+        .filter(|route| route.args(path).is_some())
+        .map(|route| {
+            if route.is_safe() {
+                "GET, HEAD"
+            } else {
+                route.method
+            }
+        })
+        .collect();
+    if methods.is_empty() {
+        let hint = "see /healthz /readyz /metrics /v1/cluster/members /v1/cluster/moves /v1/cluster/plan /v1/cluster/pause /v1/topics";
+        return Problem::new(
+            404,
+            "unknownPath",
+            format!(
+                "there is nothing at {}",
+                narad_base::faults::truncated_and_redacted(path)
+            ),
+            hint,
+        )
+        .into_http_response();
+    }
+    let allowed = methods.join(", ");
+    let mut reply = Problem::new(
+        405,
+        "wrongMethod",
+        format!("this path takes {allowed}"),
+        "change the method",
+    )
+    .into_http_response();
+    reply
+        .headers_mut()
+        .insert(ALLOW, allowed.parse().expect("names of methods"));
+    reply
+}

@@ -1,0 +1,144 @@
+//! The SQS actions `SendMessage` and `SendMessageBatch`.
+
+use super::{Done, SqsCall, error};
+use crate::api::records::ParsedProduceRequest;
+use narad_base::messages::commands::RecordPosition;
+use narad_base::metrics::Call as Counted;
+use narad_core::access::Operation;
+use narad_core::meta::Topic;
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_sqs::answer::Answer;
+use narad_sqs::error::{Error, Kind};
+use narad_sqs::handles::uuid;
+use narad_sqs::limits::MESSAGE_MAX_BYTES;
+use narad_sqs::message::{Message, check_fifo};
+
+/// Estimated bytes per message in a batch response.
+const ENTRY_BYTES: usize = 128;
+
+/// The result of successfully sending one SQS message.
+struct Sent<'a> {
+    message: Message<'a>,
+    id: String,
+    body_digest: String,
+    /// The message's position in the log; set only in a FIFO queue.
+    place: Option<RecordPosition>,
+}
+
+impl Sent<'_> {
+    fn write(answer: &mut Answer, sent: &Self) {
+        sent.message
+            .write_sent(answer, &sent.id, &sent.body_digest, sent.place);
+    }
+}
+
+impl SqsCall<'_> {
+    pub(super) async fn send_message(&self, answer: &mut Answer) -> Done {
+        let topic = self.topic(Operation::Produce).await?;
+        check_fifo(self.params(), &topic)?;
+        let message = Message::read(self.params(), &topic)?.check_size(&topic)?;
+        for sent in self.store(&topic, vec![Ok(message)]).await? {
+            Sent::write(answer, &sent?);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn send_message_batch(&self, answer: &mut Answer) -> Done {
+        let topic = self.topic(Operation::Produce).await?;
+        let (ids, entries): (Vec<_>, Vec<_>) = self
+            .params()
+            .entries("SendMessageBatchRequestEntry")?
+            .into_iter()
+            .unzip();
+        for entry in &entries {
+            check_fifo(*entry, &topic)
+                .map_err(|lacking| Kind::InvalidParameterValue.says(lacking.message))?;
+        }
+        let messages: Vec<_> = entries
+            .into_iter()
+            .map(|entry| Message::read(entry, &topic))
+            .collect();
+        let bytes: usize = messages.iter().flatten().map(Message::bytes).sum();
+        if bytes > MESSAGE_MAX_BYTES {
+            let message = format!("A batch has at most {MESSAGE_MAX_BYTES} bytes, not {bytes}.");
+            return Err(Kind::BatchRequestTooLong.says(message).into());
+        }
+        let messages = messages
+            .into_iter()
+            .map(|message| message?.check_size(&topic));
+        let outcomes: Vec<_> = ids
+            .into_iter()
+            .zip(self.store(&topic, messages.collect()).await?)
+            .collect();
+        answer.reserve(outcomes.len() * ENTRY_BYTES);
+        Ok(answer.batch("SendMessageBatchResultEntry", &outcomes, Sent::write)?)
+    }
+
+    /// Stores the valid messages in one batch, and returns an outcome for every message, valid or not.
+    async fn store<'a>(
+        &self,
+        topic: &Topic,
+        messages: Vec<Result<Message<'a>, Error>>,
+    ) -> Done<Vec<Result<Sent<'a>, Error>>> {
+        let bodies: Vec<_> = messages.iter().flatten().map(Message::body).collect();
+        let mut digests = narad_sqs::digests::of_bodies(&bodies).into_iter();
+        let mut named = |message| Sent {
+            message,
+            id: uuid(rand::random()),
+            body_digest: digests.next().expect("each body has a digest"),
+            place: None,
+        };
+        let mut all: Vec<_> = messages
+            .into_iter()
+            .map(|message| message.map(&mut named))
+            .collect();
+        let (name, sender) = (topic.name.as_str(), self.api.caller.who.user());
+        let extras: Vec<_> = all
+            .iter()
+            .flatten()
+            .map(|one| one.message.extras(&one.id, sender, self.trace))
+            .collect();
+        if extras.is_empty() {
+            return Ok(all);
+        }
+        let records = all
+            .iter()
+            .flatten()
+            .zip(&extras)
+            .map(|(one, extras)| one.message.record(extras));
+        let placed = self
+            .api
+            .produce(ParsedProduceRequest::new(
+                name.into(),
+                records.collect(),
+                None,
+                0,
+            )?)
+            .await;
+        self.api.ctx().metrics.count_call(Counted::Produce, &placed);
+        for (outcome, placed) in all.iter_mut().filter(|one| one.is_ok()).zip(placed?) {
+            match (placed, outcome.as_mut()) {
+                (ProducedRecordOutcome::Refused(fault), _) => *outcome = Err(error(&fault)),
+                (
+                    ProducedRecordOutcome::Committed {
+                        partition,
+                        offset,
+                        is_duplicate,
+                    },
+                    Ok(sent),
+                ) if topic.settings.ordered => {
+                    sent.place = Some((partition, offset));
+                    if is_duplicate
+                        && let Some(id) =
+                            Box::pin(self.api.original_id_of_duplicate(name, (partition, offset)))
+                                .await?
+                    {
+                        sent.id = id;
+                    }
+                }
+                (ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted, _) => {}
+            }
+        }
+        Ok(all)
+    }
+}

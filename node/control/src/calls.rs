@@ -1,0 +1,421 @@
+//! The peer calls that the control core answers: Raft, proposals, heartbeats and joins.
+//!
+//! Peers ask for a connection to the control core in their first bytes, so these calls wait for no shard. A shard's
+//! connection offers them too. Every body is bounded before it is copied.
+
+use narad_base::accept;
+use narad_base::caller::Caller;
+use narad_base::context::NodeContext;
+use narad_base::faults::{self, check_size_limit, parse_node_id};
+use narad_base::messages::{ControlPlaneRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
+use narad_base::methods;
+use narad_base::methods::RpcResult;
+use narad_base::task;
+use narad_core::access::{Operation, Principal};
+use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
+use narad_core::meta::{Command, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
+use narad_schema::client_capnp::node;
+use narad_schema::peer_capnp::peer;
+use narad_wire::convert::{read_partition_key, write_node};
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::limits::RAFT_BODY_MAX_BYTES;
+use narad_wire::rpc::serve_over_library;
+use narad_wire::view::NodeView;
+use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Fills in the response to the `info` RPC, which identifies this node.
+pub fn fill_node_info_response(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
+    results.set_time_ms(narad_base::clock::wall_ms().0);
+    results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
+    write_node(results.init_info(), &who(ctx));
+}
+
+fn who(ctx: &NodeContext) -> NodeView {
+    NodeView {
+        id: ctx.id.0.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        shards: ctx.config.shards,
+        max_record_bytes: narad_core::defaults::RECORD_MAX_BYTES,
+        max_batch_bytes: u32::try_from(narad_wire::limits::BATCH_MAX_BYTES).unwrap_or(u32::MAX),
+        max_batch_records: u32::try_from(narad_wire::limits::BATCH_MAX_RECORDS).unwrap_or(u32::MAX),
+        incarnation: ctx.incarnation.0,
+    }
+}
+
+/// The refusal for a node of another cluster, which has this node's address by mistake.
+pub(crate) fn wrong_cluster_error(
+    ctx: &NodeContext,
+    cluster: Option<ClusterId>,
+) -> Option<WireFault> {
+    let (theirs, ours) = (cluster?, ctx.known_cluster_id()?);
+    (theirs != ours).then(|| {
+        let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
+        WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
+            .detail(narad_wire::error::refused::REASON_WRONG_CLUSTER)
+            .hint("correct the address that leads here instead of to the node's own cluster")
+    })
+}
+
+/// Checks that the caller may use the node-to-node RPC interface, and returns its identity.
+pub fn authorize_peer(
+    ctx: &NodeContext,
+    caller: &Caller,
+    params: &node::PeerParams,
+) -> Result<PeerIdentity, WireFault> {
+    // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS settings retries.
+    caller
+        .authorize(ctx, Operation::Peer, "")
+        .map_err(|fault| WireFault {
+            code: ErrorCode::Unavailable,
+            ..fault
+        })?;
+    let params = params.get()?;
+    let node = params.get_node()?.to_string()?;
+    let id = NodeId::parse(&node).map_err(|error| {
+        WireFault::new(
+            ErrorCode::Invalid,
+            format!(
+                "the node id {:?} {error}",
+                narad_base::faults::truncated_and_redacted(&node)
+            ),
+        )
+        .hint("a node names itself when it asks for the interface between nodes")
+    })?;
+    let certified = match &caller.who {
+        Principal::Node(id) => Some(id.clone()),
+        _ => None,
+    };
+    let sender = PeerIdentity {
+        node: id.clone(),
+        incarnation: NodeIncarnation(params.get_incarnation()),
+        certified,
+    };
+    sender.check_claimed_id(id.as_str())?;
+    if let Some(fault) = wrong_cluster_error(ctx, cluster(params.get_cluster())) {
+        return Err(fault);
+    }
+    refuse_removed(ctx, &id)?;
+    Ok(sender)
+}
+
+fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
+    let state = ctx.applied_metadata();
+    if state.removed.contains_key(id) {
+        use narad_wire::error::refused;
+        let forgotten = state.forgotten.contains(id);
+        return Err(WireFault::new(
+            ErrorCode::NotMember,
+            format!("node {id} was removed from this cluster"),
+        )
+        .detail(if forgotten {
+            refused::REASON_NODE_FORGOTTEN
+        } else {
+            refused::REASON_NODE_REMOVED
+        })
+        .hint("start it under a new id with an empty data directory to join again"));
+    }
+    Ok(())
+}
+
+/// Handles the node-to-node RPCs for Raft, proposals, heartbeats and joins.
+pub struct ControlCalls {
+    ctx: Arc<NodeContext>,
+    pub sender: Arc<PeerIdentity>,
+}
+
+impl ControlCalls {
+    /// Creates the handler for one peer connection.
+    pub fn new(ctx: Arc<NodeContext>, sender: PeerIdentity) -> Self {
+        Self {
+            ctx,
+            sender: Arc::new(sender),
+        }
+    }
+
+    pub fn ctx(&self) -> &NodeContext {
+        &self.ctx
+    }
+
+    pub async fn raft_call(
+        &self,
+        params: peer::RaftParams,
+        results: &mut peer::RaftResults,
+    ) -> RpcResult {
+        let params = params.get()?;
+        let body = params.get_body()?;
+        check_size_limit("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
+        if self.sender.certified.is_some()
+            && let Some(named) = narad_raft::RaftMessageKind::from_number(params.get_kind())
+                .and_then(|kind| kind.sender(body))
+        {
+            self.sender.check_claimed_id(&named)?;
+        }
+        let request = |answer| ControlPlaneRequest::Raft {
+            sender: self.sender.clone(),
+            kind: params.get_kind(),
+            body: body.to_vec(),
+            cluster: cluster(params.get_cluster()),
+            answer,
+        };
+        let body = self.ctx.control.send_and_await_reply(request).await??;
+        results.get().set_body(&body);
+        Ok(())
+    }
+
+    pub async fn propose_call(
+        &self,
+        params: peer::ProposeParams,
+        results: &mut peer::ProposeResults,
+    ) -> RpcResult {
+        let bytes = params.get()?.get_command()?;
+        check_size_limit("bytes of a command", bytes.len(), RAFT_BODY_MAX_BYTES)?;
+        let command: Command = serde_json::from_slice(bytes).map_err(|error| {
+            faults::invalid(
+                format!("a command that cannot be read: {error}"),
+                "the other node may run a newer version; upgrade this one",
+            )
+        })?;
+        if let Some(named) = command.required_sender_node() {
+            self.sender.check_claimed_id(named.as_str())?;
+        } else if let Some(id) = &self.sender.certified {
+            // The sender may have been removed from the cluster since it connected.
+            refuse_removed(&self.ctx, id)?;
+        }
+        let request = |answer| ControlPlaneRequest::ProposeHere { command, answer };
+        let (index, reply) = self.ctx.control.send_and_await_reply(request).await??;
+        let reply = serde_json::to_vec(&reply).map_err(|e| faults::internal("propose", e))?;
+        results.get().set_index(index.0);
+        results.get().set_reply(&reply);
+        Ok(())
+    }
+
+    pub async fn read_index_call(
+        &self,
+        _: peer::ReadIndexParams,
+        results: &mut peer::ReadIndexResults,
+    ) -> RpcResult {
+        let request = |answer| ControlPlaneRequest::ReadIndexHere { answer };
+        let index = self.ctx.control.send_and_await_reply(request).await??;
+        results.get().set_index(index.0);
+        Ok(())
+    }
+
+    pub async fn beat_call(
+        &self,
+        params: peer::HeartbeatParams,
+        results: &mut peer::HeartbeatResults,
+    ) -> RpcResult {
+        let (beat, sender) = (read_beat(&params)?, self.sender.clone());
+        sender.check_claimed_id(beat.node.as_str())?;
+        let request = |answer| ControlPlaneRequest::Beat {
+            sender,
+            beat,
+            answer,
+        };
+        let beat = self.ctx.control.send_and_await_reply(request).await??;
+        let mut results = results.get();
+        results.set_commit_index(beat.commit.0);
+        results.set_lease_ms(beat.lease_ms);
+        results.set_term(beat.term.0);
+        results.set_time_ms(beat.time.0);
+        results.set_registered(beat.registered);
+        Ok(())
+    }
+
+    pub async fn join_call(
+        &self,
+        params: peer::JoinParams,
+        results: &mut peer::JoinResults,
+    ) -> RpcResult {
+        let request = read_join(&params)?;
+        self.sender.check_claimed_id(request.node.as_str())?;
+        let request = |answer| ControlPlaneRequest::Join { request, answer };
+        let index = self.ctx.control.send_and_await_reply(request).await??;
+        let mut results = results.get();
+        results.set_index(index.0);
+        results.set_cluster(self.ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
+        Ok(())
+    }
+
+    pub async fn restored_call(
+        &self,
+        params: peer::RestoredParams,
+        results: &mut peer::RestoredResults,
+    ) -> RpcResult {
+        let (disk, sender) = (params.get()?.get_disk(), self.sender.clone());
+        let request = |answer| ControlPlaneRequest::Restored {
+            sender,
+            disk,
+            answer,
+        };
+        let term = self.ctx.control.send_and_await_reply(request).await??;
+        results.get().set_term(term);
+        Ok(())
+    }
+
+    pub async fn transfer_call(
+        &self,
+        params: peer::TransferLeaderParams,
+        _: &mut peer::TransferLeaderResults,
+    ) -> RpcResult {
+        let to = parse_node_id(params.get()?.get_to()?.to_str()?)?;
+        let request = |answer| ControlPlaneRequest::TransferLeader { to, answer };
+        self.ctx.control.send_and_await_reply(request).await?
+    }
+}
+
+/// The control core's methods of `peer::Server`, for a server that dereferences to [`ControlCalls`].
+#[macro_export]
+macro_rules! control_methods {
+    () => {
+        methods! { peer:
+            raft => ControlCalls::raft_call,
+            propose => ControlCalls::propose_call,
+            read_index => ControlCalls::read_index_call,
+            heartbeat => ControlCalls::beat_call,
+            join => ControlCalls::join_call,
+            restored => ControlCalls::restored_call,
+            transfer_leader => ControlCalls::transfer_call,
+        }
+    };
+}
+
+fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault> {
+    let beat = params.get().and_then(|p| p.get_beat())?;
+    let partitions = beat.get_partition_bytes()?;
+    check_size_limit(
+        "partitions in a heartbeat",
+        partitions.len() as usize,
+        narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
+    )?;
+    let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
+    for one in partitions.iter() {
+        let key = read_partition_key(one.get_partition()?);
+        partition_bytes.push(narad_base::messages::PartitionSize {
+            key,
+            bytes: one.get_bytes(),
+            spared_bytes: one.get_spared_bytes(),
+        });
+    }
+    let waiting = beat.get_waiting_for()?;
+    check_size_limit(
+        "nodes in a heartbeat",
+        waiting.len() as usize,
+        narad_core::defaults::MEMBERS_MAX,
+    )?;
+    let mut waiting_for = Vec::with_capacity(waiting.len() as usize);
+    for one in waiting.iter() {
+        waiting_for.push((parse_node_id(one.get_node()?.to_str()?)?, one.get_records()));
+    }
+    Ok(NodeHeartbeat {
+        waiting_for,
+        node: parse_node_id(beat.get_node()?.to_str()?)?,
+        incarnation: NodeIncarnation(beat.get_incarnation()),
+        applied: RaftIndex(beat.get_applied()),
+        undispatched: beat.get_undispatched(),
+        held_copies: beat.get_held_copies(),
+        failed_partitions: beat.get_failed_partitions(),
+        disk_free_bytes: beat.get_disk_free_bytes(),
+        disk_used_bytes: beat.get_disk_used_bytes(),
+        partition_bytes,
+        cluster: cluster(beat.get_cluster()),
+    })
+}
+
+fn cluster(id: u64) -> Option<ClusterId> {
+    (id != 0).then_some(ClusterId(id))
+}
+
+fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
+    let request = params.get().and_then(|p| p.get_request())?;
+    Ok(JoinRequest {
+        node: parse_node_id(request.get_node()?.to_str()?)?,
+        addr: request.get_addr()?.to_string()?,
+        bulk_addr: request.get_bulk_addr()?.to_string()?,
+        http_addr: request.get_http_addr()?.to_string()?,
+        incarnation: NodeIncarnation(request.get_incarnation()),
+        disk: request.get_disk(),
+        shards: request.get_shards(),
+        version: request.get_version()?.to_string()?,
+        founder: request.get_founder(),
+        heritage: MetadataProvenance {
+            cluster: cluster(request.get_cluster()),
+            has_log: request.get_has_log(),
+            recovery: match request.get_recovery() {
+                0 => None,
+                id => Some(RecoveryId(id)),
+            },
+            applied: RaftLogPosition {
+                term: RaftTerm(request.get_applied_term()),
+                index: RaftIndex(request.get_applied_index()),
+            },
+        },
+    })
+}
+
+/// The bootstrap capability of a connection that the control core serves.
+struct ControlBootstrap {
+    caller: Caller,
+    ctx: Arc<NodeContext>,
+}
+
+impl node::Server for ControlBootstrap {
+    async fn info(
+        self: Rc<Self>,
+        _: node::InfoParams,
+        mut results: node::InfoResults,
+    ) -> Result<(), capnp::Error> {
+        fill_node_info_response(results.get(), &self.ctx);
+        Ok(())
+    }
+
+    methods! { node: peer => control_peer, }
+}
+
+async fn control_peer(
+    bootstrap: &ControlBootstrap,
+    params: node::PeerParams,
+    results: &mut node::PeerResults,
+) -> RpcResult {
+    let sender = authorize_peer(&bootstrap.ctx, &bootstrap.caller, &params)?;
+    tracing::debug!(?sender, "a peer connects to the control core");
+    let calls = ControlCalls::new(bootstrap.ctx.clone(), sender);
+    results.get().set_peer(narad_wire::rpc::new_client(calls));
+    Ok(())
+}
+
+impl peer::Server for ControlCalls {
+    control_methods!();
+}
+
+/// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes asked for
+/// the control core.
+pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
+    task::spawn("a connection to the control core", async move {
+        // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
+        let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
+        let memory_slot = narad_base::memory::ConnectionMemorySlot::default();
+        let served = async {
+            let negotiated =
+                accept::negotiate_tls(&ctx, "control", stream, memory_slot.credit.clone());
+            let Some((stream, caller)) = negotiated.await else {
+                return;
+            };
+            // Only cluster nodes may use the control endpoint.
+            if caller.is_granted(&ctx, Operation::Peer, "") {
+                memory_slot.connection.set_unauthenticated_byte_limit(None);
+            }
+            let bootstrap = narad_wire::rpc::new_client(ControlBootstrap {
+                caller,
+                ctx: ctx.clone(),
+            });
+            let message_loop =
+                serve_over_library(stream, bootstrap, memory_slot.connection.clone());
+            accept::run_rpc_task(&ctx, "control", message_loop).await;
+        };
+        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot.connection, served)
+            .await;
+    });
+}

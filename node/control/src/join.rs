@@ -1,0 +1,242 @@
+//! The leader's handling of requests from nodes that join, or register after a restart.
+//!
+//! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
+//! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
+
+use crate::ControlCore;
+use narad_base::messages::{JoinRequest, ProposeError};
+use narad_core::ids::RaftIndex;
+use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
+use narad_core::plural::count_with_noun;
+use narad_raft::{MembershipError, RaftPeer};
+use narad_wire::error::refused;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+
+/// The error hint for a node whose committed metadata was discarded by a quorum recovery.
+const DIVERGED_HINT: &str = "give it up with narad cluster forget if it is listed as a member, hand over what its disk holds with narad \
+    salvage, and only then empty the disk and join under a new id";
+
+/// Converts a failed proposal into the error response for a peer.
+pub(super) fn proposal_error_to_fault(error: ProposeError) -> WireFault {
+    match error {
+        ProposeError::NotLeader { leader } => {
+            WireFault::new(ErrorCode::NotLeader, "this node does not lead")
+                .node(leader.map(|(_, addr)| addr).unwrap_or_default())
+        }
+        ProposeError::Unavailable { reason } => {
+            WireFault::new(ErrorCode::Unavailable, reason).retry_after_ms(100)
+        }
+        ProposeError::Unknown { reason } => WireFault::new(ErrorCode::UnknownOutcome, reason),
+    }
+}
+
+/// The error for a refused registration, with a machine-readable reason for the joining node.
+fn refusal(state: &MetaState, request: &JoinRequest, refusal: &Refusal) -> WireFault {
+    let (code, detail) = match refusal {
+        Refusal::MemberRemoved if state.forgotten.contains(&request.node) => {
+            (ErrorCode::NotMember, refused::REASON_NODE_FORGOTTEN)
+        }
+        Refusal::MemberRemoved => (ErrorCode::NotMember, refused::REASON_NODE_REMOVED),
+        Refusal::OtherDisk => (ErrorCode::Refused, refused::REASON_DISK_ID_MISMATCH),
+        Refusal::OldIncarnation => (ErrorCode::Refused, refused::REASON_PROCESS_REPLACED),
+        Refusal::BadName { .. } | Refusal::BadSettings { .. } => (ErrorCode::Invalid, ""),
+        _ => (ErrorCode::Refused, ""),
+    };
+    WireFault::new(code, format!("{} cannot register: {refusal}", request.node)).detail(detail)
+}
+
+fn register(request: &JoinRequest) -> Command {
+    Command::Register {
+        id: request.node.clone(),
+        addr: request.addr.clone(),
+        bulk_addr: request.bulk_addr.clone(),
+        http_addr: request.http_addr.clone(),
+        incarnation: request.incarnation,
+        disk: request.disk,
+        shards: request.shards,
+        version: request.version.clone(),
+    }
+}
+
+impl ControlCore {
+    /// Registers a node's process with the cluster. Idempotent: a repeat from the same process changes nothing.
+    pub(super) async fn handle_join(
+        self: &Rc<Self>,
+        request: JoinRequest,
+    ) -> Result<RaftIndex, WireFault> {
+        self.record_advertised_address(&request);
+        // Run a read barrier first: the checks below protect Raft's safety, so they need current metadata.
+        self.raft
+            .read_barrier()
+            .await
+            .map_err(|error| proposal_error_to_fault(self.map_barrier_error(error)))?;
+        self.refuse_stranger(&request)?;
+        self.refuse_strange_founder(&request)?;
+        self.refuse_replaced_original(&request).await?;
+        self.part_with_old_disk(&request).await?;
+        let (index, reply) = self
+            .propose_as_leader(&register(&request))
+            .await
+            .map_err(proposal_error_to_fault)?;
+        match reply {
+            Reply::Done { .. } => {}
+            Reply::Refused { refusal: why } => return Err(refusal(&self.state(), &request, &why)),
+        }
+        self.admit(&request.node.0, &request.addr).await?;
+        tracing::info!(
+            node = %request.node,
+            addr = request.addr,
+            incarnation = request.incarnation.0,
+            %index,
+            "registered"
+        );
+        self.replan.notify_one();
+        Ok(index)
+    }
+
+    /// Refuses a node whose Raft log belongs to another cluster, or has diverged from this one's. Raft would wrongly
+    /// assume that the committed entries of both logs are identical.
+    fn refuse_stranger(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let founded = self.raft.membership().contains(request.node.as_str());
+        let state = self.state();
+        let checked =
+            state.check_node_may_rejoin(&request.node, request.disk, founded, &request.heritage);
+        let Err(stranger) = checked else {
+            return Ok(());
+        };
+        let (detail, hint) = match stranger {
+            ProvenanceMismatch::OtherCluster { .. } | ProvenanceMismatch::NeverMember => (
+                refused::REASON_WRONG_CLUSTER,
+                "correct the addresses that it joins by, so that it finds its own cluster; to make it a member of \
+                 this one, start it under a new id with an empty data directory",
+            ),
+            ProvenanceMismatch::OtherDisk => {
+                return Err(refusal(&state, request, &Refusal::OtherDisk));
+            }
+            ProvenanceMismatch::Diverged => (refused::REASON_METADATA_DIVERGED, DIVERGED_HINT),
+        };
+        let text = format!("{} is refused: {stranger}", request.node);
+        tracing::warn!(addr = request.addr, "{text}");
+        Err(WireFault::new(ErrorCode::Refused, text)
+            .hint(hint)
+            .detail(detail))
+    }
+
+    /// A founder of some other cluster must not slip into this one because an address of its
+    /// `--peers` is wrong. A founder that comes late is in Raft's membership already.
+    fn refuse_strange_founder(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let state = self.state();
+        let known = state.members.contains_key(&request.node)
+            || state.removed.contains_key(&request.node)
+            || self.raft.membership().contains(request.node.as_str());
+        if !request.founder || known {
+            return Ok(());
+        }
+        Err(WireFault::new(
+            ErrorCode::Invalid,
+            format!(
+                "{} was started with --peers, which founds a cluster, but the nodes named there have one \
+                 already and {} is not of it",
+                request.node, request.node
+            ),
+        )
+        .hint(format!(
+            "start it with --join {} instead of --peers to add it to that cluster",
+            self.ctx.config.addr
+        )))
+    }
+
+    /// Refuses an outdated data directory whose node now runs on a restored backup. Registering it would stop the
+    /// restored process, which has records of its own by now.
+    async fn refuse_replaced_original(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let Some(known) = self.state().members.get(&request.node).cloned() else {
+            return Ok(());
+        };
+        let is_behind = request.heritage.has_log
+            && request.incarnation != known.incarnation
+            && !known.past.contains(&request.incarnation)
+            && request.heritage.applied.index < known.registered;
+        if !is_behind || !self.is_registered_process_reachable(&request.node).await {
+            return Ok(());
+        }
+        let why = format!(
+            "{} runs at {}, on a copy that has replaced this directory",
+            request.node, known.addr
+        );
+        Err(WireFault::new(ErrorCode::Refused, why).detail(refused::REASON_DISK_ID_MISMATCH))
+    }
+
+    /// A known node that returns with an empty disk has lost its Raft votes and log. It must be removed from Raft
+    /// before it rejoins, and is refused if that is not possible.
+    async fn part_with_old_disk(self: &Rc<Self>, request: &JoinRequest) -> Result<(), WireFault> {
+        let state = self.state();
+        let Some(known) = state.members.get(&request.node) else {
+            return Ok(());
+        };
+        let id = request.node.as_str();
+        let membership = self.raft.membership();
+        if known.disk == request.disk || !membership.contains(id) {
+            return Ok(());
+        }
+        if !state.partition_counts_by_node()[&request.node].is_empty() {
+            return Err(refusal(&state, request, &Refusal::OtherDisk));
+        }
+        let changed = if membership.voters.contains_key(id) {
+            if membership.voters.len() <= self.ctx.config.min_voters {
+                return Err(WireFault::new(
+                    ErrorCode::Refused,
+                    format!(
+                        "{id} is a voter whose disk is another one now, and only {} would be left",
+                        count_with_noun(membership.voters.len() - 1, "voter", "voters")
+                    ),
+                )
+                .hint("join with a new id, then decommission the old one")
+                .detail(refused::REASON_DISK_ID_MISMATCH));
+            }
+            self.raft.remove_voter(id).await
+        } else {
+            self.raft.remove_learner(id).await
+        };
+        changed.map_err(|error| membership_change_fault(&error))
+    }
+
+    /// Makes the node part of Raft's membership, at this address.
+    async fn admit(&self, id: &str, addr: &str) -> Result<(), WireFault> {
+        let peer = RaftPeer {
+            addr: addr.to_owned(),
+        };
+        let changed = match self.raft.membership().peer(id) {
+            None => self.raft.add_learner(id, peer).await,
+            Some(known) if known.addr != addr => self.raft.set_address(id, peer).await,
+            Some(_) => Ok(()),
+        };
+        match changed {
+            Ok(()) => Ok(()),
+            // The node stays registered, and the controller later adds every registered member to Raft.
+            Err(error) => {
+                tracing::info!(id, addr, %error, "will be admitted to Raft by the next pass");
+                self.replan.notify_one();
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Converts a failed or unconfirmed change of Raft's membership into an error response.
+pub(super) fn membership_change_fault(error: &MembershipError) -> WireFault {
+    let code = match error {
+        MembershipError::NotLeader { .. } => ErrorCode::NotLeader,
+        MembershipError::InProgress(_) => ErrorCode::Busy,
+        MembershipError::Invalid(_) => ErrorCode::Refused,
+        MembershipError::Unknown(_) => ErrorCode::UnknownOutcome,
+        MembershipError::Fatal(_) => ErrorCode::Internal,
+    };
+    let fault = WireFault::new(code, error.to_string());
+    match error {
+        MembershipError::NotLeader {
+            leader: Some((_, addr)),
+        } => fault.node(addr.clone()),
+        _ => fault,
+    }
+}

@@ -1,0 +1,232 @@
+//! Sends this node's Raft proposals and read barriers to the leader, with retries.
+//!
+//! Invariants: a command is sent again only while it certainly was not proposed; every other failure is reported as
+//! "unknown"; a successful command is applied on this node before the call returns.
+
+use crate::ControlCore;
+use crate::machine::{decode_proposal_reply, encode_raft_command};
+use narad_base::limits;
+use narad_base::messages::{ProposeError, ProposeResult};
+use narad_core::ids::{NodeId, RaftIndex};
+use narad_core::meta::{Command, Reply};
+use narad_raft::{BarrierError, ProposeError as RaftProposeError};
+use narad_wire::error::{ErrorCode, WireError};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// Why one attempt to propose a command failed.
+enum Attempt {
+    /// The command was certainly not proposed to Raft, so a retry is safe.
+    NotProposed {
+        reason: String,
+        /// The current leader, if the response named one.
+        leader: Option<(NodeId, String)>,
+    },
+    /// The command may have been proposed to Raft, so its outcome is unknown.
+    Unknown(String),
+}
+
+/// Exponential backoff between attempts, with an overall deadline.
+pub(super) struct RetryBackoff {
+    until: Instant,
+    pause: Duration,
+}
+
+impl RetryBackoff {
+    pub(super) fn with_timeout_ms(ms: u64) -> Self {
+        Self {
+            until: Instant::now() + Duration::from_millis(ms),
+            pause: Duration::from_millis(limits::RETRY_BACKOFF_MIN_MS),
+        }
+    }
+
+    /// Waits before the next attempt. Returns `false` once the deadline is reached.
+    pub(super) async fn wait_before_retry(&mut self) -> bool {
+        if Instant::now() + self.pause >= self.until {
+            return false;
+        }
+        glommio::timer::sleep(self.pause).await;
+        self.pause = (self.pause * 2).min(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS));
+        true
+    }
+}
+
+impl ControlCore {
+    /// Proposes a command through the current leader, and waits until this node has applied it.
+    pub(super) async fn propose_via_leader(self: &Rc<Self>, command: Command) -> ProposeResult {
+        let mut retry = RetryBackoff::with_timeout_ms(limits::PROPOSAL_GIVE_UP_MS);
+        let mut hint = None;
+        loop {
+            match self.attempt(&command, hint.take()).await {
+                Ok((index, reply)) => {
+                    return self.applied_here(index).await.map(|()| (index, reply));
+                }
+                Err(Attempt::Unknown(reason)) => return Err(ProposeError::Unknown { reason }),
+                Err(Attempt::NotProposed { reason, leader }) => {
+                    hint = leader;
+                    if !retry.wait_before_retry().await {
+                        return Err(ProposeError::Unavailable { reason });
+                    }
+                }
+            }
+        }
+    }
+
+    async fn attempt(
+        self: &Rc<Self>,
+        command: &Command,
+        hint: Option<(NodeId, String)>,
+    ) -> Result<(RaftIndex, Reply), Attempt> {
+        if self.leads() {
+            return match self.propose_as_leader(command).await {
+                Ok(done) => Ok(done),
+                Err(ProposeError::NotLeader { leader }) => Err(Attempt::NotProposed {
+                    reason: "leadership has just changed".into(),
+                    leader,
+                }),
+                Err(ProposeError::Unavailable { reason }) => Err(Attempt::NotProposed {
+                    reason,
+                    leader: None,
+                }),
+                Err(ProposeError::Unknown { reason }) => Err(Attempt::Unknown(reason)),
+            };
+        }
+        let Some((leader, addr)) = hint
+            .or_else(|| self.leader())
+            .filter(|(id, _)| id != self.id())
+        else {
+            return Err(Attempt::NotProposed {
+                reason: "no leader is known; a majority of the voters must run".into(),
+                leader: None,
+            });
+        };
+        self.send_proposal_to_leader(&leader, &addr, command)
+            .await
+            .map_err(|error| self.classify(&leader, &addr, error))
+    }
+
+    /// Classifies a failed call: the command was certainly not proposed, or the outcome is unknown.
+    fn classify(&self, leader: &NodeId, addr: &str, error: WireError) -> Attempt {
+        let not_proposed = match &error {
+            WireError::Connect { .. } => true,
+            WireError::Fault(fault) => match fault.code {
+                // The leader returns these errors before it proposes anything.
+                ErrorCode::NotLeader
+                | ErrorCode::Unavailable
+                | ErrorCode::Busy
+                | ErrorCode::ShuttingDown
+                | ErrorCode::NotMember
+                | ErrorCode::Invalid
+                | ErrorCode::TooLarge
+                | ErrorCode::Unsupported => true,
+                _ => false,
+            },
+            WireError::Timeout { .. }
+            | WireError::Disconnected { .. }
+            | WireError::Protocol { .. } => false,
+        };
+        let reason = format!("the leader {leader} at {addr}: {error}");
+        if !not_proposed {
+            return Attempt::Unknown(reason);
+        }
+        let told = error.fault().map_or("", |fault| fault.node.as_str());
+        Attempt::NotProposed {
+            reason,
+            leader: self.member_at_address(told),
+        }
+    }
+
+    /// The member that is reached at `addr`.
+    pub(super) fn member_at_address(&self, addr: &str) -> Option<(NodeId, String)> {
+        let state = self.state();
+        let mut members = state.members.values();
+        let member = members.find(|member| member.has_address() && member.addr == addr)?;
+        Some((member.id.clone(), member.addr.clone()))
+    }
+
+    /// Proposes a command to the local Raft instance. Fails if this node is not the leader.
+    pub(super) async fn propose_as_leader(self: &Rc<Self>, command: &Command) -> ProposeResult {
+        self.may_propose(command)?;
+        if let Some(refusal) = self.refusal_if_target_full(command) {
+            return Ok((self.state().applied, Reply::Refused { refusal }));
+        }
+        self.update_disk_usage(command);
+        let placed = self.place_avoiding_full_disks(command);
+        match self
+            .raft
+            .propose(encode_raft_command(placed.as_ref().unwrap_or(command)))
+            .await
+        {
+            Ok((index, answer)) => {
+                let reply = decode_proposal_reply(&answer)
+                    .map_err(|reason| ProposeError::Unknown { reason })?;
+                Ok((RaftIndex(index), reply))
+            }
+            Err(RaftProposeError::NotLeader { leader }) => Err(ProposeError::NotLeader {
+                leader: leader.map(|(id, addr)| {
+                    let addr = self.addr_of(&id, &addr);
+                    (NodeId(id), addr)
+                }),
+            }),
+            Err(error @ (RaftProposeError::TooLarge(_) | RaftProposeError::NoRoom(_))) => {
+                Err(ProposeError::Unavailable {
+                    reason: error.to_string(),
+                })
+            }
+            Err(RaftProposeError::Unknown(reason)) => Err(ProposeError::Unknown { reason }),
+            Err(RaftProposeError::Fatal(reason)) => {
+                self.fail(crate::FatalControlError::Stopped(reason.clone()));
+                Err(ProposeError::Unknown { reason })
+            }
+        }
+    }
+
+    async fn applied_here(&self, index: RaftIndex) -> Result<(), ProposeError> {
+        let limit = Duration::from_millis(limits::RAFT_APPLY_TIMEOUT_MS);
+        match self.raft.wait_applied(index.0, limit).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(ProposeError::Unknown {
+                reason: format!("it took effect, but this node has not applied it yet: {error}"),
+            }),
+        }
+    }
+
+    /// A barrier through the leader: everything committed before the call is applied here.
+    pub(super) async fn raft_read_barrier(&self) -> Result<RaftIndex, ProposeError> {
+        let limit = Duration::from_millis(limits::READ_BARRIER_GIVE_UP_MS);
+        match self.raft.barrier(limit).await {
+            Ok(index) => Ok(RaftIndex(index)),
+            Err(error) => Err(self.map_barrier_error(error)),
+        }
+    }
+
+    /// Returns Raft's read index for a linearizable read. This node must be the leader.
+    pub(super) async fn read_index_as_leader(&self) -> Result<RaftIndex, ProposeError> {
+        match self.raft.leader_read_index().await {
+            Ok(index) => Ok(RaftIndex(index)),
+            Err(error) => Err(self.map_barrier_error(error)),
+        }
+    }
+
+    /// Converts a failed read barrier into the caller's error. A barrier changes nothing, so its outcome is never
+    /// "unknown".
+    pub(super) fn map_barrier_error(&self, error: BarrierError) -> ProposeError {
+        match error {
+            BarrierError::NotLeader { leader } => ProposeError::NotLeader {
+                leader: leader.map(|(id, addr)| {
+                    let addr = self.addr_of(&id, &addr);
+                    (NodeId(id), addr)
+                }),
+            },
+            BarrierError::Stopped(reason) => {
+                self.fail(crate::FatalControlError::Stopped(reason.clone()));
+                ProposeError::Unavailable { reason }
+            }
+            error @ (BarrierError::Unconfirmed(_) | BarrierError::NotApplied { .. }) => {
+                ProposeError::Unavailable {
+                    reason: error.to_string(),
+                }
+            }
+        }
+    }
+}

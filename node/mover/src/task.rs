@@ -1,0 +1,288 @@
+//! The task of one move, which feeds the worker's state machine and runs one operation at a time.
+//!
+//! Invariants: the state machine sees metadata changes while an operation runs, so a move that is
+//! over stops immediately; an owner's death is timed here, on the monotonic clock, from when this
+//! node saw it.
+
+use crate::PartitionMover;
+use crate::history::{MoveIoStats, build_move_view};
+use crate::limits::{DEAD_OWNER_CHECK_INTERVAL_MS, REPEATED_ERROR_LOG_INTERVAL_MS};
+use crate::shell::InboundMoveDriver;
+use futures::FutureExt;
+use futures::future::{Either, LocalBoxFuture, select};
+use narad_base::clock::mono_ms;
+use narad_base::failpoint::steps;
+use narad_core::meta::MetaState;
+use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
+use narad_core::moves::target::{
+    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent, MovePhase,
+};
+use narad_core::moves::{DeadOwnerTimer, MoveOutcome};
+use narad_wire::view::{FullMoveView, MoveView};
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+fn applied(machine: &InboundMoveMachine, state: &MetaState) -> InboundMoveInput {
+    InboundMoveInput::AssignmentApplied {
+        index: state.applied,
+        assignment: state.assignment(machine.partition_key()).cloned(),
+    }
+}
+
+/// Runs a move to its end. Dropping the future stops the move; it resumes at the node's next start.
+pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: InboundMoveMachine) {
+    let began = Instant::now();
+    let (key, move_id) = (machine.partition_key(), machine.move_id());
+    tracing::info!(%key, %move_id, from = %machine.source_node(), mover = mover.index, "move into this node");
+    let owner = machine.source_node().clone();
+    let shell = InboundMoveDriver::new(
+        mover.clone(),
+        key,
+        move_id,
+        machine.source_epoch(),
+        owner.clone(),
+    );
+    let mut meta = mover
+        .watchers
+        .watch_partition(key, mover.ctx.applied_metadata());
+    let mut owner_watch = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
+    let mut events = EventLog::default();
+    let mut shown = EarlierViews::default();
+    let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
+    let mut inputs = VecDeque::from([InboundMoveInput::Start]);
+    let outcome = loop {
+        let mut ended = None;
+        while let Some(input) = inputs.pop_front() {
+            for effect in machine.step(input) {
+                match effect {
+                    InboundMoveEffect::Log(event) => events.log(&machine, event),
+                    InboundMoveEffect::Interrupt => shell.interrupt.cancel(),
+                    InboundMoveEffect::Done { outcome } => ended = Some(outcome),
+                    wanted => {
+                        shell.interrupt.reset();
+                        let (shell, is_following) = (&shell, machine.is_following());
+                        let step = steps::run_with_move_failpoint(
+                            key,
+                            (&owner, move_id),
+                            wanted,
+                            move |effect| shell.perform_effect(effect, is_following),
+                        );
+                        operation = Some(step.boxed_local());
+                    }
+                }
+            }
+        }
+        let view = current_view(&mover, &machine, &shell, began, &mut shown);
+        mover.inbound.update_progress(key, view);
+        if let Some(outcome) = ended {
+            break outcome;
+        }
+        match next(&mut operation, &mut meta).await {
+            Wakeup::Answer(input) => {
+                operation = None;
+                inputs.extend(shell.take_events());
+                inputs.push_back(input);
+            }
+            Wakeup::Meta => {
+                let state = meta.borrow_and_update().clone();
+                inputs.push_back(applied(&machine, &state));
+                inputs.extend(owner_watch.observe_metadata(key, &state, mono_ms()));
+            }
+            Wakeup::Tick => {
+                let state = meta.borrow().clone();
+                inputs.extend(owner_watch.observe_metadata(key, &state, mono_ms()));
+            }
+            Wakeup::Stopping => inputs.push_back(InboundMoveInput::Shutdown),
+        }
+    };
+    drop(operation);
+    let view = current_view(&mover, &machine, &shell, began, &mut shown);
+    finish(&mover, &machine, &shell, view, outcome).await;
+}
+
+enum Wakeup {
+    Answer(InboundMoveInput),
+    Meta,
+    Tick,
+    Stopping,
+}
+
+async fn next(
+    operation: &mut Option<LocalBoxFuture<'_, InboundMoveInput>>,
+    meta: &mut tokio::sync::watch::Receiver<std::sync::Arc<MetaState>>,
+) -> Wakeup {
+    let answer = async {
+        match operation {
+            Some(operation) => operation.await,
+            None => std::future::pending().await,
+        }
+    };
+    let tick = pin!(glommio::timer::sleep(Duration::from_millis(
+        DEAD_OWNER_CHECK_INTERVAL_MS
+    )));
+    let changed = pin!(meta.changed());
+    match select(pin!(answer), select(changed, tick)).await {
+        Either::Left((input, _)) => Wakeup::Answer(input),
+        Either::Right((Either::Left((Ok(()), _)), _)) => Wakeup::Meta,
+        Either::Right((Either::Left((Err(_), _)), _)) => Wakeup::Stopping,
+        Either::Right((Either::Right(_), _)) => Wakeup::Tick,
+    }
+}
+
+/// What a move's view keeps from its earlier ones.
+#[derive(Default)]
+struct EarlierViews {
+    recent: RecentBottleneck,
+    /// The metadata forgets these when the topic is deleted or the move ends.
+    topic: String,
+    manual: bool,
+}
+
+fn current_view(
+    mover: &PartitionMover,
+    machine: &InboundMoveMachine,
+    shell: &InboundMoveDriver,
+    began: Instant,
+    earlier: &mut EarlierViews,
+) -> FullMoveView {
+    let times = shell.copy_times();
+    let stats = MoveIoStats {
+        ctx: &mover.ctx,
+        began,
+        live_bytes: shell.live_bytes.get(),
+        copied: shell.copied_so_far(),
+        freeze: shell.freeze.get(),
+    };
+    let (damaged_records, damage) = shell.damage.borrow().lost_records_summary();
+    let progress = machine.progress();
+    let mut basic = MoveView {
+        damaged_records,
+        damage,
+        ..build_move_view(&progress, &stats)
+    };
+    match basic.topic.is_empty() {
+        true => basic.topic.clone_from(&earlier.topic),
+        false => earlier.topic.clone_from(&basic.topic),
+    }
+    earlier.manual |= basic.manual;
+    basic.manual = earlier.manual;
+    if progress.phase == MovePhase::CatchUp {
+        // The partition grows during a long pass.
+        let left = shell.source_bytes.get().saturating_sub(basic.bytes_done);
+        basic.bytes_left = basic.bytes_left.max(left);
+        basic.write_bytes_per_s = shell.write_bytes_per_s.get();
+    }
+    let mut view = FullMoveView::from(basic);
+    // In the other phases the move waits for something else, such as a source that does not answer.
+    let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
+    view.bottleneck = earlier.recent.observe(times).filter(|_| is_copying);
+    view.copy_times = (times != CopyTimes::default()).then(|| times.into());
+    view
+}
+
+async fn finish(
+    mover: &PartitionMover,
+    machine: &InboundMoveMachine,
+    shell: &InboundMoveDriver,
+    mut view: FullMoveView,
+    outcome: MoveOutcome,
+) {
+    let times = CopyTimes::from(view.copy_times.unwrap_or_default());
+    view.bottleneck = times.bottleneck();
+    let freeze = shell.freeze.get();
+    let split = freeze.split;
+    tracing::info!(
+        key = %machine.partition_key(), move_id = %machine.move_id(), ?outcome,
+        bytes = view.bytes_done, passes = view.passes, converged = view.converged,
+        bytes_per_s = view.bytes_per_s, write_bytes_per_s = view.write_bytes_per_s,
+        elapsed_ms = view.elapsed_ms, freeze_us = freeze.whole_us, drained_bytes = freeze.bytes,
+        settle_us = split.settle_us, drain_us = split.drain_us, persist_us = split.persist_us,
+        install_us = split.install_us, flip_us = split.flip_us, takeover_us = split.takeover_us,
+        bottleneck = view.bottleneck.map(Bottleneck::name), throttle_us = times.throttle_us,
+        source_disk_us = times.source_disk_us, link_us = times.link_us, target_disk_us = times.target_disk_us,
+        processor_us = times.processor_us, source_or_link_us = times.source_or_link_us,
+        "move ended"
+    );
+    let metrics = &mover.ctx.metrics;
+    let promoted = shell.promoted.get();
+    mover
+        .inbound
+        .lock()
+        .history
+        .add(view, outcome, &freeze, promoted, metrics);
+    if outcome == MoveOutcome::NoRoom {
+        mover
+            .inbound
+            .lock()
+            .out_of_space
+            .insert(machine.partition_key());
+    }
+    if outcome != MoveOutcome::Stopped {
+        crate::report_file::delete_move_report_unsynced(
+            &mover.root,
+            machine.partition_key(),
+            machine.move_id(),
+        )
+        .await;
+    }
+}
+
+/// Logs a move's events, and suppresses repeats of the same error.
+#[derive(Default)]
+struct EventLog {
+    last: Option<(String, Instant)>,
+}
+
+impl EventLog {
+    fn log(&mut self, machine: &InboundMoveMachine, event: MoveLoggingEvent) {
+        let MoveLoggingEvent::Retrying { why } = event else {
+            return log(machine, &event);
+        };
+        let pause = Duration::from_millis(REPEATED_ERROR_LOG_INTERVAL_MS);
+        let repeated = self
+            .last
+            .as_ref()
+            .is_some_and(|(last, at)| *last == why && at.elapsed() < pause);
+        if repeated {
+            return;
+        }
+        tracing::warn!(key = %machine.partition_key(), move_id = %machine.move_id(), why, "move held up; trying again");
+        self.last = Some((why, Instant::now()));
+    }
+}
+
+fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
+    let (key, move_id) = (machine.partition_key(), machine.move_id());
+    match event {
+        MoveLoggingEvent::Pass {
+            pass,
+            bytes,
+            elapsed_us,
+            tail,
+        } => {
+            let b = machine.progress().bytes_per_s;
+            tracing::info!(%key, %move_id, pass, bytes, elapsed_us, bytes_per_s = b, tail, "pass copied");
+        }
+        MoveLoggingEvent::Converged { tail, lag_bound } => {
+            tracing::info!(%key, %move_id, tail, lag_bound, "converged: handing over");
+        }
+        MoveLoggingEvent::Stalled { tail, why } => {
+            tracing::info!(%key, %move_id, tail, ?why, "the tail does not shrink: asking the source to steer records away");
+        }
+        MoveLoggingEvent::NotConverged { tail, why } => {
+            tracing::warn!(%key, %move_id, tail, ?why, "not converged: the tail is drained in the freeze");
+        }
+        MoveLoggingEvent::Retrying { .. } => {
+            unreachable!("logged by its caller, which remembers it")
+        }
+        MoveLoggingEvent::Promoting {
+            deaths,
+            staged_end,
+            told_hwm,
+        } => {
+            tracing::warn!(%key, %move_id, %deaths, %staged_end, %told_hwm, "the owner stays dead: promoting the staged copy");
+        }
+    }
+}
