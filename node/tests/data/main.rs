@@ -15,6 +15,7 @@ mod keys;
 mod nodes;
 mod parameters;
 mod polls;
+mod rate;
 mod readers;
 mod receipts;
 mod records;

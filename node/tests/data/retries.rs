@@ -3,6 +3,7 @@
 use crate::client::{
     ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
 };
+use crate::support::wait_for;
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
@@ -87,6 +88,38 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             assert_eq!(glance(&client, 9).await[0].deliveries, deliveries);
         }
     });
+}
+
+#[test]
+fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
+    let (cluster, addrs) = one_node("retries-failures", &[]);
+    with_client(addrs, async |client| {
+        topic(&client, "dead", 1, TopicSettingsView::default()).await;
+        topic(&client, "t", 1, limited(9)).await;
+        fill(&client, 0, &["job"; 5]).await;
+        let got = leases(&client.consume_once("t", ask(4, 0)).await.unwrap());
+        assert_eq!(glance(&client, 1).await.len(), 1);
+        // The second nack is stale.
+        for _ in 0..2 {
+            client
+                .nack_with_reason("t", &got[..1], 0, "no")
+                .await
+                .unwrap();
+        }
+        client.reject("t", &got[1..2], "never").await.unwrap();
+        client.postpone("t", &got[2..3], 0).await.unwrap();
+        client
+            .settle_once("t", &got[3..4], Settle::Ack)
+            .await
+            .unwrap();
+        wait_until(&client, "t", |topic| {
+            topic.partitions[0].backlog.in_flight == 0
+        })
+        .await;
+        assert_eq!(client.full_describe_topic("t").await.unwrap().failures, 3);
+    });
+    let counted = || cluster.nodes[0].metric("narad_failures_total{topic=\"t\"");
+    wait_for("the metric", || counted().filter(|count| *count == 3));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Jobs keep their leases, counts and delays through restarts and moves.
+//! Jobs keep their leases, counts, delays and reasons through restarts and moves.
 
 use crate::client::{ask, leases, text, topic, with_client};
 use crate::stage::{TOPIC, order, partitions};
@@ -6,7 +6,7 @@ use crate::support::commands::ok;
 use crate::support::{Cluster, Node, PATIENCE, started, wait_for};
 use futures::future::{join, select};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Client, Lease, TopicSettingsView};
+use narad_wire::client::{Client, JobState, JobsQuery, Lease, TopicSettingsView};
 use narad_wire::error::ErrorCode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const HOUR_MS: u32 = 3_600_000;
+const REASON: &str = "the mail server said 421";
 const RUNNING: usize = 200;
 /// More than one update carries, with more acked ranges between them than a manifest does.
 const WAITING: usize = 9_000;
@@ -67,7 +68,8 @@ fn busy(addrs: &[String]) -> Vec<Lease> {
             let (leases, _) = take(&client, 1_000).await;
             let (even, odd): (Vec<_>, Vec<_>) =
                 leases.iter().partition(|one| one.offset.0 % 2 == 0);
-            settle(&client, &even, Settle::Nack { delay_ms: HOUR_MS }).await;
+            let nacked = client.nack_with_reason(TOPIC, &even, HOUR_MS, REASON).await;
+            assert!(nacked.unwrap().iter().all(Result::is_ok));
             settle(&client, &odd, Settle::Ack).await;
         }
         let (first, _) = take(&client, RUNNING).await;
@@ -95,6 +97,16 @@ fn finish(addrs: &[String], running: Vec<Lease>) {
             figures,
             [RUNNING, WAITING, WAITING].map(|count| count as u64)
         );
+        let last = JobsQuery {
+            state: JobState::Delayed,
+            partition: 0,
+            offset: 2 * WAITING as u64 - 4,
+            one_partition: true,
+            max_records: 9,
+        };
+        let listed = client.full_jobs(TOPIC, last).await.unwrap().jobs;
+        let reasons: Vec<_> = listed.iter().map(|one| one.reason.as_deref()).collect();
+        assert_eq!(reasons, [Some(REASON); 2]);
         assert_eq!(client.consume_once(TOPIC, ask(10, 0)).await.unwrap(), []);
         settle(&client, &running[1..], Settle::Ack).await;
         settle(&client, &running[..1], Settle::Nack { delay_ms: 0 }).await;

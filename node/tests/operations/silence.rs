@@ -79,7 +79,7 @@ fn consume_says_what_waits_behind_a_bound_and_at_an_owner_that_is_away() {
     strand_one(&server);
     says(
         &lines_and_notes(&server, &["consume", "t"]).1,
-        &["7 records are waiting behind", "--max-leases"],
+        &["7 records are blocked behind", "--max-leases"],
     );
     says(
         &lines_and_notes(&server, &["consume", "t", "--json"]).1,

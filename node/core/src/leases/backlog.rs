@@ -73,15 +73,15 @@ pub enum Block {
 impl fmt::Display for Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Key => "waiting for an earlier record of the same key",
+            Self::Key => "blocked behind an earlier record of the same key",
             Self::Paused => "not delivered while the topic is paused; see narad topic resume",
-            Self::Handover => "waiting a moment, until their partition's new owner has its leases",
-            Self::MaxLeases => "waiting behind those in flight: their partition is at --max-leases",
-            Self::Retries => "waiting behind retries, which count as in flight under a low --max-leases",
-            Self::Memory => "waiting because their node's memory for delivery state is used up; finish the records that wait, or raise its --memory",
-            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, exhausted or behind their key"),
-            Self::Clock => "waiting because their node doubts its clock; set it right, or run narad cluster confirm-clock",
-            Self::Rate => "held back by the topic's --max-rate",
+            Self::Handover => "blocked for a moment, until their partition's new owner has its leases",
+            Self::MaxLeases => "blocked behind those in flight: their partition is at --max-leases",
+            Self::Retries => "blocked behind retries, which count as in flight under a low --max-leases",
+            Self::Memory => "blocked because their node's memory for delivery state is used up; finish the delayed records, or raise its --memory",
+            Self::WaitingLimit => return write!(f, "blocked because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, spent or behind their key"),
+            Self::Clock => "blocked because their node doubts its clock; set it right, or run narad cluster confirm-clock",
+            Self::Rate => "blocked by the topic's --max-rate",
         })
     }
 }
