@@ -17,7 +17,7 @@ use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use line::PeerCaller;
 use serde_json::json;
-use server::{Kind, Server};
+use server::{Fsync, Kind, Server, narad_version};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,11 +37,14 @@ const WORK: [(&str, Shape); 4] = [
     ),
 ];
 const LEAD: Bound = Bound::AtLeast(1.5);
-const PEERS: [(&str, Kind); 4] = [
-    ("Redis", Kind::Redis),
-    ("beanstalkd", Kind::Beanstalkd),
-    ("RabbitMQ", Kind::RabbitMq),
-    ("NATS", Kind::Nats),
+const REDIS: Kind = Kind::Redis(Fsync::Always);
+const REDIS_EVERYSEC: Kind = Kind::Redis(Fsync::EverySec);
+const PEERS: [Kind; 5] = [
+    REDIS,
+    Kind::Beanstalkd,
+    Kind::RabbitMq,
+    Kind::Nats,
+    REDIS_EVERYSEC,
 ];
 const DRAINED_PARTITIONS: u32 = 900;
 
@@ -60,7 +63,7 @@ pub struct PeersArgs {
     /// Measure only whole jobs
     #[arg(long)]
     pub only_jobs: bool,
-    /// Compare whole jobs with Redis alone
+    /// Compare whole jobs with the synced Redis alone
     #[arg(long, requires = "only_jobs")]
     pub only_redis: bool,
     /// Another narad program that takes the same turns
@@ -80,7 +83,7 @@ impl PeersArgs {
         })
     }
 
-    fn peers(&self) -> &[(&'static str, Kind)] {
+    fn peers(&self) -> &[Kind] {
         &PEERS[..if self.only_redis { 1 } else { PEERS.len() }]
     }
 }
@@ -93,15 +96,21 @@ pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), R
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
     let (port, mut bars) = (narad_launch::ports::claim()?, Vec::new());
-    let mut sides = vec![format!(
-        "Narad {}, every record synced",
-        env!("CARGO_PKG_VERSION")
-    )];
-    for (_, kind) in args.peers() {
-        sides.push(kind.describe(&args.cluster.dir, port)?);
+    let version = narad_version(args.cluster.narad.as_ref())?;
+    let mut sides = vec![format!("Narad {version}, every record synced")];
+    let mut versions = json!({ "Narad": version });
+    for kind in args.peers() {
+        let version = kind.version(&args.cluster.dir, port)?;
+        sides.push(kind.describe(&version));
+        versions[kind.name()] = version.into();
+    }
+    if let Some(baseline) = &args.baseline {
+        let version = narad_version(Some(baseline))?;
+        sides.push(format!("baseline: Narad {version}"));
+        versions["baseline"] = version.into();
     }
     let (mut tables, jobs) = jobs::run(args, port, &mut bars, stop).await?;
-    let mut figures = json!({ "sides": sides, "jobs": jobs });
+    let mut figures = json!({ "sides": sides, "versions": versions, "jobs": jobs });
     if !args.only_jobs {
         tables += "\n\n";
         tables += &produce_and_moves(args, port, &mut bars, &mut figures, stop).await?;
@@ -125,19 +134,18 @@ async fn produce_and_moves(
     stop: &Stop,
 ) -> Result<String, RigError> {
     let baseline = args.baseline();
-    let mut sides = [None, Some(Kind::Redis), Some(Kind::Nats)]
-        .map(|peer| (peer, &args.cluster))
-        .to_vec();
-    sides.extend(baseline.iter().map(|program| (None, program)));
-    let head = [
-        "records of 1 KiB, median (quartiles)",
-        "Narad",
-        "Redis",
-        "NATS",
-        "baseline",
+    let peer = |kind: Kind| (kind.name(), (Some(kind), &args.cluster));
+    let mut sides = vec![
+        ("Narad", (None, &args.cluster)),
+        peer(REDIS),
+        peer(Kind::Nats),
     ];
-    let mut rows = table(&head[..=sides.len()]);
-    let mut turns = [[[f64::NAN; 4]; WORK.len()]; PAIRS_MIN];
+    sides.extend(baseline.iter().map(|program| ("baseline", (None, program))));
+    // It comes last, so that the others keep their places in the figures.
+    sides.push(peer(REDIS_EVERYSEC));
+    let (servers, sides): (Vec<_>, Vec<_>) = sides.into_iter().unzip();
+    let mut rows = table(&[&["records of 1 KiB, median (quartiles)"], &servers[..]].concat());
+    let mut turns = [[[f64::NAN; 5]; WORK.len()]; PAIRS_MIN];
     for (turn, rates) in turns.iter_mut().enumerate() {
         eprintln!("peers: turn {} of {PAIRS_MIN}", turn + 1);
         for ((_, shape), rates) in WORK.into_iter().zip(rates) {
@@ -162,17 +170,18 @@ async fn produce_and_moves(
             )
         });
         rows.add_row(std::iter::once(name.to_owned()).chain(cells));
-        produced.push(json!({"work": name, "records_per_s": rates}));
+        produced.push(json!({"work": name, "servers": servers, "records_per_s": rates}));
     }
+    let best_peer = |rates: [f64; 5]| rates[1].max(rates[2]).max(rates[sides.len() - 1]);
     bars.extend([
         Bar::paired(
             "batches / the best peer's",
-            &turns.map(|[[narad, redis, nats, _], ..]| narad / redis.max(nats)),
+            &turns.map(|[batches, ..]| batches[0] / best_peer(batches)),
             LEAD,
         ),
         Bar::paired(
             "64 tasks / the best peer's 64 clients",
-            &turns.map(|[_, [narad, ..], [_, redis, nats, _], _]| narad / redis.max(nats)),
+            &turns.map(|[_, [narad, ..], clients, _]| narad / best_peer(clients)),
             LEAD,
         ),
         Bar::paired(
@@ -187,7 +196,7 @@ async fn produce_and_moves(
         ),
     ]);
     if baseline.is_some() {
-        let ratios = turns.map(|[[narad, .., baseline], ..]| narad / baseline);
+        let ratios = turns.map(|[[narad, _, _, baseline, _], ..]| narad / baseline);
         bars.push(Bar::paired(
             "batches / the baseline's",
             &ratios,

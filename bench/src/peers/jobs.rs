@@ -81,7 +81,7 @@ enum Side {
 
 impl Side {
     fn is_synced_peer(self) -> bool {
-        matches!(self, Self::Peer(kind) if kind != Kind::Nats)
+        matches!(self, Self::Peer(kind) if kind.is_synced())
     }
 }
 
@@ -287,7 +287,7 @@ fn servers(args: &PeersArgs) -> Vec<(&'static str, Side)> {
     all.extend(
         args.peers()
             .iter()
-            .map(|(name, kind)| (*name, Side::Peer(*kind))),
+            .map(|kind| (kind.name(), Side::Peer(*kind))),
     );
     if args.baseline.is_some() {
         all.push(("baseline by RPC", Side::Baseline(Protocol::Rpc)));

@@ -66,7 +66,7 @@ impl Line {
             .split();
         let (mut reader, mut line) = (BufReader::new(reader), String::new());
         let one = match kind {
-            Kind::Redis => [
+            Kind::Redis(_) => [
                 format!("*5\r\n$4\r\nXADD\r\n$1\r\ns\r\n$1\r\n*\r\n$1\r\nv\r\n${bytes}\r\n")
                     .as_bytes(),
                 &value(bytes),

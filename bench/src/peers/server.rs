@@ -1,14 +1,15 @@
 //! The peers as processes on loopback, each for one measurement.
 
+use crate::node::NodeError;
 use crate::rig::RigError;
 use crate::rig::cpu::Cpu;
-use crate::rig::place::temp_dir_in;
+use crate::rig::place::{program, temp_dir_in};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -17,36 +18,62 @@ const READY_WITHIN: Duration = Duration::from_secs(60);
 const DEBIANS_RABBITMQ: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 #[derive(Clone, Copy, PartialEq)]
+pub(super) enum Fsync {
+    /// Before each answer.
+    Always,
+    /// Once a second, in the background, as most installations run.
+    EverySec,
+}
+
+impl Fsync {
+    const fn setting(self) -> &'static str {
+        match self {
+            Self::Always => "always",
+            Self::EverySec => "everysec",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Kind {
-    Redis,
+    Redis(Fsync),
     Nats,
     Beanstalkd,
     RabbitMq,
 }
 
 impl Kind {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Redis(Fsync::Always) => "Redis",
+            Self::Redis(Fsync::EverySec) => "Redis everysec",
+            Self::Nats => "NATS",
+            Self::Beanstalkd => "beanstalkd",
+            Self::RabbitMq => "RabbitMQ",
+        }
+    }
+
+    /// Whether it answers a produce only when the record is on the disk.
+    pub(super) const fn is_synced(self) -> bool {
+        !matches!(self, Self::Redis(Fsync::EverySec) | Self::Nats)
+    }
+
     const fn program(self) -> &'static str {
         match self {
-            Self::Redis => "redis-server",
+            Self::Redis(_) => "redis-server",
             Self::Nats => "nats-server",
             Self::Beanstalkd => "beanstalkd",
             Self::RabbitMq => "rabbitmq-server",
         }
     }
 
-    /// The fastest settings that are as durable as it can be. RabbitMQ takes the next two ports too.
+    /// The fastest settings for what it promises. RabbitMQ takes the next two ports too.
     fn commands(self, dir: &Path, port: u16) -> Vec<Command> {
         let (mut command, text) = (Command::new(self.program()), port.to_string());
         match self {
-            Self::Redis => command
-                .args([
-                    "--appendonly",
-                    "yes",
-                    "--appendfsync",
-                    "always",
-                    "--save",
-                    "",
-                ])
+            Self::Redis(fsync) => command
+                .args(["--appendonly", "yes", "--appendfsync", fsync.setting()])
+                .args(["--save", ""])
                 .args(["--auto-aof-rewrite-percentage", "0"])
                 .args(["--bind", "127.0.0.1", "--port", &text, "--dir"]),
             Self::Nats => command.args([
@@ -71,31 +98,54 @@ impl Kind {
         ))
     }
 
-    /// Its version, and what its answer promises.
-    pub(super) fn describe(self, dir: &Path, port: u16) -> Result<String, RigError> {
+    pub(super) fn version(self, dir: &Path, port: u16) -> Result<String, RigError> {
         let printed = |flag| Ok(Command::new(self.program()).arg(flag).output()?.stdout);
         let out = match self {
-            Self::Redis | Self::Nats => printed("--version"),
+            Self::Redis(_) | Self::Nats => printed("--version"),
             Self::Beanstalkd => printed("-v"),
             // `rabbitmqctl version` would leave a port mapper behind, which listens on every address.
             Self::RabbitMq => greeted_version(&Server::start(self, dir, port)?.addr),
         };
-        let out = String::from_utf8_lossy(&out.map_err(|error| self.failed(error))?).into_owned();
-        let mut words = out
-            .split_whitespace()
-            .map(|word| word.trim_start_matches(['v', '=']));
-        let version = words
-            .find(|word| word.starts_with(|c: char| c.is_ascii_digit()))
-            .unwrap_or("?");
-        Ok(match self {
-            Self::Redis => format!("Redis {version} streams, synced (appendfsync always)"),
+        let out = out.map_err(|error| self.failed(error))?;
+        version_in(&out).ok_or_else(|| self.failed("it names no version"))
+    }
+
+    /// Its name with this version, and what its answer promises.
+    pub(super) fn describe(self, version: &str) -> String {
+        match self {
+            Self::Redis(Fsync::Always) => {
+                format!("Redis {version} streams, synced (appendfsync always)")
+            }
+            Self::Redis(Fsync::EverySec) => {
+                format!("Redis {version} streams, not synced (appendfsync everysec)")
+            }
             Self::Nats => format!("NATS {version} JetStream, file storage, not synced"),
             Self::Beanstalkd => format!("beanstalkd {version}, synced (-f0)"),
             Self::RabbitMq => {
                 format!("RabbitMQ {version}, a quorum queue of one member, synced before a confirm")
             }
-        })
+        }
     }
+}
+
+/// The first word that begins with a number, after a `v` or `v=`.
+fn version_in(printed: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(printed);
+    let mut words = text
+        .split_whitespace()
+        .map(|word| word.trim_start_matches(['v', '=']));
+    let version = words.find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
+    version.map(str::to_owned)
+}
+
+/// The version of a narad program, which need not be this benchmark's.
+pub(super) fn narad_version(named: Option<&PathBuf>) -> Result<String, RigError> {
+    let program = program(named);
+    let printed = Command::new(&program).arg("--version").output();
+    let version = printed.and_then(|out| {
+        version_in(&out.stdout).ok_or_else(|| std::io::Error::other("it names no version"))
+    });
+    Ok(version.map_err(|error| NodeError::Start { program, error })?)
 }
 
 /// The version that RabbitMQ names in its greeting.

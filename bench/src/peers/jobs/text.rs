@@ -40,7 +40,7 @@ impl Worker {
         number: usize,
     ) -> io::Result<Self> {
         let (produce, take) = match kind {
-            Kind::Redis => (
+            Kind::Redis(_) => (
                 redis(&[b"XADD", queue.as_bytes(), b"*", b"v", &BODY]),
                 redis_words(&format!(
                     "XREADGROUP GROUP g w{number} COUNT 1 BLOCK 0 STREAMS {queue} >"
@@ -85,7 +85,7 @@ impl Worker {
             self.stream.write_all(hello.as_bytes()).await?;
         }
         match self.kind {
-            Kind::Redis if number == 0 => {
+            Kind::Redis(_) if number == 0 => {
                 self.stream
                     .write_all(&redis_words(&format!("XGROUP CREATE {queue} g 0 MKSTREAM")))
                     .await?;
@@ -143,7 +143,7 @@ impl Worker {
     pub(super) async fn job(&mut self) -> io::Result<()> {
         // The lines that answer a produce, that lead to a job's id and then to its body, and that answer an ack.
         let [stored, id, body, acked]: [&[&str]; 4] = match self.kind {
-            Kind::Redis => [
+            Kind::Redis(_) => [
                 &["$", ""],
                 &["*1", "*2", "$", "", "*1", "*2", "$", ""],
                 &["*2", "$1", "v", "$", ""],
@@ -164,7 +164,7 @@ impl Worker {
         check_body(self.expect(body).await?.as_bytes())?;
         let word = |nth| id.split(' ').nth(nth).unwrap_or_default();
         self.ack = match self.kind {
-            Kind::Redis => redis(&[b"XACK", self.queue.as_bytes(), b"g", id.as_bytes()]),
+            Kind::Redis(_) => redis(&[b"XACK", self.queue.as_bytes(), b"g", id.as_bytes()]),
             // An answer could come before or after the next job, so none is asked for.
             Kind::Nats => format!("PUB {} 4\r\n+ACK\r\n", word(3)).into_bytes(),
             _ => format!("delete {}\r\n", word(1)).into_bytes(),
