@@ -159,8 +159,7 @@ fn the_core_names_no_clock_socket_or_file() {
 /// Comments may say what they like, and tests may print.
 fn check(path: &Path) {
     let name = path.to_string_lossy();
-    let of_tests =
-        name.contains("/tests/") || name.ends_with("tests.rs") || name.contains("/explore");
+    let of_tests = name.contains("/tests/") || name.ends_with("tests.rs");
     let text = read(path);
     let product = text
         .split("#[cfg(test)]\nmod tests {")

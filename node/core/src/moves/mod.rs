@@ -28,6 +28,3 @@ pub use steering::WriteSteering;
 pub use target::{
     InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InstalledCopyAtStartup, MoveOutcome,
 };
-
-#[cfg(test)]
-mod explore;

@@ -508,6 +508,7 @@ impl World {
 
     pub(crate) fn roll_back(&mut self, n: usize, p: usize, epoch: Epoch) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
+        self.check_roll_back(n, p, epoch);
         self.part(n, p).staging.take_if(|staging| staging.installed);
         let Some(held) = self.nodes[n].parts[p].copies.get(&epoch) else {
             return InboundMoveInput::RolledBack;

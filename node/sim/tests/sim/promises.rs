@@ -28,6 +28,7 @@ fn walks_keep_the_promises() {
     let mut faults = Faults::new();
     let (mut walks, mut flips, mut promotions, mut removals) = (0, 0, 0, 0);
     let (mut given_up, mut handovers, mut unanswered, mut followed) = (0, 0, 0, 0);
+    let (mut cancels, mut rollbacks) = (0, 0);
     for setup in models::walks() {
         // Where flips go wrong is where moves seldom are: more of them, for every fault there.
         let more = if setup.unknown { 3 } else { 1 };
@@ -41,6 +42,8 @@ fn walks_keep_the_promises() {
             walks += 1;
             flips += walked.count.flips;
             promotions += walked.count.promotions;
+            cancels += walked.count.cancels;
+            rollbacks += walked.count.rollbacks;
             removals += walked.count.removals;
             given_up += walked.count.given_up;
             followed += walked.count.followed;
@@ -60,6 +63,9 @@ fn walks_keep_the_promises() {
     report::say(&format!(
         "{handovers} handovers answered, {unanswered} given up"
     ));
+    report::say(&format!(
+        "{cancels} handoffs cancelled, {rollbacks} installs rolled back"
+    ));
     report::say(&report::faults(&faults));
     report::say(&report::coverage(&coverage));
     let empty = report::empty_cells(&coverage);
@@ -67,6 +73,7 @@ fn walks_keep_the_promises() {
     // Walks that never get anywhere would check nothing.
     assert!(walks >= 2_000);
     assert!(flips > 1_000 && promotions > 10 && removals > 20 && given_up > 10);
+    assert!(cancels > 50 && rollbacks > 5);
     assert!(
         handovers > 1_000 && unanswered > 10 && followed > 300,
         "{followed} followed"

@@ -41,6 +41,11 @@ impl World {
                 return;
             }
         }
+        if hwm > end {
+            let what = format!("the new copy of p{p} has HWM {hwm} beyond its end {end}");
+            self.violate(Check::P3, what);
+            return;
+        }
         if let EpochEndCause::Promoted { told_hwm } = ended.end
             && told_hwm.0 != hwm
         {

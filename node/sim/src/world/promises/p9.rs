@@ -8,6 +8,17 @@ use crate::world::World;
 use narad_core::ids::Epoch;
 
 impl World {
+    /// A worker asks to take its install back. The storage would refuse a copy that was served, but no worker may rely
+    /// on that. An heir's own log may have the epoch that its worker had meant to install.
+    pub(crate) fn check_roll_back(&mut self, n: usize, p: usize, epoch: Epoch) {
+        let copy = self.nodes[n].parts[p].copies.get(&epoch);
+        let was_served = copy.is_some_and(|copy| copy.mark.is_none());
+        if was_served && self.view(p).is_some_and(|view| view.born < epoch) {
+            let what = format!("the served copy of p{p} is to be rolled back at node {n}");
+            self.violate(Check::P9, what);
+        }
+    }
+
     /// A copy is about to be deleted.
     pub(crate) fn check_delete(&mut self, n: usize, p: usize, epoch: Epoch) {
         let Some(view) = self.view(p) else { return };
