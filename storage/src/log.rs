@@ -193,37 +193,37 @@ impl Log {
     /// Retention's lower bound: the first offset that may be read.
     #[must_use]
     pub fn start(&self) -> Offset {
-        self.0.state.borrow().start
+        self.0.state.borrow().meta.start()
     }
 
     /// The consumers' committed offset.
     #[must_use]
     pub fn frontier(&self) -> Offset {
-        self.0.state.borrow().frontier
+        self.0.state.borrow().meta.frontier()
     }
 
     /// Offset after the last durable record, hidden ones included.
     #[must_use]
     pub fn end(&self) -> Offset {
-        self.0.state.borrow().durable
+        self.0.state.borrow().meta.durable()
     }
 
     /// The offset of the next append: [`Self::end`] plus the records queued or in flight.
     #[must_use]
     pub fn next(&self) -> Offset {
-        self.0.state.borrow().next
+        self.0.state.borrow().queue.next()
     }
 
     /// The visibility fence, if any: records from `.0` up to `.1` are hidden.
     #[must_use]
     pub fn fence(&self) -> Option<(Offset, Offset)> {
-        self.0.state.borrow().fence
+        self.0.state.borrow().meta.fence()
     }
 
     /// How this copy was installed, until [`Self::clear_install_mark`].
     #[must_use]
     pub fn install_mark(&self) -> Option<InstallMark> {
-        self.0.state.borrow().install
+        self.0.state.borrow().meta.install()
     }
 
     /// Moves the committed offset forward (an earlier one is ignored); durable with the next
@@ -231,32 +231,26 @@ impl Log {
     pub fn set_frontier(&self, frontier: Offset) {
         let mut state = self.0.state.borrow_mut();
         let frontier = frontier.min(state.hwm());
-        if frontier > state.frontier {
-            state.frontier = frontier;
-            state.meta_dirty = true;
-        }
+        state.meta.raise_frontier(frontier);
     }
 
     /// The ranges acked above the frontier, as the move that brought this copy told them. A lease table has
     /// the later ones.
     #[must_use]
     pub fn acked(&self) -> Vec<OffsetRange> {
-        self.0.state.borrow().acked.clone()
+        self.0.state.borrow().acked.to_vec()
     }
 
     /// Whether a record is in one of the [acked ranges](Self::acked).
     #[must_use]
     pub fn is_acked_ahead(&self, offset: Offset) -> bool {
-        let acked = &self.0.state.borrow().acked;
-        acked
-            .get(acked.partition_point(|run| run.to <= offset))
-            .is_some_and(|run| run.from <= offset)
+        self.0.state.borrow().acked.contains(offset)
     }
 
     /// Whether changes wait for [`Self::persist_meta`].
     #[must_use]
     pub fn meta_dirty(&self) -> bool {
-        self.0.state.borrow().meta_dirty
+        self.0.state.borrow().meta.is_dirty()
     }
 
     /// Makes the frontier, cursors and the rest of the meta file durable.
@@ -273,8 +267,7 @@ impl Log {
     /// Highest dispatched sequence of a WAL that was appended or is being appended; 0 when none.
     #[must_use]
     pub fn mark(&self, wal: WalId) -> WalSeq {
-        let state = self.0.state.borrow();
-        state.marks.get(&wal).map_or(WalSeq(0), |m| m.0)
+        self.0.state.borrow().queue.mark(wal)
     }
 
     /// Reads visible records from `from`: at most `max_records`, and at most `max_bytes` of keys and values, but at
@@ -351,7 +344,7 @@ impl Log {
                 .segments
                 .iter()
                 .enumerate()
-                .filter(|(_, s)| s.totals.end > state.start)
+                .filter(|(_, s)| s.totals.end > state.meta.start())
                 .map(|(i, s)| SegmentState {
                     id: s.id,
                     durable_len: s.totals.len,
@@ -360,11 +353,11 @@ impl Log {
                     sealed: !(state.active && i == last),
                 })
                 .collect(),
-            start: state.start,
+            start: state.meta.start(),
             hwm: state.hwm(),
-            frontier: state.frontier,
-            acked: state.acked.clone(),
-            cursors: state.cursors.clone(),
+            frontier: state.meta.frontier(),
+            acked: state.acked.to_vec(),
+            cursors: state.meta.cursors().to_vec(),
             stored: state
                 .segments
                 .iter()
@@ -378,7 +371,7 @@ impl Log {
                     seq: *seq,
                 })
                 .collect(),
-            fence: state.fence,
+            fence: state.meta.fence(),
         }
     }
 
@@ -434,8 +427,7 @@ impl Log {
     /// Keeps retention and compaction from deleting records at or above `from` while the pin lives.
     #[must_use]
     pub fn pin(&self, from: Offset) -> Pin {
-        let mut state = self.0.state.borrow_mut();
-        *state.pins.entry(from).or_default() += 1;
+        self.0.state.borrow_mut().pins.add(from);
         Pin {
             store: self.0.clone(),
             from,
@@ -444,18 +436,14 @@ impl Log {
 
     /// Sets whether the last durable bytes stay in memory, for [`Self::tail_after`].
     pub fn keep_tail(&self, keeps: bool) {
-        let mut state = self.0.state.borrow_mut();
-        (state.keeps_tail, state.tail) = (keeps, None);
+        self.0.state.borrow_mut().tail.set_wanted(keeps);
     }
 
     /// What a copy that ends with this segment and length lacks of the last segment, if that is in memory.
     #[must_use]
     pub fn tail_after(&self, staged: (SegmentId, u64)) -> Option<BufferedLogTail> {
         let state = self.0.state.borrow();
-        let (last, tail) = (state.segments.last()?, state.tail.as_ref()?);
-        let is_current = state.active
-            && (last.id, last.totals.len) == (tail.segment, tail.segment_byte_range().to);
-        tail.part_missing_at_target(staged).filter(|_| is_current)
+        state.tail.after(staged, state.active_segment()?)
     }
 
     /// Sizes and counts of work.
@@ -489,13 +477,8 @@ impl Log {
     /// meta file was written.
     pub async fn clear_install_mark(&self) -> Result<(), StorageError> {
         self.0.ensure_open()?;
-        let old = self.0.state.borrow_mut().install.take();
-        if old.is_none() {
+        if !self.0.remove_install_mark().await? {
             return Ok(());
-        }
-        if let Err(error) = self.0.persist_meta().await {
-            self.0.state.borrow_mut().install = old;
-            return Err(error);
         }
         // These steps are idempotent, so a concurrent close does no harm.
         disk::remove_file(&self.0.dir.join(layout::STAGED_FILE)).await?;
@@ -546,12 +529,6 @@ pub struct Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let mut state = self.store.state.borrow_mut();
-        if let Some(count) = state.pins.get_mut(&self.from) {
-            *count -= 1;
-            if *count == 0 {
-                state.pins.remove(&self.from);
-            }
-        }
+        self.store.state.borrow_mut().pins.remove(self.from);
     }
 }

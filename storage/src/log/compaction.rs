@@ -15,7 +15,7 @@ impl Log {
         let segments = state
             .segments
             .iter()
-            .filter(|one| one.totals.end > state.start);
+            .filter(|one| one.totals.end > state.meta.start());
         let usage = segments.map(|one| {
             let records = one.totals.records.saturating_add(one.totals.missing);
             SegmentUsage {
@@ -38,7 +38,7 @@ impl Log {
             .segments
             .iter()
             .filter(|one| one.id.base < range.to && range.from < one.totals.end);
-        within.map(|one| one.removed(state.start)).sum()
+        within.map(|one| one.removed(state.meta.start())).sum()
     }
 
     /// The number of visible records from an offset on. Inside a compacted segment it assumes that they are spread evenly.
@@ -55,9 +55,10 @@ impl Log {
                 .totals
                 .end
                 .0
-                .saturating_sub(one.id.base.max(state.start).0)
+                .saturating_sub(one.id.base.max(state.meta.start()).0)
                 .max(1);
-            (u128::from(one.removed(state.start)) * u128::from(all.min(one.totals.end.0 - from.0))
+            (u128::from(one.removed(state.meta.start()))
+                * u128::from(all.min(one.totals.end.0 - from.0))
                 / u128::from(all)) as u64
         });
         state

@@ -11,13 +11,13 @@ impl Log {
     /// How far each child has received this log.
     #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
-        self.0.state.borrow().cursors.clone()
+        self.0.state.borrow().meta.cursors().to_vec()
     }
 
     /// The cursor of one attachment.
     #[must_use]
     pub fn cursor(&self, epoch: AttachEpoch) -> Option<Cursor> {
-        fanout::find_child_cursor(&self.0.state.borrow().cursors, epoch)
+        fanout::find_child_cursor(self.0.state.borrow().meta.cursors(), epoch)
     }
 
     /// Replaces all cursors; durable with the next [`Self::persist_meta`].
@@ -26,9 +26,7 @@ impl Log {
             cursors.len() <= CHILD_TOPICS_MAX,
             "more cursors than a slot holds"
         );
-        let mut state = self.0.state.borrow_mut();
-        state.meta_dirty |= state.cursors != cursors;
-        state.cursors = cursors;
+        self.0.state.borrow_mut().meta.set_cursors(cursors);
     }
 
     /// Replaces or adds the cursor of one attachment.
@@ -77,11 +75,8 @@ impl Log {
         }
         if let Some(from) = cursors.iter().map(|cursor| cursor.next).min() {
             let mut state = self.0.state.borrow_mut();
-            state.frontier = state.frontier.min(from).max(state.start);
-            state.acked.retain_mut(|run| {
-                run.to = run.to.min(from);
-                run.from < run.to
-            });
+            state.meta.unack_from(from);
+            state.acked.unack_from(from);
         }
         self.set_cursors(cursors);
         Ok(())

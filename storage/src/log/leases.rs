@@ -7,6 +7,7 @@ use super::Log;
 use crate::error::StorageError;
 use crate::format::journal::Frame;
 use crate::format::update::{decode_update, encode_update};
+use crate::store::acked::AckedRanges;
 use narad_core::ids::{MonoMs, Nonce, WallMs};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
 use std::cell::RefCell;
@@ -24,7 +25,7 @@ impl Log {
     /// Applies the recovered state to a table, once. From then on the table tracks what [`Self::save_leases`] has to
     /// write. Returns whether the journal has ever described the whole table.
     pub async fn restore_leases(&self, table: &mut LeaseTable, now: (MonoMs, WallMs)) -> bool {
-        let frames = std::mem::take(&mut self.0.state.borrow_mut().recovered);
+        let frames = self.0.state.borrow_mut().recovered.take();
         let is_new = frames.is_empty()
             && table.tracked_job_count() == 0
             && table.done_count_above_frontier() == 0;
@@ -55,7 +56,7 @@ impl Log {
         if !state.journal.map_or(is_new, is_saved) {
             table.start_full_sync(LeaseUpdateReceiver::Journal);
         }
-        state.was_whole
+        state.recovered.was_whole()
     }
 
     /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage. The topic may be ordered.
@@ -67,7 +68,7 @@ impl Log {
         });
         self.restore_leases(&mut table, Default::default()).await;
         self.set_frontier(table.ack_frontier());
-        self.0.state.borrow_mut().acked = table.done_ranges().collect();
+        self.0.state.borrow_mut().acked = AckedRanges::of_table(&table);
     }
 
     /// Makes the table's next update and the meta file durable. While the journal is `pinned`, its files are only

@@ -104,10 +104,12 @@ impl Log {
     pub fn expiring(&self, stored_before: Option<WallMs>, max_bytes: Option<u64>) -> Expiring {
         let state = self.0.state.borrow();
         let expired = state.expiring(stored_before, max_bytes, state.hwm());
-        let end = expired.last().map_or(state.start, |last| last.totals.end);
+        let end = expired
+            .last()
+            .map_or(state.meta.start(), |last| last.totals.end);
         Expiring {
-            records: end.0.saturating_sub(state.start.0),
-            unread: end.0.saturating_sub(state.frontier.0),
+            records: end.0.saturating_sub(state.meta.start().0),
+            unread: end.0.saturating_sub(state.meta.frontier().0),
             not_due: 0,
             bytes: expired.iter().map(|segment| segment.totals.len).sum(),
         }

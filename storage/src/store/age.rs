@@ -58,10 +58,10 @@ impl State {
         floor: Offset,
     ) -> &[Segment] {
         let mut total: u64 = self.segments.iter().map(|s| s.totals.len).sum();
-        let sealed = self.segments.len() - usize::from(self.active);
+        let sealed = self.sealed().len();
         let expired = self.segments.iter().enumerate().take_while(|(i, segment)| {
             let old = min.is_some_and(|min| self.aged_from(segment) < min);
-            let is_done = segment.totals.end <= self.frontier || segment.totals.records == 0;
+            let is_done = segment.totals.end <= self.meta.frontier() || segment.totals.records == 0;
             let deletes = |max| SizeLimit(max).deletes(total, segment.totals.len, is_done);
             let large = *i < sealed && max_bytes.is_some_and(deletes);
             total -= segment.totals.len;
@@ -76,7 +76,7 @@ impl Store {
     pub(crate) fn stamp(self: &Rc<Self>, now: WallMs) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
-        let sealed = state.segments.len() - usize::from(state.active);
+        let sealed = state.sealed().len();
         let mut relist = false;
         for (i, segment) in state.segments.iter().enumerate() {
             // A time in the future is `JUST_STORED`, or came from a clock that was ahead.

@@ -6,20 +6,17 @@
 
 use super::cache::CachedFrame;
 use super::group::{GroupPosition, Layout, WrittenGroup};
-use super::queued::{AppendedRange, QueuedAppend, Submission, has_extras};
+use super::queued::{AppendedRange, QueuedAppend, Submission, has_extras, raise_mark};
 use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile, PriorityWrite};
 use crate::error::{AppendError, StorageError};
 use crate::format::batch::Batch;
-use crate::format::list::{IndexPoint, Totals, bound_marks};
+use crate::format::list::{IndexPoint, Totals};
 use crate::limits::{
-    CHECKPOINT_BYTES, FIRST_EXTENT_BYTES, GROUP_BYTES, INDEX_STEP_BYTES, MAX_FRAME_PAYLOAD_BYTES,
-    MAX_FRAME_RECORDS,
+    FIRST_EXTENT_BYTES, GROUP_BYTES, INDEX_STEP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS,
 };
-use futures::channel::oneshot;
 use narad_core::ids::{Offset, Origin};
 use narad_core::manifest::SegmentId;
-use narad_core::moves::tail::BufferedLogTail;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -47,7 +44,7 @@ impl Store {
         let mut state = self.state.borrow_mut();
         state.check_open()?;
         if batch.is_empty() {
-            let end = state.next;
+            let end = state.queue.next();
             return Ok((AppendedRange { base: end, end }, None));
         }
         let too_large = |bytes, limit| Err(AppendError::TooLarge { bytes, limit });
@@ -61,33 +58,13 @@ impl Store {
         if payload_len > MAX_FRAME_PAYLOAD_BYTES {
             return too_large(payload_len, MAX_FRAME_PAYLOAD_BYTES);
         }
-        let limit = self.options.queue_bytes;
-        if state.queue_bytes + payload_len > limit && !state.queue.is_empty() {
-            return Err(AppendError::Busy {
-                queued: state.queue_bytes,
-                limit,
-            });
-        }
-        let base = state.next;
-        let end = base.plus(batch.len() as u64);
-        let (done, receiver) = oneshot::channel();
-        state.next = end;
-        state.queue_bytes += payload_len;
-        if let Some(origin) = origin {
-            raise_mark(&mut state.marks, origin, end);
-        }
-        state.queue.push_back(QueuedAppend {
-            base,
-            batch,
-            origin,
-            done,
-        });
-        let start = !std::mem::replace(&mut state.writer_running, true);
+        let submission = state.queue.push(batch, origin, self.options.queue_bytes)?;
+        let start = state.queue.start_writer();
         drop(state);
         if start {
             glommio::spawn_local(self.clone().run_writer()).detach();
         }
-        Ok((AppendedRange { base, end }, Some(receiver)))
+        Ok(submission)
     }
 
     async fn run_writer(self: Rc<Self>) {
@@ -100,13 +77,12 @@ impl Store {
             glommio::executor().yield_now().await;
             let mut group = self.state.borrow_mut().take_group(&self.options);
             if group.is_empty() {
-                self.state.borrow_mut().writer_running = false;
                 self.waiters.wake_all();
                 return;
             }
             let began = std::time::Instant::now();
             let written = self.write_group(&mut group).await;
-            self.state.borrow_mut().trial.record(began.elapsed());
+            self.state.borrow_mut().fill.time_group(began.elapsed());
             match written {
                 Ok((place, written)) => self.complete(group, &place, written),
                 Err(GroupError::Full { needed, available }) => {
@@ -125,18 +101,18 @@ impl Store {
         let place = self
             .place(group[0].base, room as u64, has_extras(group))
             .await?;
-        let filled = self.state.borrow().filled;
+        let filled = self.state.borrow().fill.written_end();
         let layout = Layout::of(group, &place, filled, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
         self.reserve(&place, end).await?;
         self.wait_for_fill(end).await;
-        if let Some(error) = self.state.borrow_mut().fill_error.take() {
+        if let Some(error) = self.state.borrow_mut().fill.take_error() {
             return Err(error.into());
         }
         let before = self.digest_before(&place);
         let (_priority, flight) = (PriorityWrite::begin(), place.file.begin_flight());
-        let zeroed = self.state.borrow().zeroed.clone();
-        let shares = zeroed.start <= place.pos && end <= zeroed.end && flight.has_company();
+        let is_zeroed = self.state.borrow().fill.is_zeroed(place.pos..end);
+        let shares = is_zeroed && flight.has_company();
         let written = self
             .write_frames(group, &place, layout, before, !shares)
             .await?;
@@ -173,21 +149,19 @@ impl Store {
     ) -> Result<GroupPosition, GroupError> {
         let full = {
             let state = self.state.borrow();
-            state.active
-                && state.segments.last().is_some_and(|s| {
-                    let is_full = s.totals.len + frames > state.segment_bytes(&self.options);
-                    (is_full || (has_extras && !s.totals.has_extras)) && s.totals.end > s.id.base
-                })
+            state.active_segment().is_some_and(|s| {
+                let is_full = s.totals.len + frames > state.segment_bytes(&self.options);
+                (is_full || (has_extras && !s.totals.has_extras)) && s.totals.end > s.id.base
+            })
         };
         if full {
             self.wait_for_preallocation().await;
             self.state.borrow_mut().seal_active();
-            self.after_seal();
+            self.schedule_list_write();
         }
         let current = {
             let state = self.state.borrow();
-            let last = state.segments.last().filter(|_| state.active);
-            last.map(|s| (s.id, s.totals.len))
+            state.active_segment().map(|s| (s.id, s.totals.len))
         };
         if let Some((id, len)) = current {
             let Some(file) = self.segment_file(id).await? else {
@@ -213,19 +187,12 @@ impl Store {
             },
             false => GroupError::Failed(e),
         };
-        if self.state.borrow().meta_generation == 0 {
+        if self.state.borrow().meta.generation() == 0 {
             // Reserve the meta file early, because retention must write it on a full disk.
             self.open_meta_file().await.map_err(no_room)?;
         }
         let file = DiskFile::create(&self.path_of(id)).await.map_err(no_room)?;
-        {
-            let mut state = self.state.borrow_mut();
-            state.allocated = 0;
-            state.extents_from = 0;
-            state.reserve_after = 0;
-            state.cut_fill(0);
-            state.segment_groups = 0;
-        }
+        self.state.borrow_mut().restart_space(0);
         Ok(GroupPosition {
             file,
             pos: 0,
@@ -251,7 +218,7 @@ impl Store {
                 file: Some(place.file.clone()),
             });
             state.active = true;
-            state.listed_len = 0;
+            state.list_writer.count_from(0);
         }
         let Some(segment) = state.segments.last_mut() else {
             unreachable!("a group was written to no segment");
@@ -263,18 +230,7 @@ impl Store {
         state.work.written_bytes += written.bytes;
         state.work.padding_bytes += written.padding as u64;
         segment.totals.len = len;
-        let before = state.tail.take();
-        state.tail = written.image.and_then(|bytes| {
-            let group = BufferedLogTail {
-                segment: segment.id,
-                from: place.pos,
-                bytes,
-            };
-            before
-                .into_iter()
-                .chain([group])
-                .reduce(BufferedLogTail::with_group_appended)
-        });
+        state.tail.push(segment.id, place.pos, written.image);
         let mut finished = Vec::with_capacity(group.len());
         let mut content = 0;
         for (pending, pos) in group.into_iter().zip(&written.positions) {
@@ -296,11 +252,9 @@ impl Store {
             });
         }
         let end = segment.totals.end;
-        let checkpoint = len.saturating_sub(state.listed_len) >= CHECKPOINT_BYTES;
-        state.advance(end);
-        state.filled = state.filled.max(place.pos + written.end);
-        state.segment_groups += 1;
-        state.mean_group_bytes = (3 * state.mean_group_bytes + written.len) / 4;
+        let checkpoint = state.list_writer.is_due(len);
+        state.meta.advance(end);
+        state.fill.add_group(written.len, place.pos + written.end);
         drop(borrow);
         self.reserve_ahead(&place.file);
         self.fill_ahead(&place.file);
@@ -320,10 +274,8 @@ impl Store {
     /// Fails the group and all queued appends as full; none of them was written.
     fn refuse(&self, group: Vec<QueuedAppend>, needed: u64, available: u64) {
         let mut state = self.state.borrow_mut();
-        let waiting = std::mem::take(&mut state.queue);
-        state.queue_bytes = 0;
-        state.next = state.durable;
-        state.marks = state.durable_marks.clone();
+        let waiting = state.queue.take_all();
+        state.restart_queue();
         drop(state);
         for pending in group.into_iter().chain(waiting) {
             let _ = pending
@@ -336,8 +288,7 @@ impl Store {
     pub(super) fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
         tracing::error!(dir = %self.dir.display(), %reason, "log stopped");
         let mut state = self.state.borrow_mut();
-        let waiting = std::mem::take(&mut state.queue);
-        state.queue_bytes = 0;
+        let waiting = state.queue.take_all();
         state.closed.get_or_insert(reason.clone());
         drop(state);
         for pending in group.into_iter().chain(waiting) {
@@ -356,23 +307,19 @@ impl State {
             Some(_) => self.segment_bytes(options).min(GROUP_BYTES as u64) as usize,
             None => GROUP_BYTES,
         };
-        let mut group = Vec::new();
-        let mut bytes = 0;
-        while let Some(next) = self.queue.front() {
-            if bytes > 0 && bytes + next.batch.payload_len() > most {
-                break;
-            }
-            bytes += next.batch.payload_len();
-            self.queue_bytes -= next.batch.payload_len();
-            group.extend(self.queue.pop_front());
-        }
-        group
+        self.queue.next_group(most)
+    }
+
+    /// Lets the next append follow the durable records. Nothing may be queued.
+    pub(crate) fn restart_queue(&mut self) {
+        self.queue
+            .restart(self.meta.durable(), self.durable_marks.clone());
     }
 
     /// Closes the active segment to appends, without I/O.
     pub(crate) fn seal_active(&mut self) {
         self.active = false;
-        self.allocated = 0;
+        self.preallocation.restart(0);
     }
 }
 
@@ -407,12 +354,4 @@ pub(crate) fn push_point(index: &mut Vec<IndexPoint>, point: IndexPoint) {
     {
         index.push(point);
     }
-}
-
-/// Raises the mark of the origin's WAL.
-pub(crate) fn raise_mark(marks: &mut crate::format::list::Marks, origin: Origin, end: Offset) {
-    let mark = marks.entry(origin.wal).or_default();
-    mark.0 = mark.0.max(origin.seq);
-    mark.1 = mark.1.max(end);
-    bound_marks(marks);
 }

@@ -141,13 +141,13 @@ impl SegmentWriter {
 impl State {
     /// The positions of the segments that cover exactly these offsets, if they are sealed, visible and not pinned.
     fn replaceable(&self, offsets: OffsetRange) -> Option<Range<usize>> {
-        let sealed = &self.segments[..self.segments.len() - usize::from(self.active)];
+        let sealed = self.sealed();
         let [from, to] =
             [offsets.from, offsets.to].map(|at| sealed.partition_point(|one| one.id.base < at));
         let found = sealed.get(from..to)?;
         let is_exact =
             found.first()?.id.base == offsets.from && found.last()?.totals.end == offsets.to;
-        (is_exact && self.start < offsets.to && offsets.to <= self.pinned_from())
+        (is_exact && self.meta.start() < offsets.to && offsets.to <= self.pinned_from())
             .then_some(from..to)
     }
 
@@ -226,7 +226,7 @@ impl Store {
                     from,
                     to: totals.end,
                 },
-                state.start,
+                state.meta.start(),
                 totals.len,
             )
         };
@@ -244,10 +244,7 @@ impl Store {
         if !is_replaceable() {
             return Ok(None);
         }
-        {
-            let mut state = self.state.borrow_mut();
-            (state.start, state.frontier) = (from, state.frontier.max(from));
-        }
+        self.state.borrow_mut().meta.delete_below(from);
         // The new start is durable before any record is left out, so that none of them counts as acked.
         self.persist_meta().await?;
         drop(retention_permit);

@@ -6,15 +6,19 @@
 //! [`Store::wait_for_fill`] orders the two. A fill ends with its own sync: the file system takes a later write there for an
 //! overwrite, and may then answer O_DSYNC without making the fill's extents durable.
 
+use super::fill_trial::FillTrial;
 use super::wait::WaitUntil;
 use super::{State, Store};
 use crate::disk::DiskFile;
+use crate::error::StorageError;
 use crate::limits::{
     FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, FILL_LEAD_BYTES,
     PAGE_BYTES, SMALL_FILL_BYTES,
 };
 use glommio::io::DmaBuffer;
+use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 thread_local! {
     /// All logs write the same zeros, so that no fill clears or maps memory.
@@ -28,38 +32,99 @@ fn zeros(len: u64) -> Rc<DmaBuffer> {
     Rc::new(zeros)
 }
 
-impl State {
-    /// Claims the next range to fill, if appends are small and the filled space is running out.
-    fn next_fill(&mut self) -> Option<(u64, u64)> {
-        let len = self.segments.last()?.totals.len;
-        let small = self.work.writes > 0
-            && self.segment_groups >= FILL_AFTER_GROUPS
-            && self.mean_group_bytes
-                <= if self.trial.fills() {
-                    FILL_GROUP_BYTES
-                } else {
-                    FILL_ALWAYS_BYTES
-                };
-        if !self.active || !small || self.filling.is_some() || self.closed.is_some() {
+/// The written space of the active segment's file, and what is known about the groups that go there.
+#[derive(Debug, Default)]
+pub(super) struct ZeroFill {
+    /// The file is written, with data or zeros, up to this position.
+    written_end: u64,
+    /// The latest fills that adjoin each other.
+    zeroed: Range<u64>,
+    /// The start of the fill in flight.
+    in_flight: Option<u64>,
+    /// The error of a fill, for the group that waits for its space.
+    error: Option<StorageError>,
+    /// Groups written since the segment was created, opened or trimmed.
+    groups: u64,
+    /// An exponential moving average of the group size.
+    mean_group_bytes: u64,
+    trial: FillTrial,
+}
+
+impl ZeroFill {
+    pub(super) const fn written_end(&self) -> u64 {
+        self.written_end
+    }
+
+    /// Whether a write to these bytes replaces zeros, and so changes no metadata.
+    pub(super) const fn is_zeroed(&self, bytes: Range<u64>) -> bool {
+        self.zeroed.start <= bytes.start && bytes.end <= self.zeroed.end
+    }
+
+    pub(super) const fn take_error(&mut self) -> Option<StorageError> {
+        self.error.take()
+    }
+
+    /// Notes that the file has no written space from `len` on.
+    pub(super) fn restart(&mut self, len: u64) {
+        (self.written_end, self.zeroed, self.groups) = (self.written_end.min(len), 0..0, 0);
+    }
+
+    /// Notes how long a group took, whether or not it became durable.
+    pub(super) fn time_group(&mut self, took: Duration) {
+        self.trial.record(took);
+    }
+
+    /// Notes a durable group of `len` bytes, whose padding ends at `end`.
+    pub(super) fn add_group(&mut self, len: u64, end: u64) {
+        self.written_end = self.written_end.max(end);
+        self.groups += 1;
+        self.mean_group_bytes = (3 * self.mean_group_bytes + len) / 4;
+    }
+
+    /// Claims the next range to fill after a segment's `len` bytes, if appends are small and the filled space is
+    /// running out.
+    fn claim_next(&mut self, len: u64, reserved_end: u64) -> Option<(u64, u64)> {
+        let small_bytes = match self.trial.fills() {
+            true => FILL_GROUP_BYTES,
+            false => FILL_ALWAYS_BYTES,
+        };
+        let is_small = self.groups >= FILL_AFTER_GROUPS && self.mean_group_bytes <= small_bytes;
+        if !is_small || self.in_flight.is_some() {
             return None;
         }
-        let from = self.filled.max(len).next_multiple_of(PAGE_BYTES);
+        let from = self.written_end.max(len).next_multiple_of(PAGE_BYTES);
         let fill_bytes = match self.mean_group_bytes <= FILL_ALWAYS_BYTES {
             true => SMALL_FILL_BYTES,
             false => FILL_BYTES,
         };
-        let to = self.allocated.min(from + fill_bytes);
+        let to = reserved_end.min(from + fill_bytes);
         if from > len + FILL_LEAD_BYTES || to <= from {
             return None;
         }
-        self.filling = Some(from);
+        self.in_flight = Some(from);
         Some((from, to))
     }
 
-    /// Notes that the active segment's file has no written space from `len` on.
-    pub(super) fn cut_fill(&mut self, len: u64) {
-        self.filled = self.filled.min(len);
-        self.zeroed = 0..0;
+    /// Ends the fill of a claimed range.
+    fn finish(&mut self, (from, to): (u64, u64), result: Result<(), StorageError>) {
+        self.in_flight = None;
+        if let Err(error) = result {
+            self.error = Some(error);
+            return;
+        }
+        self.written_end = self.written_end.max(to);
+        if self.zeroed.end != from {
+            self.zeroed.start = from;
+        }
+        self.zeroed.end = to;
+    }
+}
+
+impl State {
+    fn next_fill(&mut self) -> Option<(u64, u64)> {
+        let active = self.active_segment().filter(|_| self.closed.is_none())?;
+        let len = active.totals.len;
+        self.fill.claim_next(len, self.preallocation.end())
     }
 }
 
@@ -82,22 +147,14 @@ impl Store {
             };
             {
                 let mut state = store.state.borrow_mut();
-                state.filling = None;
-                match result {
-                    Ok(()) => {
-                        state.filled = state.filled.max(to);
-                        if state.zeroed.end != from {
-                            state.zeroed.start = from;
-                        }
-                        state.zeroed.end = to;
-                        state.work.filled_bytes += to - from;
-                    }
+                match &result {
+                    Ok(()) => state.work.filled_bytes += to - from,
                     Err(error) => {
                         // The disk fails at the position of the next appends, so stop the log.
                         state.closed.get_or_insert(error.to_string());
-                        state.fill_error = Some(error);
                     }
                 }
+                state.fill.finish((from, to), result);
             }
             store.waiters.wake_all();
         })
@@ -107,7 +164,12 @@ impl Store {
     /// Waits until bytes below `end` of the active segment may be written.
     pub(crate) async fn wait_for_fill(self: &Rc<Self>, end: u64) {
         WaitUntil::new(self.clone(), move |store: &Store| {
-            store.state.borrow().filling.is_none_or(|from| end <= from)
+            store
+                .state
+                .borrow()
+                .fill
+                .in_flight
+                .is_none_or(|from| end <= from)
         })
         .await;
     }

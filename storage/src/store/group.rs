@@ -21,7 +21,6 @@ use futures::future::join_all;
 use glommio::io::DmaBuffer;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
-use narad_core::moves::tail::HANDOFF_TAIL_MAX_BYTES;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -206,14 +205,14 @@ impl Store {
             let state = self.state.borrow();
             state.segments[state.segments.len() - 1].id
         });
-        let is_kept = self.state.borrow().keeps_tail && layout.len <= HANDOFF_TAIL_MAX_BYTES;
+        let is_kept = self.state.borrow().tail.wants_group(layout.len);
         let mut writer = GroupWriter {
             image: is_kept.then(|| vec![0; layout.len]),
             file: place.file.clone(),
             pos: place.pos,
             ident: self.ident(id),
             has_extras: has_extras(group),
-            durable: self.state.borrow().durable,
+            durable: self.state.borrow().meta.durable(),
             chunk_bytes: self.options.io_chunk_bytes.min(GROUP_CHUNK_BYTES),
             len: layout.len,
             digest: crc32c::crc32c_append(before, &ZEROS[..layout.skipped]),

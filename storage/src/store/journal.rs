@@ -45,6 +45,24 @@ impl Journal {
     }
 }
 
+/// The journal's frames, from recovery until a lease table is restored from them.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveredFrames {
+    frames: Vec<Frame>,
+    was_whole: bool,
+}
+
+impl RecoveredFrames {
+    pub(crate) fn take(&mut self) -> Vec<Frame> {
+        std::mem::take(&mut self.frames)
+    }
+
+    /// Whether one of the frames has described the whole table, also after they were taken.
+    pub(crate) const fn was_whole(&self) -> bool {
+        self.was_whole
+    }
+}
+
 impl Store {
     fn journal_path(&self, generation: u64) -> PathBuf {
         self.dir.join(FILES[(generation % 2) as usize])
@@ -83,10 +101,12 @@ impl Store {
             frames_before_damage,
             ..*newest
         });
-        state.meta_dirty |= named && files.is_empty();
-        state.was_whole = files.iter().any(|(journal, _)| journal.whole_at.is_some());
+        if named && files.is_empty() {
+            state.meta.mark_dirty();
+        }
+        state.recovered.was_whole = files.iter().any(|(journal, _)| journal.whole_at.is_some());
         let frames = files.into_iter().flat_map(|(_, content)| content.frames);
-        state.recovered = frames.map(|(_, frame)| frame).collect();
+        state.recovered.frames = frames.map(|(_, frame)| frame).collect();
         Ok(())
     }
 
@@ -177,7 +197,7 @@ impl Store {
             self.begin_journal_file().await?;
         }
         let mut journal = self.state.borrow().journal.unwrap_or_default();
-        if journal.covered < frame.hwm || self.state.borrow().meta_dirty {
+        if journal.covered < frame.hwm || self.state.borrow().meta.is_dirty() {
             self.persist_meta().await?;
             journal.covered = frame.hwm;
         }

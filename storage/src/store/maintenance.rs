@@ -1,15 +1,12 @@
-//! Maintenance outside the append path: the segment list, footers, trimming, retention and closing.
+//! Maintenance outside the append path: trimming, retention and closing.
 //!
-//! Invariants: nothing here delays an append for longer than trimming an idle log takes. The segment list may lag
-//! behind the segment files, because recovery scans unlisted ones, but it is never ahead of them.
+//! Invariants: nothing here delays an append for longer than trimming an idle log takes.
 
 use super::index::{footer_at, write_footer};
 use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
-use crate::format::list::{ListEntry, SegmentList};
 use crate::format::segment::file_name;
-use crate::layout::LIST_FILE;
 use crate::limits::PAGE_BYTES;
 use crate::removal::{self, Tombstone};
 use glommio::sync::Permit;
@@ -19,106 +16,20 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 
 impl State {
-    pub(crate) fn list(&self, store: &Store) -> SegmentList {
-        let last = self.segments.len().wrapping_sub(1);
-        SegmentList {
-            owner: store.owner,
-            epoch: store.epoch,
-            entries: self
-                .segments
-                .iter()
-                .enumerate()
-                .map(|(i, s)| ListEntry {
-                    id: s.id,
-                    totals: s.totals,
-                    active: self.active && i == last,
-                    stored: self.stored_at(s),
-                })
-                .collect(),
-            marks: self.durable_marks.clone(),
-        }
+    /// The active segment and the length that a trim leaves of its file, if space is reserved beyond that.
+    fn trimmed_len(&self) -> Option<(SegmentId, u64)> {
+        let active = self.active_segment()?;
+        let len = footer_at(active.totals.len);
+        (self.preallocation.end() > len).then_some((active.id, len))
     }
 }
 
 impl Store {
-    /// Writes the list durably.
-    pub(crate) async fn persist_list(&self) -> Result<(), StorageError> {
-        let Ok(_permit) = self.list_lock.acquire_permit(1).await else {
-            unreachable!("the list lock is never closed");
-        };
-        let bytes = self.state.borrow().list(self).encode();
-        disk::replace_file(&self.dir.join(LIST_FILE), bytes).await
-    }
-
-    /// Writes footers and the list in the background. The caller must not hold a borrow of the state.
-    pub(crate) fn schedule_list_write(self: &Rc<Self>) {
-        {
-            let mut state = self.state.borrow_mut();
-            state.list_dirty = true;
-            state.listed_len = state.segments.last().map_or(0, |s| s.totals.len);
-            if std::mem::replace(&mut state.list_writer_running, true) {
-                return;
-            }
-        }
-        let store = self.clone();
-        glommio::spawn_local(async move {
-            while std::mem::take(&mut store.state.borrow_mut().list_dirty) {
-                store.write_footers().await;
-                if let Err(error) = store.persist_list().await {
-                    // Recovery does the work that the list would have saved.
-                    tracing::warn!(%error, "segment list not written");
-                }
-            }
-            store.state.borrow_mut().list_writer_running = false;
-            store.waiters.wake_all();
-        })
-        .detach();
-    }
-
-    /// Schedules the footer and the list entry of a newly sealed segment.
-    pub(crate) fn after_seal(self: &Rc<Self>) {
-        self.schedule_list_write();
-    }
-
-    /// Writes the footers of sealed segments whose index is complete, and frees those indexes. A later read loads the
-    /// index from the footer.
-    async fn write_footers(&self) {
-        let sealed: Vec<_> = {
-            let state = self.state.borrow();
-            let sealed = state.segments.len() - usize::from(state.active);
-            state.segments[..sealed]
-                .iter()
-                .filter(|s| !s.has_footer && s.unindexed == 0)
-                .map(|s| (s.id, s.totals.len, s.index.clone()))
-                .collect()
-        };
-        for (id, len, index) in sealed {
-            let result = match self.segment_file(id).await {
-                Ok(Some(file)) => write_footer(&file, self.ident(id).seed(), len, &index).await,
-                Ok(None) => continue,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = result {
-                tracing::warn!(%error, "footer not written");
-                continue;
-            }
-            let mut state = self.state.borrow_mut();
-            if let Some(i) = state.position_of(id) {
-                state.segments[i].has_footer = true;
-                state.segments[i].index = Vec::new();
-                state.segments[i].unindexed = len;
-            }
-        }
-    }
-
     /// Frees the space that a move reserved after its last segment.
     pub(crate) async fn trim_copied(&self) -> Result<(), StorageError> {
         let last = {
             let state = self.state.borrow();
-            let sealed = state.segments.len() - usize::from(state.active);
-            state.segments[..sealed]
-                .last()
-                .map(|s| (s.id, s.totals.len))
+            state.sealed().last().map(|s| (s.id, s.totals.len))
         };
         let Some((id, len)) = last else { return Ok(()) };
         // A small copy ends with its footer already.
@@ -157,16 +68,12 @@ impl Store {
 
     pub(crate) fn activity(&self) -> u64 {
         let state = self.state.borrow();
-        state.work.appends + state.work.reads + state.meta_generation
+        state.work.appends + state.work.reads + state.meta.generation()
     }
 
     pub(crate) fn holds_resources(&self) -> bool {
         let state = self.state.borrow();
-        let reserved = state
-            .segments
-            .last()
-            .is_some_and(|s| state.active && state.allocated > footer_at(s.totals.len));
-        reserved
+        state.trimmed_len().is_some()
             || !state.read_aheads.is_empty()
             || !state.pieces.is_empty()
             || !state.cache.is_empty()
@@ -179,26 +86,13 @@ impl Store {
             unreachable!("the writer's lock is never closed");
         };
         self.wait_for_preallocation().await;
-        let active = {
-            let state = self.state.borrow();
-            match state.segments.last() {
-                Some(s) if state.active && state.allocated > footer_at(s.totals.len) => {
-                    Some((s.id, footer_at(s.totals.len)))
-                }
-                _ => None,
-            }
-        };
+        let active = self.state.borrow().trimmed_len();
         if let Some((id, len)) = active
             && let Some(file) = self.segment_file(id).await?
         {
             file.truncate(len).await?;
             file.sync().await?;
-            let mut state = self.state.borrow_mut();
-            state.allocated = len;
-            state.extents_from = len;
-            state.reserve_after = 0;
-            state.cut_fill(len);
-            state.segment_groups = 0;
+            self.state.borrow_mut().restart_space(len);
         }
         let mut state = self.state.borrow_mut();
         state.read_aheads.clear();
@@ -244,7 +138,7 @@ impl Store {
         if !self.state.borrow().segments.is_empty() {
             self.persist_list().await?;
         }
-        if self.state.borrow().durable.0 > 0 || self.state.borrow().meta_generation > 0 {
+        if self.state.borrow().meta.durable().0 > 0 || self.state.borrow().meta.generation() > 0 {
             self.persist_meta().await?;
             *self.meta_file.borrow_mut() = None;
         }
@@ -292,13 +186,6 @@ impl Store {
         }
     }
 
-    pub(crate) async fn until_list_written(self: &Rc<Self>) {
-        super::wait::WaitUntil::new(self.clone(), |store: &Store| {
-            !store.state.borrow().list_writer_running
-        })
-        .await;
-    }
-
     pub(super) async fn lock_retention(&self) -> Permit<'_> {
         let Ok(permit) = self.retention_lock.acquire_permit(1).await else {
             unreachable!("the locks of a log are never closed");
@@ -319,20 +206,22 @@ impl Store {
         let (gone, records) = {
             let mut state = self.state.borrow_mut();
             let floor = state.pinned_from().min(below);
-            let sealed = state.segments.len() - usize::from(state.active);
+            let sealed = state.sealed().len();
             let expired = state
                 .expiring(stored_before, max_bytes, floor)
                 .iter()
                 .take(sealed);
             let start = expired
                 .clone()
-                .fold(state.start, |start, s| start.max(s.totals.end));
-            let removed: u64 = expired.clone().map(|one| one.removed(state.start)).sum();
+                .fold(state.meta.start(), |start, s| start.max(s.totals.end));
+            let removed: u64 = expired
+                .clone()
+                .map(|one| one.removed(state.meta.start()))
+                .sum();
             let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
-            let records = (start.0 - state.start.0).saturating_sub(removed);
+            let records = (start.0 - state.meta.start().0).saturating_sub(removed);
             if !gone.is_empty() {
-                state.start = start;
-                state.frontier = state.frontier.max(start);
+                state.meta.delete_below(start);
             }
             (gone, records)
         };
@@ -369,16 +258,14 @@ impl Store {
         };
         self.wait_for_preallocation().await;
         let mut state = self.state.borrow_mut();
-        if state.active
-            && state.closed.is_none()
+        if state.closed.is_none()
             && state
-                .segments
-                .last()
+                .active_segment()
                 .is_some_and(|active| wanted(&state, active))
         {
             state.seal_active();
             drop(state);
-            self.after_seal();
+            self.schedule_list_write();
         }
     }
 
@@ -421,12 +308,11 @@ impl Store {
     ) -> Result<(), StorageError> {
         {
             let mut state = self.state.borrow_mut();
-            let last = state.segments.last().map(|s| s.id);
             assert!(
-                !(state.active && last == Some(id)),
+                state.active_segment().is_none_or(|active| active.id != id),
                 "active segment removed"
             );
-            state.start = state.start.max(start);
+            state.meta.raise_start(start);
         }
         // Save the durable end, so that offsets are not reused even if no segment remains.
         self.persist_meta().await?;

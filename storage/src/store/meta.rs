@@ -1,4 +1,4 @@
-//! Writing the two-slot meta file.
+//! What the two-slot meta file holds, and its writing.
 //!
 //! Invariants: one write runs at a time, to the slot that does not hold the newest intact generation. Appends never
 //! wait for it.
@@ -9,8 +9,140 @@ use crate::error::StorageError;
 use crate::format::meta::{FORMAT, Meta};
 use crate::layout::META_FILE;
 use crate::limits::META_SLOT_BYTES;
+use narad_core::fanout::Cursor;
+use narad_core::ids::Offset;
+use narad_core::manifest::InstallMark;
 use std::path::Path;
 use std::rc::Rc;
+
+/// The offsets and marks that the meta file saves.
+///
+/// The durable end only grows, and a fence begins at or below it. An append does not make the state dirty unless it
+/// lifts the fence, because recovery finds the durable end in the segments.
+#[derive(Debug, Default)]
+pub(crate) struct MetaState {
+    start: Offset,
+    frontier: Offset,
+    durable: Offset,
+    fence: Option<(Offset, Offset)>,
+    install: Option<InstallMark>,
+    cursors: Vec<Cursor>,
+    /// The generation of the newest slot; 0 without one.
+    generation: u64,
+    is_dirty: bool,
+}
+
+impl MetaState {
+    /// Fits a saved slot to the offsets that the recovered segments cover.
+    pub(super) fn recovered(saved: Option<&Meta>, first_base: Offset, last_end: Offset) -> Self {
+        let Some(saved) = saved else {
+            return Self {
+                start: first_base,
+                frontier: first_base,
+                durable: last_end.max(first_base),
+                ..Self::default()
+            };
+        };
+        let start = saved.start;
+        let durable = last_end.max(start).max(saved.durable_end);
+        let fence = saved
+            .fence
+            .filter(|(_, to)| durable <= *to)
+            .map(|(from, to)| (from.min(durable), to));
+        let hwm = fence.map_or(durable, |(from, _)| from);
+        Self {
+            start,
+            frontier: saved.frontier.min(hwm).max(start),
+            durable,
+            fence,
+            install: saved.install,
+            cursors: saved
+                .cursors
+                .iter()
+                .map(|one| one.truncated_to(hwm))
+                .collect(),
+            generation: saved.generation,
+            is_dirty: false,
+        }
+    }
+
+    pub(crate) const fn start(&self) -> Offset {
+        self.start
+    }
+
+    pub(crate) const fn frontier(&self) -> Offset {
+        self.frontier
+    }
+
+    pub(crate) const fn durable(&self) -> Offset {
+        self.durable
+    }
+
+    pub(super) fn hwm(&self) -> Offset {
+        self.fence.map_or(self.durable, |(from, _)| from)
+    }
+
+    pub(crate) const fn fence(&self) -> Option<(Offset, Offset)> {
+        self.fence
+    }
+
+    pub(crate) const fn install(&self) -> Option<InstallMark> {
+        self.install
+    }
+
+    pub(crate) fn cursors(&self) -> &[Cursor] {
+        &self.cursors
+    }
+
+    pub(super) const fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(crate) const fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
+    pub(super) const fn mark_dirty(&mut self) {
+        self.is_dirty = true;
+    }
+
+    /// Moves the durable end to `end`, and lifts a fence that it passes.
+    pub(crate) fn advance(&mut self, end: Offset) {
+        assert!(end >= self.durable, "the durable end went back");
+        self.durable = end;
+        if self.fence.is_some_and(|(_, to)| end > to) {
+            (self.fence, self.is_dirty) = (None, true);
+        }
+    }
+
+    /// Ignores an earlier frontier.
+    pub(crate) fn raise_frontier(&mut self, frontier: Offset) {
+        if frontier > self.frontier {
+            (self.frontier, self.is_dirty) = (frontier, true);
+        }
+    }
+
+    /// Takes back the acks from an offset on, so that a salvage includes those records. This needs no save.
+    pub(crate) fn unack_from(&mut self, from: Offset) {
+        self.frontier = self.frontier.min(from).max(self.start);
+    }
+
+    /// Ignores an earlier start. The caller saves the state before it deletes a file.
+    pub(super) fn raise_start(&mut self, start: Offset) {
+        self.start = self.start.max(start);
+    }
+
+    /// As [`Self::raise_start`], for records that may not be acked.
+    pub(super) fn delete_below(&mut self, start: Offset) {
+        self.raise_start(start);
+        self.frontier = self.frontier.max(start);
+    }
+
+    pub(crate) fn set_cursors(&mut self, cursors: Vec<Cursor>) {
+        self.is_dirty |= self.cursors != cursors;
+        self.cursors = cursors;
+    }
+}
 
 /// Opens or creates the meta file of a directory.
 pub(crate) async fn open_meta(dir: &Path) -> Result<Rc<DiskFile>, StorageError> {
@@ -45,26 +177,39 @@ impl Store {
         let file = self.open_meta_file().await?;
         let meta = {
             let mut state = self.state.borrow_mut();
-            state.meta_dirty = false;
+            state.meta.is_dirty = false;
             Meta {
                 owner: self.owner,
                 epoch: self.epoch,
-                generation: state.meta_generation + 1,
-                start: state.start,
+                generation: state.meta.generation + 1,
+                start: state.meta.start,
                 hwm: state.hwm(),
-                durable_end: state.durable,
-                frontier: state.frontier,
-                fence: state.fence,
-                install: state.install,
-                cursors: state.cursors.clone(),
+                durable_end: state.meta.durable,
+                frontier: state.meta.frontier,
+                fence: state.meta.fence,
+                install: state.meta.install,
+                cursors: state.meta.cursors.clone(),
                 has_journal: state.journal.is_some(),
             }
         };
         let result = file.write_slot(&FORMAT, &meta.encode()).await;
-        if result.is_ok() {
-            self.state.borrow_mut().meta_generation = meta.generation;
+        let mut state = self.state.borrow_mut();
+        match result {
+            Ok(()) => state.meta.generation = meta.generation,
+            Err(_) => state.meta.is_dirty = true,
         }
-        self.state.borrow_mut().meta_dirty |= result.is_err();
         result
+    }
+
+    /// Durably removes the install mark, and returns whether there was one. It stays if the write fails.
+    pub(crate) async fn remove_install_mark(&self) -> Result<bool, StorageError> {
+        let Some(old) = self.state.borrow_mut().meta.install.take() else {
+            return Ok(false);
+        };
+        let saved = self.persist_meta().await;
+        if saved.is_err() {
+            self.state.borrow_mut().meta.install = Some(old);
+        }
+        saved.map(|()| true)
     }
 }

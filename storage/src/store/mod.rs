@@ -2,7 +2,7 @@
 //!
 //! Invariants: a store runs on one executor, so state changes between two awaits are atomic. No borrow of the state is
 //! held across an await. Visible records are durable. Segments are in offset order, and only the last may be active.
-//! `durable` never exceeds the last completed sync. `next` is the offset of the next append.
+//! Each part of the state has a type that keeps its own invariants.
 
 pub(crate) mod acked;
 pub(crate) mod age;
@@ -17,11 +17,13 @@ pub(crate) mod group;
 pub(crate) mod index;
 pub(crate) mod installed;
 pub(crate) mod journal;
+mod list;
 pub(crate) mod losses;
 pub(crate) mod maintenance;
 pub(crate) mod meta;
 pub(crate) mod opening;
 mod pieces;
+mod pins;
 pub(crate) mod queued;
 pub(crate) mod read;
 pub(crate) mod read_ahead;
@@ -31,28 +33,24 @@ pub(crate) mod report;
 pub(crate) mod scanning;
 pub(crate) mod scrub;
 mod space;
+mod tail;
 pub(crate) mod wait;
 
 use crate::disk::DiskFile;
 use crate::error::AppendError;
-use crate::format::journal::Frame;
 use crate::format::list::{IndexPoint, Marks, Totals};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::OPEN_SEGMENTS;
 use crate::options::Options;
 use cache::Cache;
 use glommio::sync::Semaphore;
-use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, Offset};
-use narad_core::leases::OffsetRange;
-use narad_core::manifest::{InstallMark, SegmentId};
+use narad_core::manifest::SegmentId;
 use narad_core::retention::SizeLimit;
-use queued::QueuedAppend;
 use read_ahead::ReadAhead;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use wait::Waiters;
@@ -124,67 +122,28 @@ pub(crate) struct State {
     pub(crate) segments: Vec<Segment>,
     /// The last segment takes appends.
     pub(crate) active: bool,
-    /// Space reserved in the active segment's file.
-    pub(crate) allocated: u64,
-    /// The value of `allocated` when the segment was created, opened or trimmed.
-    pub(crate) extents_from: u64,
-    /// A background preallocation is in flight.
-    pub(crate) reserving: bool,
-    /// The value of `allocated` at which a background preallocation failed, or 0.
-    pub(crate) reserve_after: u64,
-    /// The active segment's file is written, with data or zeros, up to this position.
-    pub(crate) filled: u64,
-    /// The latest zero-fills of the active segment that adjoin each other. A write there changes no metadata.
-    pub(crate) zeroed: Range<u64>,
-    /// The error of a zero-fill, for the group that waits for its space.
-    pub(crate) fill_error: Option<crate::error::StorageError>,
-    /// The start of the zero-fill in flight.
-    pub(crate) filling: Option<u64>,
-    /// Groups written to the active segment since it was created, opened or trimmed.
-    pub(crate) segment_groups: u64,
-    /// An exponential moving average of the group size.
-    pub(crate) mean_group_bytes: u64,
-    pub(crate) trial: fill_trial::FillTrial,
-    pub(crate) next: Offset,
-    pub(crate) durable: Offset,
-    pub(crate) start: Offset,
-    pub(crate) frontier: Offset,
-    /// The recovered ranges acked above the frontier.
-    pub(crate) acked: Vec<OffsetRange>,
+    preallocation: space::Preallocation,
+    fill: fill::ZeroFill,
+    pub(crate) queue: queued::AppendQueue,
+    pub(crate) meta: meta::MetaState,
+    list_writer: list::ListWriter,
+    pub(crate) pins: pins::Pins,
+    pub(crate) tail: tail::KeptTail,
+    pub(crate) acked: acked::AckedRanges,
     pub(crate) journal: Option<journal::Journal>,
-    /// The journal's frames, from recovery until a lease table is restored from them.
-    pub(crate) recovered: Vec<Frame>,
-    /// One of those frames has described the whole table.
-    pub(crate) was_whole: bool,
-    pub(crate) cursors: Vec<Cursor>,
-    pub(crate) stored: age::StoreTimes,
-    pub(crate) fence: Option<(Offset, Offset)>,
-    pub(crate) install: Option<InstallMark>,
-    /// Marks of everything queued.
-    pub(crate) marks: Marks,
+    pub(crate) recovered: journal::RecoveredFrames,
+    stored: age::StoreTimes,
     /// Marks of everything durable.
     pub(crate) durable_marks: Marks,
-    pub(crate) queue: VecDeque<QueuedAppend>,
-    pub(crate) queue_bytes: usize,
-    pub(crate) writer_running: bool,
     pub(crate) closed: Option<String>,
-    pub(crate) cache: Cache,
-    /// The last groups as they are on the disk, while a move wants them.
-    pub(crate) tail: Option<narad_core::moves::tail::BufferedLogTail>,
-    pub(crate) keeps_tail: bool,
-    pub(crate) read_aheads: Vec<ReadAhead>,
-    pub(crate) pieces: pieces::Pieces,
+    cache: Cache,
+    read_aheads: Vec<ReadAhead>,
+    pieces: pieces::Pieces,
     /// The losses of compacted segments in which a read has met damage; `None` if they could not be counted.
-    pub(crate) losses: BTreeMap<SegmentId, Option<Vec<losses::Loss>>>,
+    losses: BTreeMap<SegmentId, Option<Vec<losses::Loss>>>,
     /// The retention by size, for which segments are kept short.
     pub(crate) size_limit: Option<SizeLimit>,
-    pub(crate) meta_generation: u64,
-    pub(crate) meta_dirty: bool,
-    pub(crate) listed_len: u64,
-    pub(crate) list_writer_running: bool,
-    pub(crate) list_dirty: bool,
-    pub(crate) pins: BTreeMap<Offset, usize>,
-    pub(crate) work: LogStats,
+    work: LogStats,
 }
 
 /// One open log: the common base of a partition's `Log` and of a `Wal`.
@@ -226,54 +185,40 @@ impl State {
         Self {
             segments: Vec::new(),
             active: false,
-            allocated: 0,
-            extents_from: 0,
-            reserving: false,
-            reserve_after: 0,
-            filled: 0,
-            zeroed: 0..0,
-            fill_error: None,
-            filling: None,
-            segment_groups: 0,
-            mean_group_bytes: 0,
-            trial: Default::default(),
-            next: Offset(0),
-            durable: Offset(0),
-            start: Offset(0),
-            frontier: Offset(0),
-            acked: Vec::new(),
+            preallocation: Default::default(),
+            fill: Default::default(),
+            queue: Default::default(),
+            meta: Default::default(),
+            list_writer: Default::default(),
+            pins: Default::default(),
+            tail: Default::default(),
+            acked: Default::default(),
             journal: None,
-            recovered: Vec::new(),
-            was_whole: false,
-            cursors: Vec::new(),
+            recovered: Default::default(),
             stored: BTreeMap::new(),
-            fence: None,
-            install: None,
-            marks: Marks::new(),
             durable_marks: Marks::new(),
-            queue: VecDeque::new(),
-            queue_bytes: 0,
-            writer_running: false,
             closed: None,
             cache: Cache::new(cache_bytes),
-            tail: None,
-            keeps_tail: false,
             read_aheads: Vec::new(),
             pieces: Default::default(),
             losses: BTreeMap::new(),
             size_limit: None,
-            meta_generation: 0,
-            meta_dirty: false,
-            listed_len: 0,
-            list_writer_running: false,
-            list_dirty: false,
-            pins: BTreeMap::new(),
             work: LogStats::default(),
         }
     }
 
     pub(crate) fn hwm(&self) -> Offset {
-        self.fence.map_or(self.durable, |(from, _)| from)
+        self.meta.hwm()
+    }
+
+    /// The segments that take no more appends.
+    pub(crate) fn sealed(&self) -> &[Segment] {
+        &self.segments[..self.segments.len() - usize::from(self.active)]
+    }
+
+    /// The segment that takes appends.
+    pub(crate) fn active_segment(&self) -> Option<&Segment> {
+        self.segments.last().filter(|_| self.active)
     }
 
     /// The size beyond which the active segment does not grow.
@@ -287,19 +232,8 @@ impl State {
     /// The first offset that is pinned or not visible.
     pub(crate) fn pinned_from(&self) -> Offset {
         self.pins
-            .keys()
-            .next()
-            .map_or(self.hwm(), |pin| self.hwm().min(*pin))
-    }
-
-    /// Moves the durable end to `end`, and lifts a fence that it passes.
-    pub(crate) fn advance(&mut self, end: Offset) {
-        assert!(end >= self.durable, "the durable end went back");
-        self.durable = end;
-        if self.fence.is_some_and(|(_, to)| end > to) {
-            self.fence = None;
-            self.meta_dirty = true;
-        }
+            .first()
+            .map_or(self.hwm(), |pin| self.hwm().min(pin))
     }
 
     pub(crate) fn position_of(&self, id: SegmentId) -> Option<usize> {
@@ -317,8 +251,8 @@ impl State {
 
     /// Keeps the number of open files of sealed segments bounded; `keep` stays open.
     pub(crate) fn close_others(&mut self, keep: SegmentId) {
-        let sealed = self.segments.len() - usize::from(self.active);
-        let open = self.segments[..sealed].iter().filter(|s| s.file.is_some());
+        let sealed = self.sealed().len();
+        let open = self.sealed().iter().filter(|s| s.file.is_some());
         let mut surplus = open.count().saturating_sub(OPEN_SEGMENTS);
         for segment in &mut self.segments[..sealed] {
             if surplus == 0 {
@@ -382,7 +316,7 @@ impl Store {
             records: sum(|s| s.totals.records),
             missing: sum(|s| s.totals.missing),
             segments: state.segments.len(),
-            sealed: state.segments.len() - usize::from(state.active),
+            sealed: state.sealed().len(),
             ..state.work
         }
     }

@@ -2,8 +2,9 @@
 //!
 //! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is reported like damage.
 
-use super::append::{push_point, raise_mark};
+use super::append::push_point;
 use super::index::footer_at;
+use super::queued::raise_mark;
 use super::report::{Cut, Damage, RecoveryReport};
 use super::scanning::scan_file;
 use super::{Segment, repair};

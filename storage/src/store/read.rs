@@ -121,7 +121,7 @@ impl Store {
         let mut batch = ReadBatch::default();
         let mut limits = {
             let state = self.state.borrow();
-            batch.next = from.max(state.start);
+            batch.next = from.max(state.meta.start());
             batch.skipped = batch.next.0 - from.0;
             ReadLimits {
                 on_error,
@@ -227,7 +227,7 @@ impl Store {
             state.work.reads += 1;
             state.work.read_bytes += read as u64;
             if !reader.pieces.is_empty() {
-                let frontier = state.frontier;
+                let frontier = state.meta.frontier();
                 state
                     .pieces
                     .extend(std::mem::take(&mut reader.pieces), frontier);
@@ -251,7 +251,7 @@ impl Store {
                 .take_while(|one| one.id.base < read.to);
             let compacted = within.filter(|one| one.id.is_compacted());
             compacted
-                .map(|one| (one.id, one.totals, state.start))
+                .map(|one| (one.id, one.totals, state.meta.start()))
                 .collect()
         };
         for (id, totals, start) in compacted {
@@ -372,8 +372,8 @@ impl Store {
             let segment = state
                 .segments
                 .iter()
-                .find(|s| s.totals.end > state.start && s.totals.last_time >= time);
-            (segment.map(|s| s.id), state.start, state.hwm())
+                .find(|s| s.totals.end > state.meta.start() && s.totals.last_time >= time);
+            (segment.map(|s| s.id), state.meta.start(), state.hwm())
         };
         let Some(id) = candidate else {
             return Ok(hwm);

@@ -5,6 +5,7 @@
 //! and is cleared for good.
 
 use super::installed::InstalledCopy;
+use super::meta::MetaState;
 use super::opening::Recovery;
 use super::report::RecoveryReport;
 use super::{State, Store};
@@ -143,39 +144,21 @@ impl Store {
         let newest = meta.as_ref();
         let first_base = recovery.segments.first().map_or(Offset(0), |s| s.id.base);
         let last_end = recovery.segments.last().map_or(Offset(0), |s| s.totals.end);
-        state.start = newest.map_or(first_base, |m| m.start);
-        state.durable = last_end
-            .max(state.start)
-            .max(newest.map_or(Offset(0), |m| m.durable_end));
-        if state.durable > last_end && !recovery.segments.is_empty() && state.durable > state.start
-        {
+        state.meta = MetaState::recovered(newest, first_base, last_end);
+        let durable = state.meta.durable();
+        if durable > last_end && !recovery.segments.is_empty() && durable > state.meta.start() {
             report.note(format!(
-                "records {last_end} up to {} are missing at the end",
-                state.durable
+                "records {last_end} up to {durable} are missing at the end"
             ));
         }
-        state.next = state.durable;
-        state.fence = newest
-            .and_then(|m| m.fence)
-            .filter(|(_, to)| state.durable <= *to)
-            .map(|(from, to)| (from.min(state.durable), to));
-        let hwm = state.hwm();
-        state.frontier = newest
-            .map_or(state.start, |m| m.frontier)
-            .max(state.start)
-            .min(hwm.max(state.start));
-        let cursors = newest.iter().flat_map(|m| &m.cursors);
-        state.cursors = cursors.map(|cursor| cursor.truncated_to(hwm)).collect();
-        state.install = newest.and_then(|m| m.install);
-        state.meta_generation = newest.map_or(0, |m| m.generation);
-        state.marks = recovery.marks.clone();
         state.durable_marks = recovery.marks;
-        state.listed_len = recovery.segments.last().map_or(0, |s| s.totals.len);
+        state.restart_queue();
+        let last_len = recovery.segments.last().map_or(0, |s| s.totals.len);
+        state.list_writer.count_from(last_len);
         state.segments = recovery.segments;
         state.stored = stored;
         state.active = recovery.active;
-        state.allocated = recovery.allocated;
-        state.extents_from = recovery.allocated;
+        state.preallocation.restart(recovery.allocated);
         let relist = report.scanned_segments > 0;
         let store = Self::new(dir, owner, epoch, options, state);
         let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);

@@ -65,11 +65,7 @@ impl Store {
         self: &Rc<Self>,
         bytes_per_s: u64,
     ) -> Result<ScrubReport, StorageError> {
-        let sealed: Vec<SegmentId> = {
-            let state = self.state.borrow();
-            let count = state.segments.len() - usize::from(state.active);
-            state.segments[..count].iter().map(|s| s.id).collect()
-        };
+        let sealed: Vec<_> = self.state.borrow().sealed().iter().map(|s| s.id).collect();
         let mut report = self
             .scrub_segments(&sealed, bytes_per_s, OnBadBlock::Fail)
             .await?;

@@ -10,7 +10,73 @@ use super::{State, Store};
 use crate::disk::{self, DiskFile};
 use crate::error::{StorageError, is_full};
 use crate::limits::{FIRST_EXTENT_BYTES, IDLE_EXTENT_BYTES, PAGE_BYTES, SPACE_SHARE};
+use crate::options::Options;
 use std::rc::Rc;
+
+/// The space that is reserved in the active segment's file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Preallocation {
+    end: u64,
+    /// The value of `end` when the segment was created, opened or trimmed.
+    grown_from: u64,
+    is_in_flight: bool,
+    /// The value of `end` at which a background preallocation failed, or 0.
+    failed_at: u64,
+}
+
+impl Preallocation {
+    pub(super) const fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// Begins with small extents again, in a file of this length.
+    pub(super) const fn restart(&mut self, len: u64) {
+        (self.end, self.grown_from, self.failed_at) = (len, len, 0);
+    }
+
+    /// The end of the next extent. Extents double up to the maximum.
+    fn next_extent(&self, options: &Options) -> u64 {
+        let step = match self.end - self.grown_from {
+            0 => IDLE_EXTENT_BYTES,
+            grown => grown.max(FIRST_EXTENT_BYTES),
+        };
+        self.end + step.min(options.extent_bytes)
+    }
+
+    /// Claims the next range to reserve for a segment of `len` bytes, once the unused space is below half of both the
+    /// next extent and the growth so far.
+    fn claim_next(
+        &mut self,
+        len: u64,
+        segment_bytes: u64,
+        options: &Options,
+    ) -> Option<(u64, u64)> {
+        let (have, grown) = (self.end, self.end - self.grown_from);
+        let wanted = self
+            .next_extent(options)
+            .min(segment_bytes)
+            .next_multiple_of(PAGE_BYTES);
+        if self.is_in_flight
+            // Do not retry a range that failed.
+            || self.failed_at == have
+            || wanted <= have
+            || len + (wanted - have).min(grown.max(IDLE_EXTENT_BYTES)) / 2 < have
+        {
+            return None;
+        }
+        self.is_in_flight = true;
+        Some((have, wanted))
+    }
+
+    /// Ends the background preallocation of a claimed range.
+    const fn finish(&mut self, (have, wanted): (u64, u64), is_done: bool) {
+        self.is_in_flight = false;
+        match is_done {
+            true => (self.end, self.failed_at) = (wanted, 0),
+            false => self.failed_at = have,
+        }
+    }
+}
 
 impl Store {
     /// Bytes that may be taken without touching the reserve.
@@ -31,38 +97,25 @@ impl Store {
         Ok(available)
     }
 
-    /// The end of the next extent. `have` bytes are reserved, `since` of them since the segment was created, opened or
-    /// trimmed. Extents double up to the maximum.
-    fn next_extent(&self, have: u64, since: u64) -> u64 {
-        let largest = self.options.extent_bytes;
-        let step = match since {
-            0 => IDLE_EXTENT_BYTES,
-            _ => since.max(FIRST_EXTENT_BYTES),
-        };
-        have + step.min(largest)
-    }
-
     /// Makes sure that the file has space up to `end`.
     pub(crate) async fn reserve(
         self: &Rc<Self>,
         place: &GroupPosition,
         end: u64,
     ) -> Result<(), GroupError> {
-        if end <= self.state.borrow().allocated {
+        if end <= self.state.borrow().preallocation.end {
             return Ok(());
         }
         self.wait_for_reservation().await;
-        let (have, since) = {
-            let state = self.state.borrow();
-            (state.allocated, state.allocated - state.extents_from)
-        };
+        let before = self.state.borrow().preallocation;
+        let have = before.end;
         if end <= have {
             return Ok(());
         }
         let available = self.room_for(end - have).await?;
         let cap = self.state.borrow().segment_bytes(&self.options).max(end);
-        let wanted = self
-            .next_extent(have, since)
+        let wanted = before
+            .next_extent(&self.options)
             .min(have + available / SPACE_SHARE)
             .clamp(end, cap)
             .next_multiple_of(PAGE_BYTES);
@@ -83,7 +136,7 @@ impl Store {
             Err(other) => return Err(other.into()),
         }
         let mut state = self.state.borrow_mut();
-        state.allocated = reached;
+        state.preallocation.end = reached;
         state.work.extents += 1;
         Ok(())
     }
@@ -91,7 +144,7 @@ impl Store {
     /// Reserves the next extent in the background, so that no append waits for it. Only the writer calls this, after
     /// each group.
     pub(crate) fn reserve_ahead(self: &Rc<Self>, file: &Rc<DiskFile>) {
-        let Some((have, wanted)) = self.state.borrow_mut().next_reservation(self) else {
+        let Some((have, wanted)) = self.state.borrow_mut().next_reservation(&self.options) else {
             return;
         };
         let (store, file) = (self.clone(), file.clone());
@@ -104,15 +157,8 @@ impl Store {
             let done = plenty && file.allocate(wanted).await.is_ok();
             {
                 let mut state = store.state.borrow_mut();
-                state.reserving = false;
-                state.reserve_after = match done {
-                    true => 0,
-                    false => have,
-                };
-                if done {
-                    state.allocated = wanted;
-                    state.work.extents += 1;
-                }
+                state.preallocation.finish((have, wanted), done);
+                state.work.extents += u64::from(done);
             }
             store.waiters.wake_all();
         })
@@ -122,7 +168,7 @@ impl Store {
     /// Waits until no space is being reserved.
     async fn wait_for_reservation(self: &Rc<Self>) {
         WaitUntil::new(self.clone(), |store: &Store| {
-            !store.state.borrow().reserving
+            !store.state.borrow().preallocation.is_in_flight
         })
         .await;
     }
@@ -136,27 +182,15 @@ impl Store {
 }
 
 impl State {
-    /// Claims the next range to reserve, once the unused space is below half of both the next extent and the growth so
-    /// far.
-    fn next_reservation(&mut self, store: &Store) -> Option<(u64, u64)> {
-        let len = self.segments.last()?.totals.len;
-        let have = self.allocated;
-        let since = have - self.extents_from;
-        let wanted = store
-            .next_extent(have, since)
-            .min(self.segment_bytes(&store.options))
-            .next_multiple_of(PAGE_BYTES);
-        if !self.active
-            || self.reserving
-            || self.closed.is_some()
-            // Do not retry a range that failed.
-            || self.reserve_after == have
-            || wanted <= have
-            || len + (wanted - have).min(since.max(IDLE_EXTENT_BYTES)) / 2 < have
-        {
-            return None;
-        }
-        self.reserving = true;
-        Some((have, wanted))
+    /// Notes that the active segment's file was created or trimmed, and has this length.
+    pub(super) fn restart_space(&mut self, len: u64) {
+        self.preallocation.restart(len);
+        self.fill.restart(len);
+    }
+
+    fn next_reservation(&mut self, options: &Options) -> Option<(u64, u64)> {
+        let active = self.active_segment().filter(|_| self.closed.is_none())?;
+        let (len, segment_bytes) = (active.totals.len, self.segment_bytes(options));
+        self.preallocation.claim_next(len, segment_bytes, options)
     }
 }

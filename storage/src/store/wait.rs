@@ -91,8 +91,7 @@ impl Store {
     /// Waits until no append is queued or in flight.
     pub(crate) fn until_idle(self: &Rc<Self>) -> impl Future<Output = ()> + use<> {
         WaitUntil::new(self.clone(), |store: &Store| {
-            let state = store.state.borrow();
-            state.queue.is_empty() && !state.writer_running
+            store.state.borrow().queue.is_idle()
         })
     }
 }

@@ -144,7 +144,7 @@ impl Wal {
                 skipped => skipped?,
             }
         }
-        let low = store.state.borrow().frontier.0;
+        let low = store.state.borrow().meta.frontier().0;
         let wal = Self(Rc::new(Inner {
             store,
             id,
@@ -191,7 +191,7 @@ impl Wal {
     fn used_bytes(&self) -> u64 {
         let state = self.0.store.state.borrow();
         let bytes: u64 = state.segments.iter().map(|s| s.totals.len).sum();
-        bytes + state.queue_bytes as u64
+        bytes + state.queue.bytes() as u64
     }
 
     /// Whether `bytes` more still leave half of the cap and of the queue for records that have no other destination.
@@ -200,7 +200,7 @@ impl Wal {
         let state = self.0.store.state.borrow();
         state.closed.is_none()
             && self.used_bytes() + bytes <= self.0.cap_bytes / 2
-            && state.queue_bytes as u64 + bytes <= self.0.store.options.queue_bytes as u64 / 2
+            && state.queue.bytes() as u64 + bytes <= self.0.store.options.queue_bytes as u64 / 2
     }
 
     async fn append_within(
@@ -284,7 +284,7 @@ impl Wal {
     /// The sequence after the last durable entry.
     #[must_use]
     pub fn end(&self) -> WalSeq {
-        seq_of(self.0.store.state.borrow().durable.0)
+        seq_of(self.0.store.state.borrow().meta.durable().0)
     }
 
     /// Whether an entry is delivered or dropped.
@@ -296,7 +296,7 @@ impl Wal {
     /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash before that delivers
     /// them again.
     pub fn done(&self, seqs: &[WalSeq]) {
-        let durable = self.0.store.state.borrow().durable.0;
+        let durable = self.0.store.state.borrow().meta.durable().0;
         {
             let mut done = self.0.done.borrow_mut();
             for seq in seqs {
@@ -333,7 +333,7 @@ impl Wal {
     pub async fn checkpoint(&self) -> Result<(), StorageError> {
         let inner = &self.0;
         inner.persist_lost().await?;
-        if inner.store.state.borrow().meta_dirty {
+        if inner.store.state.borrow().meta.is_dirty() {
             inner.store.persist_meta().await?;
         }
         inner.seal_if_done().await;
@@ -352,7 +352,7 @@ impl Wal {
         if !over() {
             inner.persist_lost().await?;
         }
-        if !over() && inner.store.state.borrow().meta_dirty {
+        if !over() && inner.store.state.borrow().meta.is_dirty() {
             inner.store.persist_meta().await?;
         }
         if !over() {
@@ -416,8 +416,9 @@ async fn skip_sequences(store: &Store) -> Result<(), StorageError> {
     store.persist_list().await?;
     {
         let mut state = store.state.borrow_mut();
-        state.durable = state.durable.plus(QUEUE_BYTES as u64);
-        state.next = state.durable;
+        let end = state.meta.durable().plus(QUEUE_BYTES as u64);
+        state.meta.advance(end);
+        state.restart_queue();
     }
     store.persist_meta().await
 }
@@ -446,7 +447,7 @@ impl Inner {
             let next = state
                 .segments
                 .get(at)
-                .map_or(state.durable.0, |s| s.id.base.0);
+                .map_or(state.meta.durable().0, |s| s.id.base.0);
             if next <= low {
                 break;
             }
@@ -454,10 +455,7 @@ impl Inner {
         }
         let low = done.low;
         done.above.drop_below(low);
-        if state.frontier.0 < done.low {
-            state.frontier = Offset(done.low);
-            state.meta_dirty = true;
-        }
+        state.meta.raise_frontier(Offset(low));
     }
 
     fn undone(done: &DoneEntries, base: u64, end: u64) -> u64 {
@@ -475,8 +473,8 @@ impl Inner {
     fn finished_segment(&self) -> Option<SegmentId> {
         let state = self.store.state.borrow();
         let done = self.done.borrow();
-        let sealed = state.segments.len() - usize::from(state.active);
-        state.segments[..sealed]
+        state
+            .sealed()
             .iter()
             .find(|s| Self::finished(&done, s))
             .map(|s| s.id)
@@ -495,9 +493,8 @@ impl Inner {
         let mut state = self.store.state.borrow_mut();
         let done = self.done.borrow();
         let large = self.store.options.segment_bytes / 4;
-        let last = state.segments.last();
-        let over = last.is_some_and(|s| s.totals.len >= large && Self::finished(&done, s));
-        if state.active && over {
+        let active = state.active_segment();
+        if active.is_some_and(|s| s.totals.len >= large && Self::finished(&done, s)) {
             state.seal_active();
         }
     }
