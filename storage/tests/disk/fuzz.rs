@@ -9,6 +9,7 @@ mod readers;
 
 use crate::common::extras::stamped;
 use crate::common::*;
+use crate::fuzzing::{fuzz_corpus, rounds};
 use narad_core::ids::{
     Epoch, HandoffId, MoveId, Offset, Origin, PartitionIndex, TopicId, WalId, WalSeq, WallMs,
 };
@@ -18,8 +19,6 @@ use narad_storage::format::list::{IndexPoint, ListEntry, SegmentList, Totals, en
 use narad_storage::format::meta::Meta;
 use narad_storage::format::segment::{Owner, SegmentHeader};
 use narad_storage::{Batch, Record, WalEntry};
-use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -27,92 +26,9 @@ fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus")
 }
 
-fn rounds() -> u64 {
-    let set = std::env::var("NARAD_FUZZ_ROUNDS").ok();
-    set.and_then(|v| v.parse().ok()).unwrap_or(10_000)
-}
-
-/// Files of one target, in the order of their names.
-fn seeds(target: &str) -> Vec<Vec<u8>> {
-    let mut files: Vec<PathBuf> = fs::read_dir(corpus().join(target))
-        .unwrap()
-        .map(|e| e.unwrap().path())
-        .collect();
-    files.sort();
-    files.iter().map(|f| fs::read(f).unwrap()).collect()
-}
-
-/// One random change: bytes flipped, set to edge values, cut out, doubled, taken from another file.
-fn mutate(bytes: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
-    let mut at = |len: usize| rng.random_range(0..len.max(1));
-    let place = at(bytes.len());
-    match at(7) {
-        _ if bytes.is_empty() => bytes.extend_from_slice(other),
-        0 => bytes[place] ^= 1 << at(8),
-        1 => bytes[place] = at(256) as u8,
-        2 => {
-            // A number of one of the widths in use, with a value at an edge.
-            let edges = [
-                0,
-                1,
-                u64::MAX,
-                u64::MAX >> 1,
-                1 << 31,
-                0xffff_ffff,
-                0x1_0000,
-            ];
-            let value = edges[at(edges.len())].to_le_bytes();
-            let width = [1, 2, 4, 8][at(4)];
-            let place = place - place % width;
-            let end = (place + width).min(bytes.len());
-            bytes[place..end].copy_from_slice(&value[..end - place]);
-        }
-        3 => bytes.truncate(place),
-        4 => {
-            let end = place + at(bytes.len() - place);
-            bytes.drain(place..end);
-        }
-        5 => {
-            let end = (place + at(200)).min(bytes.len());
-            let again = bytes[place..end].to_vec();
-            bytes.splice(place..place, again);
-        }
-        _ => {
-            let from = at(other.len());
-            let part = &other[from..(from + at(200)).min(other.len())];
-            let end = (place + part.len()).min(bytes.len());
-            bytes[place..end].copy_from_slice(&part[..end - place]);
-        }
-    }
-    bytes.truncate(64 << 10);
-}
-
 fn fuzz(name: &str) {
     let (_, target) = readers::TARGETS.iter().find(|(n, _)| *n == name).unwrap();
-    let seeds = seeds(name);
-    assert!(seeds.len() >= 3, "the corpus of {name} is there");
-    let mut rng = StdRng::seed_from_u64(0x5eed_0000 + name.len() as u64);
-    for seed in &seeds {
-        target(seed);
-    }
-    for round in 0..rounds() {
-        let mut bytes = seeds[rng.random_range(0..seeds.len())].clone();
-        let other = &seeds[rng.random_range(0..seeds.len())];
-        for _ in 0..=rng.random_range(0..4) {
-            mutate(&mut bytes, other, &mut rng);
-        }
-        let tried = std::panic::catch_unwind(|| target(&bytes));
-        if tried.is_err() {
-            let file = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR"));
-            let (_, kept) = file.unwrap().keep().unwrap();
-            fs::write(&kept, &bytes).unwrap();
-            panic!(
-                "{name} fails in round {round}; the bytes are in {}: add them to {}",
-                kept.display(),
-                corpus().join(name).display()
-            );
-        }
-    }
+    fuzz_corpus(&corpus().join(name), rounds(10_000), *target);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 use crate::common::extras::mixed;
 use crate::common::*;
+use crate::fuzzing::rounds;
 use futures::FutureExt as _;
 use narad_core::ids::{MoveId, Offset, WalSeq};
 use narad_storage::{Log, Options, Record, Staging, Wal, WalOptions, offline};
@@ -17,11 +18,6 @@ use std::path::{Path, PathBuf};
 
 const LEN: usize = 250;
 const WRITTEN: u64 = 60;
-
-fn rounds(usual: u64) -> u64 {
-    let set = std::env::var("NARAD_FUZZ_ROUNDS").ok();
-    set.and_then(|v| v.parse().ok()).unwrap_or(usual)
-}
 
 fn small() -> Options {
     Options {

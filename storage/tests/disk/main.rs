@@ -2,6 +2,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/fuzzing.rs"]
+mod fuzzing;
 #[path = "../common/small_disk.rs"]
 mod small_disk;
 

@@ -1,14 +1,18 @@
 //! Raft directories whose bytes are wrong in random ways: a short run of the fuzz target on its corpus, and recovery of
 //! whole directories.
 //!
-//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad --lib fuzz` runs longer; `scripts/fuzz.sh` runs cargo-fuzz on the same
+//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-raft --lib fuzz` runs longer; `scripts/fuzz.sh` runs cargo-fuzz on the same
 //! function; `NARAD_WRITE_CORPUS=1` writes the seeds of the corpus again.
+
+#[path = "../../../../storage/tests/common/fuzzing.rs"]
+mod fuzzing;
 
 use super::frame::{SegmentHeader, push_frame};
 use super::frame_checks;
 use super::recover;
 use super::tests::{filled, scratch};
 use crate::runtime::GlommioRuntime;
+use fuzzing::{fuzz_corpus, mutate, rounds};
 use openraft::AsyncRuntime;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -17,46 +21,6 @@ use std::path::{Path, PathBuf};
 
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/raft")
-}
-
-fn rounds(usual: u64) -> u64 {
-    let set = std::env::var("NARAD_FUZZ_ROUNDS").ok();
-    set.and_then(|v| v.parse().ok()).unwrap_or(usual)
-}
-
-/// A number below `bound`; 0 if there is none.
-fn below(rng: &mut StdRng, bound: usize) -> usize {
-    rng.random_range(0..bound.max(1))
-}
-
-/// One random change: a bit, a byte, a number at an edge, a cut, a piece taken out or doubled.
-fn change(bytes: &mut Vec<u8>, rng: &mut StdRng) {
-    if bytes.is_empty() {
-        return;
-    }
-    let place = below(rng, bytes.len());
-    match below(rng, 6) {
-        0 => bytes[place] ^= 1 << below(rng, 8),
-        1 => bytes[place] = below(rng, 256) as u8,
-        2 => {
-            let edges = [0, 1, u64::MAX, u64::MAX >> 1, 1 << 31, 0xffff_ffff];
-            let value = edges[below(rng, edges.len())].to_le_bytes();
-            let width = [4, 8][below(rng, 2)];
-            let place = place - place % width;
-            let end = (place + width).min(bytes.len());
-            bytes[place..end].copy_from_slice(&value[..end - place]);
-        }
-        3 => bytes.truncate(place),
-        4 => {
-            let end = place + below(rng, bytes.len() - place);
-            bytes.drain(place..end);
-        }
-        _ => {
-            let end = (place + below(rng, 200)).min(bytes.len());
-            let again = bytes[place..end].to_vec();
-            bytes.splice(place..place, again);
-        }
-    }
 }
 
 fn segment_bytes(first_index: u64, groups: &[&[usize]], zeros: usize) -> Vec<u8> {
@@ -95,30 +59,7 @@ fn any_bytes_of_a_log_segment_are_read_without_harm() {
         }
         assert_eq!(fs::read(&file).ok(), Some(bytes), "{}", file.display());
     }
-    let mut files: Vec<PathBuf> = fs::read_dir(corpus())
-        .unwrap()
-        .map(|e| e.unwrap().path())
-        .collect();
-    files.sort();
-    let seeds: Vec<Vec<u8>> = files.iter().map(|f| fs::read(f).unwrap()).collect();
-    seeds.iter().for_each(|seed| frame_checks::segment(seed));
-    let rng = &mut StdRng::seed_from_u64(0x5eed_0001);
-    for round in 0..rounds(20_000) {
-        let mut bytes = seeds[below(rng, seeds.len())].clone();
-        for _ in 0..=below(rng, 4) {
-            change(&mut bytes, rng);
-        }
-        bytes.truncate(64 << 10);
-        if std::panic::catch_unwind(|| frame_checks::segment(&bytes)).is_err() {
-            let kept = std::env::temp_dir().join(format!("narad-fuzz-raft-{round}"));
-            fs::write(&kept, &bytes).unwrap();
-            let (kept, corpus) = (kept.display(), corpus());
-            panic!(
-                "round {round}: the bytes are in {kept}: add them to {}",
-                corpus.display()
-            );
-        }
-    }
+    fuzz_corpus(&corpus(), rounds(20_000), frame_checks::segment);
 }
 
 /// Recovery of a directory with harm in any of its files ends with a log or with an error, and a second one says the same.
@@ -145,9 +86,9 @@ fn a_directory_with_any_harm_is_recovered_or_refused() {
     let bad = scratch("fuzz-bad");
     for round in 0..rounds(1_500) {
         let mut changed = files.clone();
-        for _ in 0..=below(rng, 3) {
-            let n = changed.len();
-            change(&mut changed[below(rng, n)].1, rng);
+        for _ in 0..=rng.random_range(0..3) {
+            let [one, other] = [(); 2].map(|()| rng.random_range(0..files.len()));
+            mutate(&mut changed[one].1, &files[other].1, rng);
         }
         let dir = bad.path().join(round.to_string());
         fs::create_dir_all(&dir).unwrap();
