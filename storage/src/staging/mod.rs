@@ -270,7 +270,7 @@ impl Staging {
             return Err(StageError::BadBytes { segment, at, what });
         }
         for (origin, end) in marks {
-            crate::store::append::raise_mark(&mut self.marks, origin, end);
+            crate::store::queued::raise_mark(&mut self.marks, origin, end);
         }
         let result = self.start_write(i, at, bytes).await;
         self.failed |= result.is_err();

@@ -143,7 +143,7 @@ impl AppendQueue {
 }
 
 /// Raises the mark of the origin's WAL.
-pub(super) fn raise_mark(marks: &mut Marks, origin: Origin, end: Offset) {
+pub(crate) fn raise_mark(marks: &mut Marks, origin: Origin, end: Offset) {
     let mark = marks.entry(origin.wal).or_default();
     mark.0 = mark.0.max(origin.seq);
     mark.1 = mark.1.max(end);
