@@ -4,21 +4,21 @@
 //! transferred, shards close, then Raft stops); the process exits if any executor ends.
 
 mod parts;
-mod shard;
 
-pub use crate::config::ServeArgs;
+pub use narad_base::config::ServeArgs;
 
-use crate::config::{Config, ConfigErrors};
-use crate::context::PendingSalvage;
-use crate::data_dir::{self, DataDir, DataDirError};
-use crate::process::memlock::{ExecutorSetupError, MemlockBudget};
-use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, SalvageScope};
-use crate::security::TlsAndLoginState;
+use narad_base::config::{Config, ConfigErrors};
+use narad_base::context::PendingSalvage;
+use narad_base::data_dir::{self, DataDir, DataDirError};
+use narad_base::process::memlock::{ExecutorSetupError, MemlockBudget};
+use narad_base::process::{files, log, notify, panics, signals};
+use narad_base::security::TlsAndLoginState;
 use narad_wire::credentials::Credentials;
 use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Why `narad serve` failed.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +82,6 @@ impl ServeError {
 
 /// Validates the settings, and that the machine can run their executors, before anything is changed.
 fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
-    start_log();
     let mut config = Config::from_args_and_file(args)?;
     // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for partition moves.
     let memory =
@@ -109,6 +108,7 @@ fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget),
 /// # Errors
 /// The [`ServeError`] that a start would end with.
 pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
+    log::start(watch::channel(Arc::default()).1);
     let (config, ..) = prepare(args)?;
     data_dir::check_can_open(&config)?;
     Ok(config)
@@ -120,6 +120,8 @@ pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
 /// # Errors
 /// [`ServeError`]; its text says what to do.
 pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
+    let metadata = watch::Sender::new(Arc::default());
+    log::start(metadata.subscribe());
     let (config, security, memory) = prepare(args)?;
     let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
@@ -151,7 +153,8 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         shards = config.shards,
         "starting"
     );
-    let mut parts = NodeExecutors::start(config, security, &dir, listeners, memory, &events)?;
+    let mut parts =
+        NodeExecutors::start(config, security, &dir, listeners, memory, metadata, &events)?;
     drop(events);
     parts.announce_ready(when_ready);
     let ended = match received.recv() {
@@ -222,27 +225,4 @@ fn take_leave(
     }
     tracing::info!("nothing that is needed is left on this disk: the node can be switched off");
     Ok(true)
-}
-
-/// The default log filter: the Raft library logs only errors, except those of its own clean shutdown.
-const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
-
-fn start_log() {
-    use tracing_subscriber::EnvFilter;
-    // Raft's library logs every step of an election and every message that a dead peer misses. To see those, name
-    // `openraft` in `NARAD_LOG`.
-    let asked = std::env::var("NARAD_LOG").unwrap_or_default();
-    let asked = if asked.trim().is_empty() {
-        "info"
-    } else {
-        asked.trim()
-    };
-    let filter = EnvFilter::try_new(format!("{QUIET},{asked}"))
-        .unwrap_or_else(|_| EnvFilter::new(format!("{QUIET},info")));
-    // This fails only if a tracing subscriber is installed already, and that one should stay.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| crate::process::log::StderrLogWriter)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .try_init();
 }

@@ -2,12 +2,12 @@
 //!
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
-use super::error::{CliError, CliResult};
-use super::output::print_result;
-use crate::data_dir::copying::{DirectoryCopy, list_recursively};
-use crate::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
-use crate::user_input::tilde_path_parser;
+use narad_base::data_dir::copying::{DirectoryCopy, list_recursively};
+use narad_base::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
+use narad_cli::error::{CliError, CliResult};
+use narad_cli::output::print_result;
 use narad_core::ids::NodeId;
+use narad_text::user_input::tilde_path_parser;
 use serde_json::json;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -86,7 +86,7 @@ fn make_first(dir: &Path) -> CliResult {
         narad_storage::prepare_executor(dir.path())
             .await
             .map_err(super::offline::storage_to_cli_error)?;
-        crate::control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster_id())
+        narad_control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster_id())
             .await
             .map_err(super::rescue::quorum_recovery_cli_error)
     })

@@ -1,0 +1,256 @@
+//! Every call that a client can make, with its rules. RPC and HTTP only translate to these calls.
+//!
+//! An [`Api`] is a capability: every call begins with [`Api::enter`], which authorises its caller
+//! and waits for room in the memory budget.
+//! A change goes through Raft, is audited, and is answered once it is applied on this node.
+
+mod attributes;
+pub(crate) mod backup;
+mod cancel;
+mod children;
+mod cluster_commands;
+pub(crate) mod gate;
+pub(crate) mod keys;
+mod lease_holders;
+mod login;
+mod move_retry;
+pub(crate) mod moves;
+mod previews;
+mod privacy;
+mod queues;
+pub(crate) mod records;
+pub(crate) mod redrive;
+pub(crate) mod relocation;
+mod roster;
+pub(crate) mod topics;
+mod upkeep;
+pub(crate) mod users;
+
+use gate::{CallAdmissionPermit, CallLimiter, LargeResponseKind};
+use narad_base::caller::Caller;
+use narad_base::context::NodeContext;
+use narad_base::faults::{self, refusal};
+use narad_base::memory::ConnectionMemorySlot;
+use narad_base::messages::ProposeError;
+use narad_base::security::audit;
+use narad_core::access::Operation;
+use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
+use narad_core::features::Feature;
+use narad_core::ids::RaftIndex;
+use narad_core::meta::{Command, Reply};
+use narad_shard::Shard;
+use narad_shard::consumers::ConsumeRouter;
+use narad_shard::consumers::receipts::Receipts;
+use narad_shard::limits::CONNECTION_UNSENT_MAX_BYTES;
+use narad_wire::error::WireFault;
+use narad_wire::rpc::{ConnectionState, MemoryShare};
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+
+/// What all connections of one shard share.
+#[derive(Clone)]
+pub(crate) struct Frontend {
+    pub(crate) router: ConsumeRouter,
+    pub(crate) hosts: relocation::Hosts,
+}
+
+/// One caller's handle on the node. The sessions of a connection share its call and memory limits.
+#[derive(Clone)]
+pub(crate) struct Api {
+    frontend: Frontend,
+    placement: Rc<relocation::Placement>,
+    gate: CallLimiter,
+    /// Logins of the connection that failed or still run.
+    attempts: Rc<Cell<u32>>,
+    /// The connection's sessions that were sent as capabilities.
+    sessions: Rc<RefCell<Vec<Weak<Self>>>>,
+    pub(crate) receipts: Rc<Receipts>,
+    pub(crate) caller: Caller,
+    /// The connection's state: whether it is open, and its unwritten answer bytes.
+    pub(crate) connection: ConnectionState,
+    pub(crate) memory_slot: Rc<ConnectionMemorySlot>,
+}
+
+/// The permits that a call holds while it runs.
+struct CallPermits {
+    _call: CallAdmissionPermit,
+    _list: Option<CallAdmissionPermit>,
+}
+
+impl Api {
+    pub(crate) fn new(
+        frontend: Frontend,
+        caller: Caller,
+        memory_slot: Rc<ConnectionMemorySlot>,
+    ) -> Self {
+        Self {
+            frontend,
+            placement: Rc::default(),
+            gate: CallLimiter::new(),
+            attempts: Rc::default(),
+            sessions: Rc::default(),
+            receipts: Receipts::new(memory_slot.connection.clone()),
+            caller,
+            connection: memory_slot.connection.clone(),
+            memory_slot,
+        }
+    }
+
+    pub(crate) fn shard(&self) -> &Rc<Shard> {
+        &self.frontend.router.shard
+    }
+
+    pub(crate) fn ctx(&self) -> &NodeContext {
+        &self.shard().ctx
+    }
+
+    /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
+    async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
+        self.memory_slot.credit.charge_for_call();
+        let call = self.gate.acquire_call_permit().await?;
+        if self.connection.is_closing() {
+            return Err(faults::shutting_down());
+        }
+        self.authorize(operation, name).await?;
+        if operation != Operation::Greet {
+            self.admit()?;
+        }
+        faults::check_name_length(name)?;
+        // Even a small response waits if this connection has many unread ones. The user's other connections are
+        // unaffected.
+        if self.connection.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
+            drop(
+                self.connection
+                    .reserve_memory(MemoryShare::Answers, 0)
+                    .await,
+            );
+        }
+        let list = match operation {
+            Operation::Look => Some(
+                self.gate
+                    .reserve_response_memory(LargeResponseKind::List, &self.connection)
+                    .await?,
+            ),
+            // Producers wait for this call, so it does not queue behind listing requests. It is answered from memory.
+            Operation::Locate => {
+                self.connection
+                    .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
+                    .await;
+                None
+            }
+            _ => None,
+        };
+        Ok(CallPermits {
+            _call: call,
+            _list: list,
+        })
+    }
+
+    /// Ensures that the connection is charged to a memory account. Its user may have been created after it connected.
+    fn admit(&self) -> Result<(), WireFault> {
+        if self.memory_slot.is_admitted() {
+            return Ok(());
+        }
+        self.shard()
+            .memory
+            .charge_connection_to_caller(self.ctx(), &self.memory_slot, &self.caller)
+    }
+
+    /// Refuses what [`Self::enter`] will refuse, before a request's body is read.
+    pub(crate) async fn authorize_before_reading_body(
+        &self,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), WireFault> {
+        if self.caller.is_denied(self.ctx(), operation, name) {
+            self.authorize(operation, name).await?;
+        }
+        self.admit()
+    }
+
+    async fn authorize(&self, mut operation: Operation, name: &str) -> Result<(), WireFault> {
+        // The refusal is the same whether or not the topic exists.
+        if matches!(operation, Operation::Look | Operation::Locate)
+            && !name.is_empty()
+            && !self.may_see_topic(name)
+        {
+            Box::pin(self.catch_up()).await?;
+            if !self.may_see_topic(name) {
+                operation = Operation::Consume;
+            }
+        }
+        if self.caller.is_granted(self.ctx(), operation, name) {
+            return Ok(());
+        }
+        if self.caller.who.user().is_some() && self.caller.is_denied(self.ctx(), operation, name) {
+            Box::pin(self.catch_up()).await?;
+        }
+        self.caller.authorize(self.ctx(), operation, name)
+    }
+
+    /// Authorises a change again after a Raft read barrier, because the name may then belong to another creator's
+    /// topic.
+    fn may_still_change(&self, name: &str) -> Result<(), WireFault> {
+        self.caller
+            .authorize(self.ctx(), Operation::ChangeTopic, name)
+    }
+
+    /// Updates the metadata before a refusal, because the user or grant may just have been created
+    /// through another node.
+    async fn catch_up(&self) -> Result<(), WireFault> {
+        match narad_base::lookup::read_barrier_with_timeout(self.ctx()).await {
+            Err(_) if !*self.ctx().confirmed.borrow() => {
+                Err(narad_base::faults::node_starting("all users"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes an audit line for an operator command that does not go through Raft.
+    fn audit(&self, what: serde_json::Value) {
+        audit::log_event(
+            "change",
+            &self.caller.who,
+            self.caller.from,
+            what,
+            "ordered",
+        );
+    }
+
+    /// Refuses a feature that some member's release does not know.
+    async fn require(&self, feature: Feature) -> Result<(), WireFault> {
+        narad_base::lookup::require_cluster_feature(self.ctx(), feature, "this").await
+    }
+
+    /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
+    async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
+        let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
+        let what = serde_json::to_value(&command).unwrap_or_default();
+        let command = self.with_partition_quota(command);
+        let proposed = narad_base::task::spawn_detached_and_wait("a change", async move {
+            let proposed = ctx.propose_metadata_command(command).await;
+            let outcome = match &proposed {
+                Ok((_, Reply::Done { .. })) => "done",
+                Ok(_) => "refused",
+                Err(ProposeError::Unknown { .. }) => "unknown",
+                Err(_) => "unavailable",
+            };
+            audit::log_event("change", &caller.who, caller.from, what, outcome);
+            proposed
+        });
+        Ok(proposed
+            .await
+            .ok_or_else(|| faults::internal("a change", "its task ended early"))??
+            .1)
+    }
+
+    /// Proposes a Raft command, and turns a refusal into an error for the client.
+    async fn change(&self, command: Command) -> Result<RaftIndex, WireFault> {
+        self.done(self.propose(command).await?)
+    }
+
+    /// The Raft log index of a command that took effect, or its refusal as this caller may see it.
+    fn done(&self, reply: Reply) -> Result<RaftIndex, WireFault> {
+        refusal::applied_index_or_fault(reply).map_err(|fault| self.redact_refusal(fault))
+    }
+}

@@ -1,0 +1,191 @@
+//! A backup of a running node, in two steps.
+//!
+//! Records flow between logs: from WALs to partitions, to dead-letter topics and to children. So every node first saves its
+//! positions (frontiers, cursors, WAL checkpoints), and only then does any node cut its logs. A record that a saved position
+//! has passed is then inside the cut of the log that it went to.
+
+use super::Api;
+use futures::future::try_join_all;
+use narad_base::data_dir::VolatileStorageKind;
+use narad_base::data_dir::copying::DirectoryCopy;
+use narad_base::faults;
+use narad_base::messages::ShardAdminRequest;
+use narad_base::messages::{BackupLogPin, SegmentFileList};
+use narad_core::access::Operation;
+use narad_core::meta::MetaState;
+use narad_wire::client::BackupView;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// A node's backup after its first step: ack frontiers, cursors and WAL checkpoints are saved, the logs not yet.
+pub(crate) struct NodeBackupInProgress {
+    api: Api,
+    began: Arc<MetaState>,
+    parts: Cell<Option<(DirectoryCopy, Vec<BackupLogPin>)>>,
+    /// Guards that block partition moves until the caller drops the backup, after all nodes have finished.
+    holds: RefCell<Vec<Box<dyn std::any::Any>>>,
+}
+
+/// Runs blocking file work on its own thread. The work can check whether its caller still waits.
+async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce(&dyn Fn() -> bool) -> io::Result<T> + Send + 'static,
+) -> Result<T, WireFault> {
+    let failed = |error: io::Error| {
+        WireFault::new(ErrorCode::Refused, format!("no backup was made: {error}"))
+            .hint("name a new directory on a disk with room, which the node's user may write (under systemd: ReadWritePaths=)")
+    };
+    let (answer, done) = oneshot::channel();
+    std::thread::Builder::new()
+        .name("backup".into())
+        .spawn(move || {
+            narad_storage::unpin_thread();
+            let outcome = work(&|| !answer.is_closed());
+            let _ = answer.send(outcome);
+        })
+        .map_err(failed)?;
+    done.await
+        .map_err(|_| faults::shutting_down())?
+        .map_err(failed)
+}
+
+fn check_place(dir: &Path) -> io::Result<()> {
+    match VolatileStorageKind::detect(dir).filter(|danger| danger.is_unfit_for_backup()) {
+        Some(danger) => Err(io::Error::other(format!("{} is {danger}", dir.display()))),
+        None => Ok(()),
+    }
+}
+
+fn moving() -> WireFault {
+    WireFault::new(ErrorCode::Busy, "partitions of this node are moving")
+        .hint("try again when narad cluster moves shows none")
+        .retry_after_ms(500)
+}
+
+impl Api {
+    pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<NodeBackupInProgress, WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        let ctx = self.ctx();
+        if !dir.is_absolute() {
+            return Err(faults::invalid(
+                "the directory is not an absolute path",
+                "name it as on the node's machine",
+            ));
+        }
+        let settled = || {
+            let state = ctx.applied_metadata();
+            let here = state
+                .partition_counts_by_node()
+                .remove(&ctx.id)
+                .unwrap_or_default();
+            (here.inbound + here.outbound + here.ended == 0)
+                .then_some(state)
+                .ok_or_else(moving)
+        };
+        ctx.raft_read_barrier().await?;
+        settled()?;
+        let held = try_join_all(ctx.shards.iter().map(async |shard| {
+            shard
+                .send_and_await_reply(|answer| ShardAdminRequest::PinForBackup { answer })
+                .await?
+        }))
+        .await?;
+        // A move may have opened its copy session before the backup blocked moves.
+        let began = settled()?;
+        self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
+        let (from, to) = (ctx.config.data_dir.clone(), dir.join(ctx.id.as_str()));
+        let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
+        let copying = on_thread(move |_| {
+            check_place(&to)?;
+            let copying = DirectoryCopy::begin(&from, &to)?;
+            // A path with `..` after a new directory can be resolved only now that the directory exists.
+            check_place(&copying.partial)?;
+            for dir in dirs {
+                copying.copy_files_when_stable(&dir, |name| {
+                    ["meta", "acked", "segments.list", "identity"].contains(&name)
+                        || narad_storage::format::journal::FILES.contains(&name)
+                })?;
+            }
+            Ok(copying)
+        })
+        .await?;
+        Ok(NodeBackupInProgress {
+            api: self.clone(),
+            began,
+            parts: Cell::new(Some((copying, held))),
+            holds: RefCell::default(),
+        })
+    }
+}
+
+impl NodeBackupInProgress {
+    pub(crate) async fn complete(&self) -> Result<BackupView, WireFault> {
+        let _permit = self.api.enter(Operation::Order, "").await?;
+        let ctx = self.api.shard().ctx.clone();
+        let (copying, held) = self
+            .parts
+            .take()
+            .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
+        // The backed-up metadata must include every topic that got records before any node saved its positions.
+        ctx.raft_read_barrier().await?;
+        let (mut wals, mut logs, mut wal_holds) =
+            (SegmentFileList::new(), SegmentFileList::new(), Vec::new());
+        for shard in held {
+            let (answer, cut) = oneshot::channel();
+            let _ = shard.list_files.send(answer).await;
+            let [of_wals, of_logs] = cut.await.map_err(|_| faults::shutting_down())??;
+            wals.extend(of_wals);
+            logs.extend(of_logs);
+            wal_holds.push(shard.wal_guard);
+            self.holds.borrow_mut().push(Box::new(shard.list_files));
+        }
+        let began = self.began.clone();
+        on_thread(move |waits| {
+            let root = &ctx.config.data_dir;
+            copying.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
+            copying.copy_files_when_stable(root, |name| name.ends_with(".json"))?;
+            copying.copy_files_when_stable(&root.join("raft"), |name| {
+                name != "spare" && !name.ends_with(".tmp")
+            })?;
+            let now = ctx.applied_metadata();
+            let arrived = now.partitions_owned_by(&ctx.id).any(|(key, now)| {
+                began.assignment(key).map_or(now.born, |then| then.epoch) != now.epoch
+            });
+            if arrived {
+                return Err(io::Error::other(
+                    "a partition has moved here meanwhile; try again",
+                ));
+            }
+            wals.iter()
+                .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
+            drop(wal_holds);
+            logs.iter()
+                .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
+            let logs = narad_storage::offline::verify(&copying.partial)
+                .map_err(io::Error::other)?
+                .logs;
+            narad_base::data_dir::contents::save_backup_totals(&copying.partial)
+                .map_err(io::Error::other)?;
+            let danger = VolatileStorageKind::detect(&copying.partial);
+            copying.sync_and_rename()?;
+            let damaged = logs.iter().filter_map(|log| {
+                Some(format!(
+                    "{}: {}",
+                    log.path.strip_prefix(&copying.partial).ok()?.display(),
+                    log.problems.first()?
+                ))
+            });
+            Ok(BackupView {
+                records: logs.iter().map(|log| log.records).sum(),
+                bytes: logs.iter().map(|log| log.bytes).sum(),
+                damaged: damaged.collect(),
+                warning: danger
+                    .map_or_else(String::new, |danger| format!("the backup is {danger}")),
+            })
+        })
+        .await
+    }
+}

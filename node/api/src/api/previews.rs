@@ -1,0 +1,65 @@
+//! Dry runs of deleting or detaching a topic, which list the affected topics. They are refused whenever the change
+//! would be.
+
+use super::Api;
+use narad_base::faults;
+use narad_base::lookup::topic_in_local_metadata;
+use narad_core::access::Operation;
+use narad_core::ids::TopicId;
+use narad_core::meta::{MetaState, Topic};
+use narad_core::retention::Retention;
+use narad_wire::error::WireFault;
+use narad_wire::view::{TopicView, TouchView};
+
+impl Api {
+    /// The topics that [`Self::delete_topic`] would affect.
+    pub(crate) async fn preview_delete_topic(
+        &self,
+        name: &str,
+    ) -> Result<Vec<TouchView>, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        self.ctx().raft_read_barrier().await?;
+        let state = self.ctx().applied_metadata();
+        let topic = topic_in_local_metadata(&state, name)?;
+        self.may_still_change(name)?;
+        let topics = self
+            .describe_topics(&related(&state, &topic), Retention::default())
+            .await;
+        Ok(self.redact_affected_topics(TouchView::of_delete(named(&topics, name)?, &topics)))
+    }
+
+    /// The topics that [`Self::detach_child_topic`] would affect.
+    pub(crate) async fn preview_detach_child(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+    ) -> Result<Vec<TouchView>, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (parent, child) = self.find_parent_attachment(name, parent).await?;
+        let topics = self
+            .describe_topics(&[parent, child.topic], Retention::default())
+            .await;
+        Ok(self.redact_affected_topics(TouchView::of_detach(named(&topics, name)?, &topics)))
+    }
+}
+
+/// A topic, its parent, its dead-letter topic, and the topics that send dead letters to it or to its dead-letter
+/// topic.
+fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
+    let dead_letter = topic.settings.dead_letter.as_ref();
+    let is_related = |other: &Topic| {
+        let sends_to = other.settings.dead_letter.as_ref();
+        other.id == topic.id
+            || [topic.parent.as_ref(), dead_letter].contains(&Some(&other.name))
+            || sends_to.is_some_and(|to| *to == topic.name || Some(to) == dead_letter)
+    };
+    narad_shard::upkeep::describe::topics_sorted_by_name(state)
+        .filter(|other| is_related(other))
+        .map(|other| other.id)
+        .collect()
+}
+
+fn named<'a>(topics: &'a [TopicView], name: &str) -> Result<&'a TopicView, WireFault> {
+    let found = topics.iter().find(|topic| topic.name == name);
+    found.ok_or_else(|| faults::unknown_topic(name))
+}

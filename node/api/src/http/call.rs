@@ -1,0 +1,249 @@
+//! The HTTP request context that route handlers get, and helpers that read its body and headers.
+
+use super::bodies::{RequestBody, ResponseBody};
+use super::connection::HttpConnection;
+use super::limits;
+use super::query::RouteInputs;
+use super::reply::{HandlerResult, Problem, Reply};
+use crate::api::Api;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::HeaderMap;
+use hyper::body::{Body, Bytes, Incoming};
+use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
+use hyper::http::request::Parts;
+use narad_core::access::Operation;
+use narad_text::json::ignored::IgnoredNames;
+use narad_wire::error::WireFault;
+use narad_wire::rpc::{MemoryReservation, MemoryShare};
+use serde::de::DeserializeOwned;
+use std::rc::Rc;
+
+pub(super) struct HttpCall<'a> {
+    pub(super) connection: &'a HttpConnection,
+    pub(super) head: &'a Parts,
+    /// The values of the route's path parameters, such as `{topic}`.
+    pub(super) args: Vec<&'a str>,
+    /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects responses for Go Narad
+    /// clients.
+    pub(super) go: bool,
+    /// The operation for which the caller must be authorised.
+    pub(super) operation: Operation,
+    pub(super) body_unread: std::cell::Cell<bool>,
+    pub(super) ignored: IgnoredNames,
+}
+
+impl HttpCall<'_> {
+    pub(super) async fn caller_api_session(&self) -> Result<Rc<Api>, WireFault> {
+        self.connection
+            .api_session_for(self.head.headers.get(hyper::header::AUTHORIZATION))
+            .await
+    }
+
+    /// Reads the query and body that a handler takes, and runs it. No handler is reached in another way.
+    pub(super) async fn run<Q: DeserializeOwned, B: RequestBody, R: ResponseBody>(
+        &self,
+        body: Incoming,
+        takes: &'static RouteInputs,
+        handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
+    ) -> HandlerResult<Reply> {
+        let is_small = body
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= limits::PARAMETER_BODY_MAX_BYTES as u64);
+        let (body, parameters, _charge) = match B::MAX_BYTES {
+            Some(max_bytes) => {
+                let (body, charge) = self.read(body, max_bytes).await?;
+                (body, Bytes::new(), charge)
+            }
+            // Allow a larger body here, because the reason of a nack may be a whole traceback.
+            None if !is_small && takes.accepts_nack_reason() => {
+                let (parameters, charge) = self.read(body, limits::JSON_BODY_MAX_BYTES).await?;
+                (Bytes::new(), parameters, charge)
+            }
+            None => (
+                Bytes::new(),
+                read_parameters(body).await?,
+                MemoryReservation::default(),
+            ),
+        };
+        self.body_unread.set(false);
+        self.connection.set_client_timeout(None);
+        if !body.is_empty() || !parameters.is_empty() {
+            refuse_compressed_body(&self.head.headers)?;
+        }
+        let query = self.head.uri.query().unwrap_or_default();
+        let query = takes.parse_parameters(query, &parameters, &self.ignored)?;
+        Ok(handler(self, query, B::read(body, &takes.body)?)
+            .await?
+            .into_reply())
+    }
+
+    /// Reads the request body, once the caller is authorised for the route and the memory budget has room.
+    async fn read(
+        &self,
+        body: Incoming,
+        max_bytes: usize,
+    ) -> HandlerResult<(Bytes, MemoryReservation)> {
+        self.connection
+            .set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
+        let api = self.caller_api_session().await?;
+        match (self.operation, self.args.first()) {
+            // Only a basic permission can be checked yet: the unread body names the topic, or may ask for a dry run.
+            (Operation::CreateTopic | Operation::Order, _) => {
+                api.authorize_before_reading_body(Operation::Look, "")
+                    .await?
+            }
+            (operation, name) => {
+                api.authorize_before_reading_body(operation, name.unwrap_or(&""))
+                    .await?
+            }
+        }
+        read_body(&api, body, max_bytes).await
+    }
+
+    /// Counts a data-plane request, such as a produce or ack, in the metrics by its outcome.
+    pub(super) fn count_in_metrics<T>(
+        &self,
+        call: narad_base::metrics::Call,
+        outcome: Result<T, WireFault>,
+    ) -> HandlerResult<T> {
+        self.connection.ctx.metrics.count_call(call, &outcome);
+        Ok(outcome?)
+    }
+}
+
+/// Reads a body, once there is room for it in the memory budget.
+pub(super) async fn read_body(
+    api: &Api,
+    mut body: Incoming,
+    max_bytes: usize,
+) -> HandlerResult<(Bytes, MemoryReservation)> {
+    let bounded =
+        |bytes| narad_base::faults::check_size_limit("the length of the body", bytes, max_bytes);
+    bounded(body.size_hint().lower() as usize)?;
+    // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
+    let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
+    let mut charge = api
+        .connection
+        .reserve_memory(MemoryShare::Requests, most_bytes)
+        .await;
+    api.connection.set_incoming_request_bytes(most_bytes);
+    let read = async {
+        let mut whole = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|why| Problem::unparsable_request("the body", why))?;
+            let data = frame.into_data().unwrap_or_default();
+            bounded(whole.len() + data.len())?;
+            if whole.is_empty() && body.is_end_stream() {
+                return Ok(data);
+            }
+            // Allocate for the largest possible body: untouched memory pages cost nothing, and growing would copy.
+            whole.reserve_exact(most_bytes as usize - whole.len());
+            whole.extend_from_slice(&data);
+        }
+        HandlerResult::Ok(whole.into())
+    };
+    let read = read.await;
+    api.connection.set_incoming_request_bytes(0);
+    let whole = read?;
+    charge.resize(whole.len() as u64);
+    Ok((whole, charge))
+}
+
+/// Reads the small request body of a route that takes only parameters.
+async fn read_parameters(body: Incoming) -> HandlerResult<Bytes> {
+    if body.is_end_stream() {
+        return Ok(Bytes::new());
+    }
+    let too_large = || {
+        let hint = "this route takes only parameters; put them into the query";
+        Problem::new(413, "invalid", "the body is too large", hint)
+    };
+    if body.size_hint().lower() > limits::PARAMETER_BODY_MAX_BYTES as u64 {
+        return Err(too_large());
+    }
+    match Limited::new(body, limits::PARAMETER_BODY_MAX_BYTES)
+        .collect()
+        .await
+    {
+        Ok(whole) => Ok(whole.to_bytes()),
+        Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
+        Err(why) => Err(Problem::unparsable_request("the body", why)),
+    }
+}
+
+/// Refuses a `Content-Encoding` that names a compression, since the record would be stored without that header. Other
+/// values pass: some clients name a charset there.
+pub(super) fn refuse_compressed_body(headers: &HeaderMap) -> HandlerResult<()> {
+    const CODINGS: [&str; 10] = [
+        "gzip",
+        "deflate",
+        "br",
+        "zstd",
+        "compress",
+        "snappy",
+        "lz4",
+        "bzip2",
+        "xz",
+        "aws-chunked",
+    ];
+    for (name, key) in [
+        ("Content-Encoding", CONTENT_ENCODING),
+        ("Transfer-Encoding", TRANSFER_ENCODING),
+    ] {
+        if !headers.contains_key(key) {
+            continue;
+        }
+        for coding in joined_header_values(headers, name)
+            .split(',')
+            .map(str::trim)
+        {
+            if CODINGS.contains(&coding.trim_start_matches("x-")) {
+                return Err(Problem::new(
+                    415,
+                    "unsupported",
+                    format!("{name}: {coding} is not taken"),
+                    "send the body uncompressed; to store compressed bytes as a record, leave the header out",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// All values of a header as one list, in lower case.
+pub(super) fn joined_header_values(headers: &HeaderMap, name: &str) -> String {
+    let values: Vec<_> = headers
+        .get_all(name)
+        .iter()
+        .map(|value| String::from_utf8_lossy(value.as_bytes()))
+        .collect();
+    values.join(",").to_ascii_lowercase()
+}
+
+/// Whether a browser sent the request for a page of another origin. A page cannot forge these headers, and programs do not send them.
+/// `Sec-Fetch-Site` goes to secure origins only, but stays right behind a proxy that rewrites `Host`.
+pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
+    let marks = ["sec-fetch-site", "origin", "referer", "accept-language"];
+    if !headers.keys().any(|name| marks.contains(&name.as_str())) {
+        return false;
+    }
+    match joined_header_values(headers, "sec-fetch-site").as_str() {
+        "same-origin" => false,
+        site @ ("" | "none") => {
+            let pages = ["origin", "referer"].map(|name| joined_header_values(headers, name));
+            match pages.iter().find(|page| !page.is_empty()) {
+                Some(page) => {
+                    page.split('/').nth(2) != Some(&joined_header_values(headers, "host"))
+                }
+                // A web page can send a plain-HTTP GET, such as for an image, without naming its origin.
+                None => {
+                    site.is_empty()
+                        && joined_header_values(headers, "user-agent").starts_with("mozilla/")
+                        && headers.contains_key("accept-language")
+                }
+            }
+        }
+        _ => true,
+    }
+}

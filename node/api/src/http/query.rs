@@ -1,0 +1,310 @@
+//! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route takes no other.
+
+use super::bodies::RequestBody;
+use super::limits::QUERY_PARAMETERS_MAX;
+use super::reply::{HandlerResult, Problem};
+use super::text_repair::replace_invalid_characters;
+use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_text::json::fields::{self, skip_whitespace_and_bom};
+use narad_text::json::ignored::IgnoredNames;
+use narad_text::json::input_error::{InputError, quote_truncated};
+use narad_text::json::line::{PRINTED_RECORD_FIELDS, READ_RECORD_FIELDS};
+use narad_text::json::options::{
+    AcceptedFieldNames, ListKnownOptionsFn, is_job_outcome_name, is_no_op_value,
+};
+use narad_text::json::scalar::json_to_unquoted_text;
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::time::Duration;
+
+/// The query parameters and body fields that a route accepts.
+pub(super) struct RouteInputs {
+    pub(super) query: AcceptedFieldNames,
+    pub(super) body: AcceptedFieldNames,
+    parameters: Vec<Parameter>,
+    /// Whether the query denies unknown fields, because an ignored one could have narrowed what the route does.
+    is_strict: bool,
+}
+
+struct Parameter {
+    name: String,
+    /// Whether the parameter is a repeatable string.
+    is_list: bool,
+    /// Whether the parameter is an `Option`, so that its absence differs from every value.
+    optional: bool,
+}
+
+/// The names and values of a query or form. A name without `=` has no value.
+pub(super) fn decode_url_pairs(
+    text: &str,
+) -> impl Iterator<Item = (Cow<'_, str>, Option<Vec<u8>>)> {
+    let decode = |text: &str| match text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
+        true => percent_encoding::percent_decode_str(&text.replace('+', " ")).collect(),
+        false => text.as_bytes().to_vec(),
+    };
+    text.split('&')
+        .filter(|pair| !pair.is_empty())
+        .map(move |pair| {
+            let (name, value) = pair.split_once('=').unzip();
+            let name = match name.unwrap_or(pair) {
+                name if name.contains(['%', '+']) => {
+                    String::from_utf8_lossy(&decode(name)).into_owned().into()
+                }
+                name => name.into(),
+            };
+            (name, value.map(decode))
+        })
+}
+
+/// A time as in `500ms` or `1m30s`; absent or empty is 0.
+pub(super) fn parse_duration_ms(name: &str, text: Option<&str>) -> HandlerResult<u32> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else {
+        return Ok(0);
+    };
+    // Cache the last result: a worker sends the same wait with every call, and the parser tries many notations.
+    thread_local!(static LAST: RefCell<(String, u32)> = RefCell::default());
+    if let Some(ms) = LAST.with_borrow(|(last, ms)| (last == text).then_some(*ms)) {
+        return Ok(ms);
+    }
+    let ms = narad_text::units::parse_duration_requiring_unit(text).map_err(|why| {
+        Problem::bad_request(
+            format!("{name}: {why}"),
+            "write a time as in 500ms, 10s or 1m30s",
+        )
+    })?;
+    let ms = ms.try_into().unwrap_or(u32::MAX);
+    LAST.set((text.into(), ms));
+    Ok(ms)
+}
+
+/// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
+pub(super) fn parse_lease_ms(name: &str, text: Option<&str>) -> HandlerResult<u32> {
+    let ms = parse_duration_ms(name, text)?;
+    if u64::from(ms) <= VISIBILITY_MAX_MS {
+        return Ok(ms);
+    }
+    let most = humantime::format_duration(Duration::from_millis(VISIBILITY_MAX_MS));
+    Err(Problem::bad_request(
+        format!(
+            "{name}={} is too long",
+            quote_truncated(text.unwrap_or_default())
+        ),
+        format!("{most} is the most"),
+    ))
+}
+
+impl Parameter {
+    fn new((name, schema): (&String, &Value)) -> Self {
+        Self {
+            name: name.clone(),
+            is_list: schema["type"] == "array",
+            optional: schema["type"].is_array(),
+        }
+    }
+
+    fn read(&self, text: Option<&str>, names: &AcceptedFieldNames) -> Result<Value, InputError> {
+        let name = &self.name;
+        // Some libraries write an unset parameter without `=`.
+        let Some(text) = text.or(self.optional.then_some("")) else {
+            return Err(InputError::new(
+                format!("{name} has no value"),
+                format!("write {name}=VALUE"),
+            ));
+        };
+        match names.find_scalar_field(name) {
+            Some(scalar) => scalar.parse_text(text),
+            None if self.is_list => Ok(Value::Array(vec![text.into()])),
+            None => Ok(text.into()),
+        }
+    }
+}
+
+impl RouteInputs {
+    pub(super) fn from_handler_types<Q: JsonSchema, B: RequestBody>(
+        elsewhere: ListKnownOptionsFn,
+    ) -> Self {
+        let schema = schemars::schema_for!(Q).to_value();
+        let (mut query, mut body) = (
+            AcceptedFieldNames::from_json_schema(&schema, &[], elsewhere),
+            B::names(elsewhere),
+        );
+        if query.denies_unknown() {
+            body.deny_unknown();
+        }
+        query.add_misplaced_field_hints(&body, "the body");
+        body.add_misplaced_field_hints(&query, "the query, where it counts for the whole request");
+        let properties = schema["properties"].as_object().into_iter().flatten();
+        Self {
+            query,
+            body,
+            parameters: properties.map(Parameter::new).collect(),
+            is_strict: schema["additionalProperties"] == false,
+        }
+    }
+
+    /// Whether the route gives leases back, with a reason.
+    pub(super) fn accepts_nack_reason(&self) -> bool {
+        self.query.accepts("reason")
+    }
+
+    /// Parses the parameters from the query and `body`. `body` is empty if the route has a body type of its own.
+    pub(super) fn parse_parameters<Q: DeserializeOwned>(
+        &self,
+        query: &str,
+        body: &[u8],
+        ignored: &IgnoredNames,
+    ) -> Result<Q, InputError> {
+        let mut all = self
+            .gather(decode_url_pairs(query), ignored)
+            .map_err(|why| why.with_location("the query"))?;
+        if !body.is_empty() {
+            let given = self.of_body(body, ignored).or_else(|why| {
+                let mended = self
+                    .accepts_nack_reason()
+                    .then(|| replace_invalid_characters(body))
+                    .flatten();
+                mended.map_or(Err(why), |text| self.of_body(text.as_bytes(), ignored))
+            });
+            for (name, value) in given.map_err(|why| why.with_location("the body"))? {
+                if *all.entry(&name).or_insert(value.clone()) != value {
+                    let message = format!("the query and the body differ in {name}");
+                    return Err(InputError::new(message, "send it once"));
+                }
+            }
+        }
+        if all.get("ack").is_some_and(|handle| handle != "")
+            && let Some(name) = all.keys().find(|name| !self.query.accepts(name))
+        {
+            return Err(InputError::new(
+                format!("{} is not taken beside ack", quote_truncated(name)),
+                "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
+            ));
+        }
+        serde_json::from_value(all.into()).map_err(|why| {
+            let hint = format!("the parameters are {}", self.query.comma_separated());
+            InputError::new(why.to_string(), hint).with_location("the query")
+        })
+    }
+
+    /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.
+    fn of_body(
+        &self,
+        body: &[u8],
+        ignored: &IgnoredNames,
+    ) -> Result<Map<String, Value>, InputError> {
+        let text = skip_whitespace_and_bom(fields::body_as_utf8(body)?).trim_end();
+        if text.starts_with("--") && text.contains('\n') {
+            return Err(InputError::new(
+                "a multipart form is not taken",
+                "put the parameters into the query",
+            ));
+        }
+        if !text.starts_with(['{', '[']) || text == "[]" {
+            return self.gather(decode_url_pairs(text), ignored);
+        }
+        let Ok(Members(members)) = serde_json::from_str(text) else {
+            let hint =
+                "put the parameters into the query; acks, nacks and extends take many leases";
+            return Err(InputError::new("it is not one JSON object", hint));
+        };
+        let is_lease = self.query.accepts("receipt_handle");
+        let has = |field: &&str| members.iter().any(|(name, _)| name == field);
+        let was_read = READ_RECORD_FIELDS.iter().all(has);
+        let asked = members.into_iter().filter(|(name, value)| {
+            let is_taken = self.query.accepts(name);
+            let printed = is_lease && PRINTED_RECORD_FIELDS.contains(&name.as_str()) && !is_taken;
+            if (printed && !was_read) || (!printed && !is_taken && value.is_null()) {
+                ignored.note(name);
+            }
+            !printed && !value.is_null()
+        });
+        self.gather(
+            asked.map(|(name, value)| {
+                (name.into(), Some(json_to_unquoted_text(value).into_bytes()))
+            }),
+            ignored,
+        )
+    }
+
+    fn gather<'a>(
+        &self,
+        given: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
+        ignored: &IgnoredNames,
+    ) -> Result<Map<String, Value>, InputError> {
+        let mut all = Map::new();
+        for (count, (name, value)) in (1..).zip(given) {
+            if count > QUERY_PARAMETERS_MAX {
+                return Err(InputError::new(
+                    format!("more than {QUERY_PARAMETERS_MAX} parameters"),
+                    "send fewer",
+                ));
+            }
+            let text = value.as_deref().map(String::from_utf8_lossy);
+            let asks = || {
+                !text
+                    .as_ref()
+                    .is_some_and(|text| is_no_op_value(&name, text))
+            };
+            if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
+                let value = parameter.read(text.as_deref(), &self.query)?;
+                if let (Some(Value::Array(list)), Value::Array(more)) =
+                    (all.get_mut(&*name), &value)
+                {
+                    list.extend_from_slice(more);
+                } else if all.insert(name.into(), value).is_some() {
+                    return Err(InputError::new(
+                        format!("{} is given twice", parameter.name),
+                        "send it once",
+                    ));
+                }
+            } else if asks()
+                && let Some(refusal) = self.query.error_for_parameter(&name, text.as_deref())
+            {
+                return Err(refusal);
+            } else if self.is_strict {
+                let hint = match self.parameters.is_empty() {
+                    true => "this route takes no parameters".into(),
+                    false => format!("this route takes only {}", self.query.comma_separated()),
+                };
+                return Err(InputError::new(
+                    format!("{} is not taken", quote_truncated(&name)),
+                    hint,
+                ));
+            } else {
+                ignored.note(&name);
+                if self.query.accepts("ack") && asks() && is_job_outcome_name(&name) {
+                    // Kept until the query and the body have shown whether there is an ack.
+                    all.insert(name.into(), Value::Null);
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The members of a JSON object. A map would hide a repeated name.
+struct Members(Vec<(String, Value)>);
+
+impl<'de> serde::Deserialize<'de> for Members {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'de> serde::de::Visitor<'de> for Members {
+    type Value = Self;
+
+    fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("a JSON object")
+    }
+
+    fn visit_map<A: serde::de::MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(member) = map.next_entry()? {
+            self.0.push(member);
+        }
+        Ok(self)
+    }
+}

@@ -1,0 +1,84 @@
+//! The client interface: which handler answers which method.
+
+use super::peer::PeerServer;
+use super::{children, cluster, queues, records, topics, upkeep, users};
+use crate::api::Api;
+use narad_base::methods;
+use narad_base::methods::RpcResult;
+use narad_control::calls;
+use narad_schema::client_capnp::node;
+use std::rc::Rc;
+
+impl node::Server for Api {
+    async fn info(
+        self: Rc<Self>,
+        _: node::InfoParams,
+        mut results: node::InfoResults,
+    ) -> Result<(), capnp::Error> {
+        calls::fill_node_info_response(results.get(), self.ctx());
+        Ok(())
+    }
+
+    methods! { node:
+        produce [Produce] => records::produce,
+        produce_full [Produce] => records::produce_full,
+        consume [Consume] => records::consume,
+        ack [Ack] => records::ack,
+        nack [Nack] => records::nack,
+        extend [Extend] => records::extend,
+        postpone [Postpone] => records::postpone,
+        reject [Reject] => records::reject,
+        cancel [Cancel] => queues::cancel,
+        replay [Replay] => records::replay,
+        create_topic => topics::create,
+        list_topics => topics::list,
+        describe_topic => topics::describe,
+        alter_topic => topics::alter,
+        delete_topic => topics::delete,
+        preview_removal => topics::preview_removal,
+        create_child => children::create,
+        attach_child => children::attach,
+        detach_child => children::detach,
+        grow_topic => children::grow,
+        locate => topics::locate,
+        farewell => topics::farewell,
+        members => cluster::members,
+        moves => cluster::moves,
+        plan => cluster::plan,
+        move_to => cluster::move_to,
+        cancel_move => cluster::cancel_move,
+        decommission => cluster::decommission,
+        throttle => cluster::throttle,
+        pause_rebalance => cluster::pause,
+        forget => cluster::forget,
+        confirm_clock => cluster::confirm_clock,
+        peer => peer,
+        login => users::login,
+        list_users => users::list,
+        add_user => users::add,
+        change_grants => users::change_grants,
+        set_secret => users::set_secret,
+        set_access_key => users::set_access_key,
+        set_quota => users::set_quota,
+        delete_user => users::delete,
+        trim_topic => upkeep::trim,
+        purge_topic => queues::purge,
+        purge_topic_and_ids => queues::purge_with_ids,
+        pause_topic => queues::pause,
+        list_consumers => queues::consumers,
+        list_jobs => queues::jobs,
+        settle_job => queues::settle_job,
+        report => upkeep::report,
+        backup => upkeep::backup,
+    }
+}
+
+async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResults) -> RpcResult {
+    let server = PeerServer::new(
+        api.shard().clone(),
+        calls::authorize_peer(api.ctx(), &api.caller, &params)?,
+        api.connection.clone(),
+    );
+    results.get().set_peer(narad_wire::rpc::new_client(server));
+    Ok(())
+}

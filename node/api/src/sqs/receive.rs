@@ -1,0 +1,167 @@
+//! The SQS action `ReceiveMessage`.
+
+use super::{Done, LeaseRecordsFn, SqsCall, attempts};
+use crate::api::records::ConsumeCallParams;
+use narad_base::clock::wall_ms;
+use narad_base::messages::{DeliveredRecord, LeaseRequest, ReplayRange, Settle};
+use narad_core::access::Operation;
+use narad_core::meta::Topic;
+use narad_shard::sleep_ms;
+use narad_sqs::answer::Answer;
+use narad_sqs::handles::Receipt;
+use narad_sqs::limits::{BATCH_MAX, VISIBILITY_S, WAIT_S};
+use narad_sqs::message::read_id;
+use narad_sqs::received::{Received, Wanted, sort_groups};
+use narad_wire::limits::READ_MAX_BYTES;
+
+/// The name under which all SQS clients appear in a topic's list of consumers.
+pub(super) const SQS_CONSUMER_NAME: &str = "SQS";
+/// Response bytes per message, in addition to its record.
+const MESSAGE_COST_BYTES: usize = 256;
+
+/// Converts an SQS visibility timeout to a lease duration. A timeout of 0 becomes the minimum of 1 ms, and the
+/// response [waits](wait_for_lease_expiry) until that lease has expired.
+pub(super) fn visibility_to_lease_ms(visibility_s: u32) -> u32 {
+    (visibility_s * 1_000).max(1)
+}
+
+pub(super) async fn wait_for_lease_expiry(lease_ms: u64) {
+    if lease_ms == 1 {
+        sleep_ms(2).await;
+    }
+}
+
+impl SqsCall<'_> {
+    pub(super) async fn receive_message(
+        &self,
+        answer: &mut Answer,
+        lease: impl LeaseRecordsFn,
+    ) -> Done {
+        let (topic, params) = (self.topic(Operation::Consume).await?, self.params());
+        let (wanted, visibility_s) = (
+            Wanted::read(params)?,
+            params.number("VisibilityTimeout", VISIBILITY_S)?,
+        );
+        let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
+        let request = ConsumeCallParams {
+            topic: topic.name.0.clone(),
+            wait_ms: wait_s
+                .or(topic.queue.as_ref().map(|queue| queue.wait_s))
+                .unwrap_or(0)
+                * 1_000,
+            consumer: SQS_CONSUMER_NAME.into(),
+            options: LeaseRequest {
+                max_records: params
+                    .number("MaxNumberOfMessages", 1..=BATCH_MAX as u32)?
+                    .unwrap_or(1) as usize,
+                max_bytes: READ_MAX_BYTES,
+                visibility_ms: visibility_s
+                    .map_or(topic.settings.visibility_ms as u32, visibility_to_lease_ms),
+                runs: true,
+                ..LeaseRequest::default()
+            },
+        };
+        let attempt =
+            read_id(params, "ReceiveRequestAttemptId")?.filter(|_| topic.settings.ordered);
+        let attempt = attempt
+            .map(|id| attempts::ReceiveAttemptKey::new(topic.id, self.api.caller.who.user(), id));
+        let visibility_ms = request.options.visibility_ms;
+        let repeated = match attempt.as_ref().and_then(attempts::find_cached_receive) {
+            Some(earlier) => Box::pin(self.repeat(&topic, earlier, visibility_ms)).await?,
+            None => None,
+        };
+        let (leased, receipt) = match repeated {
+            Some(repeated) => repeated,
+            None => {
+                if request.wait_ms == 0 {
+                    self.api.await_dispatch_to_owners(&topic).await;
+                }
+                let (id, leased) = lease(request).await?;
+                (leased, (id, wall_ms(), visibility_ms / 1_000))
+            }
+        };
+        let mut messages: Vec<_> = leased.iter().map(|one| received(one, receipt)).collect();
+        if topic.settings.ordered {
+            sort_groups(&mut messages);
+        }
+        answer.reserve(
+            leased
+                .iter()
+                .map(|one| one.record.bytes() + MESSAGE_COST_BYTES)
+                .sum(),
+        );
+        narad_sqs::received::write(answer, &messages, &topic, &wanted, &self.site);
+        if !leased.is_empty() {
+            attempt
+                .into_iter()
+                .for_each(|key| attempts::cache_receive_response(key, &leased, receipt));
+            wait_for_lease_expiry(visibility_ms.into()).await;
+        }
+        Ok(())
+    }
+
+    /// The messages of an earlier receive with the same attempt id, with their visibility timeout restarted, unless
+    /// one of them has been deleted or received again.
+    async fn repeat(
+        &self,
+        topic: &Topic,
+        earlier: attempts::CachedSqsReceive,
+        visibility_ms: u32,
+    ) -> Done<Option<(Vec<DeliveredRecord>, attempts::SharedReceiptHandleFields)>> {
+        let (name, how) = (
+            topic.name.as_str(),
+            Settle::Extend {
+                visibility_ms: visibility_ms.into(),
+            },
+        );
+        let leases = earlier.leases.iter().map(|one| one.0).collect();
+        let mut leased = Vec::new();
+        let extended = self
+            .api
+            .settle_or_extend_leases(name, how.into(), leases, false, SQS_CONSUMER_NAME)
+            .await?;
+        for ((lease, deliveries, first), extended) in earlier.leases.into_iter().zip(extended) {
+            match extended {
+                Err(fault) if fault.code == narad_wire::error::ErrorCode::StaleLease => {
+                    return Ok(None);
+                }
+                other => other?,
+            }
+            let read = self
+                .api
+                .replay(
+                    name,
+                    ReplayRange::single_record((lease.partition, lease.offset)),
+                    false,
+                )
+                .await?;
+            leased.extend(read.records.into_iter().map(|(_, record)| DeliveredRecord {
+                lease,
+                record,
+                deliveries,
+                alone: false,
+                first,
+            }));
+        }
+        Ok(Some((leased, earlier.handle_fields)))
+    }
+}
+
+fn received(
+    one: &DeliveredRecord,
+    (topic, received, visibility_s): attempts::SharedReceiptHandleFields,
+) -> Received<'_> {
+    Received {
+        record: one.record.get(),
+        receipt: Receipt {
+            topic,
+            partition: one.lease.partition,
+            offset: one.lease.offset,
+            nonce: one.lease.nonce,
+            received,
+            visibility_s,
+        },
+        deliveries: one.deliveries,
+        first_delivered: one.first,
+    }
+}

@@ -1,0 +1,71 @@
+//! The flags for a topic's settings.
+
+use narad_core::meta::Setting;
+use narad_text::units::{normalize_backoff_text, parse_ms, parse_size};
+use narad_wire::view::Settings;
+
+fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    parse_size(text)?
+        .try_into()
+        .map_err(|_| "it is too large".into())
+}
+
+/// A boolean flag: `--flag` turns the setting on, and `--flag=false` turns it off.
+fn switch(flag: clap::Arg) -> clap::Arg {
+    let flag = flag.num_args(0..=1).require_equals(true);
+    flag.default_missing_value("true")
+        .hide_possible_values(true)
+}
+
+macro_rules! parser {
+    (MS, $sent:ty) => {
+        parse_ms::<$sent>
+    };
+    (SIZE, $sent:ty) => {
+        size::<$sent>
+    };
+    (RANGE, $sent:ty) => {
+        normalize_backoff_text
+    };
+    (N, $sent:ty) => {
+        narad_text::user_input::number::parse_integer::<$sent>
+    };
+    (BOOL, $sent:ty) => {
+        clap::builder::BoolishValueParser::new()
+    };
+    ($plain:ident, $sent:ty) => {
+        clap::value_parser!($sent)
+    };
+}
+
+macro_rules! flags {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        /// Settings of a topic; 0 or none takes one back to its default.
+        #[derive(Debug, clap::Args)]
+        #[command(
+            mut_arg("ordered", switch),
+            mut_arg("delete_acked", switch),
+            mut_arg("feed_only", switch),
+            mut_arg("dedup_until_done", switch),
+            // The paused setting is meant to be changed with `topic pause`.
+            mut_arg("paused", |flag| switch(flag).hide(true)),
+            mut_arg("dedup_window_ms", |flag| flag.visible_alias("dedup-window")),
+        )]
+        pub struct TopicSettingArgs { $(
+            $(#[$doc])*
+            #[arg(long, value_name = stringify!($unit), value_parser = parser!($unit, $sent))]
+            pub $field: Option<$sent>,
+        )* }
+
+        impl TopicSettingArgs {
+            /// The topic settings given on the command line: their values, and which settings were given.
+            pub(super) fn named(self) -> (Settings, Vec<Setting>) {
+                let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
+                let mut view = Settings::default();
+                $(view.$field = self.$field.unwrap_or_default();)*
+                (view, named.into_iter().flatten().collect())
+            }
+        }
+    };
+}
+narad_core::topic_settings!(flags);
