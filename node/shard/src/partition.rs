@@ -102,6 +102,7 @@ impl Partition {
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
         if let Some(topic) = state.topics.get(&copy.key.topic) {
             leases.set_policy(topic.delivery_policy());
+            leases.set_rate(topic.rate_share(), mono_ms());
             log.set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
         }
         let partition = Rc::new(Self {
@@ -159,6 +160,9 @@ impl Partition {
         if let Some(topic) = state.topics.get(&self.key().topic) {
             self.log
                 .set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
+            self.leases
+                .borrow_mut()
+                .set_rate(topic.rate_share(), mono_ms());
             let policy = topic.delivery_policy();
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);

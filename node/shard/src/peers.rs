@@ -249,6 +249,7 @@ fn read_stat(
         frontier: Offset(stat.get_frontier()),
         bytes: stat.get_bytes(),
         segments: stat.get_segments(),
+        failures: stat.get_failures(),
         backlog: read_backlog(stat.get_backlog()?),
     };
     Ok(PartitionStat {

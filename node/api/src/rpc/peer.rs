@@ -304,6 +304,7 @@ fn write_stats(
         one.set_bytes(figures.bytes);
         narad_wire::write_fields!(one.reborrow(), stat; failure, lags[lag]);
         one.set_segments(figures.segments);
+        one.set_failures(figures.failures);
         if let Some(expiring) = figures.expiring {
             write_expiring(one.reborrow().init_expiring(), expiring);
         }

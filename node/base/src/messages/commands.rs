@@ -4,7 +4,7 @@
 
 use narad_core::consumers::{ConsumerActivity, LeaseHolderHash, TRACKED_CONSUMERS_MAX};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
-use narad_core::leases::{JobState, UnfinishedJob};
+use narad_core::leases::{FailureReason, JobState, UnfinishedJob};
 use narad_wire::view::{CancelOutcome, JobAction};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -103,6 +103,8 @@ pub struct QueueCommandOutcome {
     pub held: BTreeMap<LeaseHolderHash, ConsumerLeaseSummary>,
     /// The first matching jobs, sorted by partition and offset.
     pub jobs: Vec<(PartitionIndex, UnfinishedJob)>,
+    /// Why those of the `jobs` that have failed did so, in the same order. A node before release 0.16.0 gives none.
+    pub reasons: Vec<(RecordPosition, FailureReason)>,
     /// The state in which a cancel found its job.
     pub cancelled: Option<CancelOutcome>,
     /// Dedup ids of purged records may still be within their window.
@@ -110,6 +112,24 @@ pub struct QueueCommandOutcome {
 }
 
 impl QueueCommandOutcome {
+    /// Lists a job behind those of lower partitions and offsets.
+    pub fn add_job(
+        &mut self,
+        partition: PartitionIndex,
+        job: UnfinishedJob,
+        reason: Option<FailureReason>,
+    ) {
+        self.jobs.push((partition, job));
+        self.reasons
+            .extend(reason.map(|reason| ((partition, job.offset), reason)));
+    }
+
+    /// Why the last delivery of a listed job has failed.
+    pub fn reason(&self, place: RecordPosition) -> Option<&FailureReason> {
+        let at = self.reasons.binary_search_by_key(&place, |(of, _)| *of);
+        Some(&self.reasons[at.ok()?].1)
+    }
+
     pub fn add_consumer_lease_summary(
         &mut self,
         holder: LeaseHolderHash,
@@ -151,6 +171,9 @@ impl QueueCommandOutcome {
         self.jobs
             .sort_by_key(|(partition, job)| (*partition, job.offset));
         self.jobs.truncate(LISTED_JOBS_MAX + 1);
+        self.reasons.extend(other.reasons);
+        self.reasons.sort_by_key(|(place, _)| *place);
+        self.reasons.truncate(LISTED_JOBS_MAX + 1);
     }
 }
 

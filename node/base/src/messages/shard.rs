@@ -196,6 +196,8 @@ pub struct PartitionStat {
 pub struct PartitionCounters {
     /// The partition's unfinished records, counted by what keeps them from being delivered now.
     pub backlog: Backlog,
+    /// Nacks, rejects and expired leases since the owner opened the partition.
+    pub failures: u64,
     /// The data that the retention in the request would delete.
     pub expiring: Option<Expiring>,
     /// The partition's oldest retained offset.

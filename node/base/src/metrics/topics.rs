@@ -25,6 +25,8 @@ pub struct TopicEventCounts {
     pub dead_letters: Cell<u64>,
     pub duplicates: Cell<u64>,
     pub expired: Cell<u64>,
+    /// Nacks, rejects and expired leases.
+    pub failures: Cell<u64>,
 }
 
 /// The backlog statistics of one partition.
@@ -76,7 +78,7 @@ const GAUGES: [DepthGauge; 13] = [
     ),
     (
         "topic_blocked_records",
-        "Due records whose partition is paused, or at its limit of leases or of waiting records",
+        "Due records whose partition is paused, or at its rate, or at its limit of leases or of waiting records",
         |sum, one| sum + one.backlog.blocked,
     ),
     (
@@ -108,7 +110,7 @@ const GAUGES: [DepthGauge; 13] = [
         |most, one| most.max(one.backlog.oldest_lease_ms / 1_000),
     ),
 ];
-const COUNTERS: [(&str, &str); 5] = [
+const COUNTERS: [(&str, &str); 6] = [
     ("topic_appended_records", "Records appended"),
     ("topic_acked_records", "Records acked"),
     (
@@ -122,6 +124,10 @@ const COUNTERS: [(&str, &str); 5] = [
     (
         "topic_expired_records",
         "Unfinished records that retention has deleted",
+    ),
+    (
+        "failures",
+        "Deliveries that were nacked or rejected, or whose lease expired",
     ),
 ];
 
@@ -205,6 +211,7 @@ impl TopicMetrics {
                 &flow.dead_letters,
                 &flow.duplicates,
                 &flow.expired,
+                &flow.failures,
             ]) {
                 family.get_or_create(label).inc_by(sum.take());
             }

@@ -181,9 +181,13 @@ impl Partition {
                 continue;
             }
             bytes += record.bytes();
-            let Some(grant) = leases.grant_to_holder(request.holder, offset, now, visibility_ms)
-            else {
-                // Retention deleted the record during the read, the partition was handed over, or a key's run has ended.
+            let grant = match request.redrive {
+                true => leases.grant_for_redrive(request.holder, offset, now, visibility_ms),
+                false => leases.grant_to_holder(request.holder, offset, now, visibility_ms),
+            };
+            let Some(grant) = grant else {
+                // Retention deleted the record during the read, the partition was handed over, a key's run has
+                // ended, or the rate was lowered.
                 continue;
             };
             taken.delivered.push(DeliveredRecord {

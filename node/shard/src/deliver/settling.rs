@@ -213,8 +213,13 @@ impl Partition {
             if let (Ok(()), Some(reason)) = (result, reason) {
                 table.record_failure_reason(lease.offset, reason);
             }
-            let acked = u64::from(matches!(how, Settle::Ack | Settle::AckInTime) && result.is_ok());
-            self.signals.flow.acked.update(|sum| sum + acked);
+            match result.map(|()| how) {
+                Ok(Settle::Ack | Settle::AckInTime) => {
+                    self.signals.flow.acked.update(|sum| sum + 1)
+                }
+                Ok(Settle::Nack { .. } | Settle::Reject) => self.count_failures(1),
+                _ => {}
+            }
             result.map_err(|_| faults::stale_lease(&self.label()))
         });
         let results = settled.collect();

@@ -80,6 +80,7 @@ impl Partition {
         PartitionCounters {
             expiring,
             backlog,
+            failures: self.delivery.failures(),
             start: self.log.start(),
             hwm,
             frontier,

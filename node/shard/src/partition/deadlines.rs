@@ -1,4 +1,4 @@
-//! Timers that expire leases, announce due records and dead-letter exhausted ones at the owner, whether or not a consumer
+//! Timers that expire leases, announce due records and tokens, and dead-letter exhausted ones at the owner, whether or not a consumer
 //! polls.
 //!
 //! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or a
@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The time of the next lease expiry, due record or dead letter for each partition of a shard.
+/// The time of the next lease expiry, due record, token or dead letter for each partition of a shard.
 #[derive(Default)]
 pub struct LeaseExpiryTimers {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
@@ -93,6 +93,7 @@ impl Partition {
         let expired = self.leases.borrow_mut().expire(now);
         if expired > 0 {
             self.ctx.metrics.expired_leases.inc_by(expired as u64);
+            self.count_failures(expired as u64);
             self.on_lease_table_changed();
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariants: at most one task reads ahead, and one moves dead letters.
 
+use super::Partition;
 use super::read_failures::LogReadFailures;
 use narad_base::clock::mono_ms;
 use narad_core::ids::{Offset, WallMs};
@@ -21,6 +22,17 @@ pub(crate) struct Delivery {
     was_reviewed_in_doubt: Cell<bool>,
     first_undelivered: Cell<Option<(Offset, WallMs)>>,
     read_failures: RefCell<LogReadFailures>,
+    /// Nacks, rejects and expired leases since the partition was opened.
+    failures: Cell<u64>,
+}
+
+impl Partition {
+    /// Counts deliveries that have failed, for the partition's figures and the topic's metric.
+    pub(crate) fn count_failures(&self, count: u64) {
+        for counter in [&self.delivery.failures, &self.signals.flow.failures] {
+            counter.update(|sum| sum + count);
+        }
+    }
 }
 
 impl Delivery {
@@ -86,6 +98,10 @@ impl Delivery {
 
     pub(crate) fn forget_ready_since(&self) {
         self.first_undelivered.set(None);
+    }
+
+    pub(super) fn failures(&self) -> u64 {
+        self.failures.get()
     }
 
     pub(crate) fn read_failures(&self) -> Ref<'_, LogReadFailures> {

@@ -338,7 +338,8 @@ impl Partition {
             JobState::InFlight => Box::new(table.list_leased_jobs(within.from, now)),
             _ => Box::new(table.list_unfinished_jobs(within, state == JobState::Waiting, now)),
         };
-        let wanted = jobs.filter(|job| job.state == state).take(max);
-        into.jobs.extend(wanted.map(|job| (index, job)));
+        for job in jobs.filter(|job| job.state == state).take(max) {
+            into.add_job(index, job, table.failure_reason(job.offset));
+        }
     }
 }
