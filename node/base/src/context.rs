@@ -179,6 +179,8 @@ pub struct NodeContext {
     pub disk: u64,
     /// The data directory was a restored copy at this start.
     pub restored: bool,
+    /// Why the data directory can lose records.
+    pub disk_warning: Option<String>,
     /// The cluster that the data directory belongs to.
     pub cluster: StoredClusterId,
     /// The node's validated configuration.

@@ -13,7 +13,7 @@ pub mod private;
 pub mod restored;
 
 pub use persistence::VolatileStorageKind;
-pub use persistence::warn_unless_persistent;
+pub use persistence::{disk_warning, warn_unless_persistent};
 use power::sync_file_system;
 
 use crate::clock::wall_ms;

@@ -71,6 +71,8 @@ pub struct NodeHeartbeat {
     pub disk_free_bytes: u64,
     /// Used bytes on the sender's disk.
     pub disk_used_bytes: u64,
+    /// Why the sender's disk can lose records.
+    pub disk_warning: Option<String>,
     /// Owned partitions that cannot be opened, written or read.
     pub failed_partitions: u32,
     /// The size of each partition that the sender owns, for the rebalance planner.
@@ -186,7 +188,7 @@ pub enum ControlPlaneRequest {
     /// List the members with their roles, partition counts and removal blockers.
     Members {
         /// The response channel.
-        answer: ReplySender<Result<narad_wire::client::MembersView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::FullMembersView, WireFault>>,
     },
     /// Show the moves that the planner would start now, and what blocks others.
     Plan {

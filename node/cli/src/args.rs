@@ -28,7 +28,7 @@ pub enum ClientCommand {
     Consume(ConsumeArgs),
     /// Run a command for each record; acknowledge on exit code 0, else retry
     Work(crate::work::WorkArgs),
-    /// Print the records that wait, without leasing them or counting a delivery
+    /// Print the unfinished records that no consumer holds, without leasing them or counting a delivery
     Peek(PeekArgs),
     /// Print a topic's or a partition's records, without leases
     Replay(ReplayArgs),
@@ -108,18 +108,20 @@ pub enum TopicCommand {
         /// The topic
         name: String,
     },
-    /// Discard every record that waits, is delayed or is leased; children are left alone
+    /// Discard every unfinished record, also those in flight; children are left alone
     Purge(PurgeArgs),
     /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
     Cancel(CancelArgs),
-    /// Make one leased record, or one that waits for a retry, due now
+    /// Make one record that is in flight, or delayed for a retry, ready now
     GiveBack(RecordLocationArgs),
     /// Move one record to the dead-letter topic
     DeadLetter(RecordLocationArgs),
     /// Ack one record, even if a consumer holds it
     Discard(RecordLocationArgs),
-    /// Move the waiting records of a dead-letter topic back
+    /// Move the records of a dead-letter topic back
     Redrive(crate::redrive::RedriveArgs),
+    /// Move one record of a dead-letter topic back; narad peek --ready shows partitions and offsets
+    RedriveOne(RecordLocationArgs),
     /// Delete a topic and all its records; says first which other topics are affected
     Delete(crate::removal::TopicRemovalArgs),
 }
@@ -129,7 +131,7 @@ pub enum TopicCommand {
 pub struct TopicCreateArgs {
     /// Name of the new topic
     pub name: String,
-    /// Number of partitions (default: 3, or as its parent)
+    /// Number of partitions (default: 1 with --max-rate, else 3, or as its parent)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub partitions: Option<u32>,
     /// Topic that feeds this one
@@ -199,9 +201,12 @@ pub struct PeekArgs {
     /// Show the records that consumers hold instead, with their counts, holders and times
     #[arg(long, conflicts_with = "delayed")]
     pub in_flight: bool,
-    /// Show only the records that wait for a retry or for their time, with their counts and times
+    /// Show only the delayed records (retries and scheduled ones), with their counts, times and why they failed
     #[arg(long)]
     pub delayed: bool,
+    /// Show only the ready records, and the blocked and spent ones, with their counts and why they failed
+    #[arg(long, conflicts_with_all = ["in_flight", "delayed"])]
+    pub ready: bool,
 }
 
 /// `narad replay`.

@@ -108,7 +108,7 @@ pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
         ">lag bytes",
         ">overdue",
         ">dropped",
-        ">not due",
+        ">delayed",
     ]);
     for child in children {
         let more = if child.lag_complete { "" } else { "+" };

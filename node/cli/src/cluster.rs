@@ -10,13 +10,14 @@ use crate::error::CliResult;
 use crate::forget;
 use crate::interrupt::Interrupt;
 use crate::moves;
-use crate::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
+use crate::output::{BufferedStdout, escape_bytes, render_table, table_with_headers, wrap_text};
 use crate::plan::format_move_plan;
 use crate::screen;
 use narad_core::ids::PartitionIndex;
 use narad_text::units;
-use narad_wire::client::{MemberView, MembersView};
+use narad_wire::client::{FullMembersView, MemberView};
 use serde_json::json;
+use std::collections::BTreeMap;
 
 /// Runs one of the cluster commands.
 ///
@@ -31,7 +32,7 @@ pub async fn run_cluster_command(
     match command {
         ClusterCommand::Members(args) => {
             let look = async || {
-                let view = session.members().await?;
+                let view = session.full_members().await?;
                 Ok(if session.json {
                     serde_json::to_string(&view).expect("a view is JSON")
                 } else {
@@ -193,7 +194,7 @@ fn told(value: Option<u64>, shown: fn(u64) -> String) -> String {
     value.map_or_else(|| "-".to_owned(), shown)
 }
 
-fn members(view: &MembersView) -> String {
+fn members(view: &FullMembersView) -> String {
     let heads = [
         "node", "status", "role", ">owned", ">in/out", ">WAL", ">used", ">free", ">sh", "version",
         "address",
@@ -234,7 +235,12 @@ fn members(view: &MembersView) -> String {
             )
         })
         .collect();
-    let notes: String = view.members.iter().map(notes).collect();
+    let notes: String = view
+        .members
+        .iter()
+        .map(|one| notes(one))
+        .chain(disk_warnings(view))
+        .collect();
     let unconfirmed = if view.local {
         "\nnot confirmed: the leader could not be asked. This is what the node that answered knows; it may be old"
     } else {
@@ -253,6 +259,24 @@ fn members(view: &MembersView) -> String {
         "{}\n{held}{notes}\n{leader}{unconfirmed}",
         render_table(&rows)
     )
+}
+
+/// A note for each warning about disks, with the members that it is about.
+fn disk_warnings(view: &FullMembersView) -> impl Iterator<Item = String> {
+    let mut warned = BTreeMap::<&str, Vec<&str>>::new();
+    for member in &view.members {
+        if let Some(warning) = &member.disk_warning {
+            warned.entry(warning).or_default().push(&member.id);
+        }
+    }
+    warned.into_iter().map(|(warning, ids)| {
+        let note = format!(
+            "warning for {}: {}",
+            ids.join(", "),
+            escape_bytes(warning.as_bytes())
+        );
+        format!("\n{}", wrap_text(&note))
+    })
 }
 
 /// The notes about a member that are printed below the table.
@@ -278,6 +302,11 @@ fn notes(member: &MemberView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::client::MembersView;
+
+    fn members(view: &MembersView) -> String {
+        super::members(&view.clone().into())
+    }
 
     #[test]
     fn members_show_drain_and_what_holds() {
@@ -287,7 +316,7 @@ mod tests {
                 status: "alive".into(),
                 draining: true,
                 role: "voter".into(),
-                held: format!("MinVoters: 3 voters must stay{}", ", and so on".repeat(20)),
+                held: format!("is needed as a voter{}", ", and so on".repeat(20)),
                 addr: "127.0.0.1:7420".into(),
                 ..MemberView::default()
             }],
@@ -295,7 +324,7 @@ mod tests {
         };
         let text = members(&view);
         assert!(
-            text.contains("draining") && text.contains("MinVoters"),
+            text.contains("draining") && text.contains("as a voter"),
             "{text}"
         );
         assert!(text.contains("no leader"), "{text}");

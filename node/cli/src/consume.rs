@@ -189,7 +189,7 @@ fn report(
     eprintln!("narad: {text}");
     match remaining {
         Some(Ok(remaining)) => remaining.print_summary(),
-        Some(Err(error)) => eprintln!("narad: whether records still wait is not known: {error}"),
+        Some(Err(error)) => eprintln!("narad: whether records are left is not known: {error}"),
         None => {}
     }
 }

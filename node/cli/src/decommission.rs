@@ -38,10 +38,12 @@ pub async fn run_decommission_command(
             checked => checked?,
         };
         let limit = session.copy_limit_since().await?;
-        let estimate = estimate(&checked, &session.full_moves().await?, limit);
+        let (estimate, estimated_ms) = estimate(&checked, &session.full_moves().await?, limit);
         if args.dry_run {
             if session.json {
-                return out.write_json_line(&checked);
+                let mut plan = serde_json::json!(checked);
+                plan["estimated_ms"] = estimated_ms.into();
+                return out.write_json_line(&plan);
             }
             out.write_line(crate::plan::format_move_plan(&checked))?;
             out.write_line(estimate)?;
@@ -107,26 +109,32 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
     }
 }
 
-/// How much has to move, and how long that takes. The pace is that of the moves after `since_move_id`, which ran under
-/// the present `limit` of a node (0: none).
-fn estimate(plan: &PlanView, moves: &FullMovesView, (limit, since_move_id): (u64, u64)) -> String {
+/// How much has to move, and how long that takes, as text and in ms. The pace is that of the moves after
+/// `since_move_id`, which ran under the present `limit` of a node (0: none).
+fn estimate(
+    plan: &PlanView,
+    moves: &FullMovesView,
+    (limit, since_move_id): (u64, u64),
+) -> (String, Option<u64>) {
     let (text, (_, bytes, is_whole)) = (format_totals(plan), totals(plan));
     let all = moves.moves.iter().chain(&moves.finished);
     let comparable = all.filter(|one| one.move_id > since_move_id && one.bytes_per_s > 0);
     let mut paces: Vec<u64> = comparable.map(|one| one.bytes_per_s).collect();
     paces.sort_unstable();
     let (pace, why) = match paces.get(paces.len() / 2) {
-        _ if bytes == 0 && is_whole => return text,
+        _ if bytes == 0 && is_whole => return (text, Some(0)),
         Some(&seen) if is_whole && (limit == 0 || seen <= limit) => (seen, "of the latest moves"),
         _ if is_whole && limit > 0 => (limit, "that copies are limited to"),
-        _ => return text + "; the time that this takes is not known yet",
+        _ => return (text + "; the time that this takes is not known yet", None),
     };
     let ms = u128::from(bytes) * 1_000 / u128::from(pace);
-    format!(
+    let ms = u64::try_from(ms.max(1)).unwrap_or(u64::MAX);
+    let text = format!(
         "{text}; about {} one after the other, at the {} {why}",
-        units::format_millis(u64::try_from(ms.max(1)).unwrap_or(u64::MAX)),
+        units::format_millis(ms),
         units::format_rate(pace)
-    )
+    );
+    (text, Some(ms))
 }
 
 async fn wait(
@@ -196,7 +204,8 @@ mod tests {
         let finished = (1..).zip([0, 10, 100, 900]).map(of);
         let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
         let says = |plan: &PlanView, limit, words: &str| {
-            let text = estimate(plan, &moves, limit);
+            let (text, ms) = estimate(plan, &moves, limit);
+            assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };
         says(&plan, (0, 0), "5000 partitions to move, 1000 MiB; about 10");

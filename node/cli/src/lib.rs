@@ -43,6 +43,7 @@ pub mod screen;
 mod settings;
 mod time_left;
 pub mod topic;
+mod topic_tables;
 pub mod totals;
 mod upkeep;
 pub mod user;

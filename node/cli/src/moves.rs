@@ -8,7 +8,9 @@ use crate::args::MovesArgs;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
+use crate::output::{
+    BufferedStdout, ProgressDisplay, render_rows, render_table, table_with_headers,
+};
 use crate::screen::{self, REFRESH_INTERVAL};
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
 use narad_text::units;
@@ -33,22 +35,34 @@ pub async fn run_moves_command(
     if args.wait {
         return wait(session, args.for_seconds, interrupt, out).await;
     }
-    let show = |view: &FullMovesView| {
-        if session.json {
-            serde_json::to_string(view).expect("a view is JSON")
+    let look = async || {
+        let view = session.full_moves().await?;
+        Ok(if session.json {
+            serde_json::to_string(&view).expect("a view is JSON")
         } else if args.history {
-            history(view)
+            history(&view)
         } else {
-            overview(view)
-        }
+            overview(&view) + &throttle_note(session, &view).await
+        })
     };
     if !args.watch {
-        return out.write_line(show(&session.full_moves().await?));
+        return out.write_line(look().await?);
     }
-    screen::poll_and_redraw(session.json, interrupt, out, async || {
-        Ok(show(&session.full_moves().await?))
-    })
-    .await
+    screen::poll_and_redraw(session.json, interrupt, out, look).await
+}
+
+/// Names the throttle if it holds a running move back. The moves are shown even if it cannot be read.
+async fn throttle_note(session: &CliSession, view: &FullMovesView) -> String {
+    let is_throttled = |one: &FullMoveView| one.bottleneck == Some(Bottleneck::Throttle);
+    if !view.moves.iter().any(is_throttled) {
+        return String::new();
+    }
+    let limit = match session.copy_limit(None).await {
+        Ok((_, true)) => "is adaptive: copies yield while produce suffers".into(),
+        Ok((rate @ 1.., _)) => format!("is {} a node", units::format_rate(rate)),
+        _ => return String::new(),
+    };
+    format!("\n\nthe throttle {limit}; narad cluster throttle changes it")
 }
 
 /// Describes the corrupt data that a partition move found on its source node, if any.
@@ -69,47 +83,50 @@ fn history(view: &FullMovesView) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Formats finished moves with the duration of each freeze phase.
+/// Formats finished moves, and the parts of their freezes.
 fn history_table(view: &FullMovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended yet, as far as the nodes that run remember".to_owned();
     }
     let heads = [
         "partition",
-        "move",
-        "outcome",
-        ">took",
+        "to",
         ">freeze",
         ">settle",
         ">drain",
         ">persist",
-        ">install",
+        ">install?",
         ">flip",
         ">takeover",
+        ">other",
     ];
-    let mut rows = table_with_headers(&heads);
-    for one in &view.finished {
+    let rows = view.finished.iter().map(|one| {
         let split = &one.split;
-        // Durations are printed in ms without a unit, which the table states once.
-        let part = |us: u64| match us {
+        let parts = [
+            split.settle_us,
+            split.drain_us,
+            split.persist_us,
+            split.install_us,
+            split.flip_us,
+            split.takeover_us,
+        ];
+        let other_us = parts.into_iter().fold(one.freeze_us, u64::saturating_sub);
+        let times = [one.freeze_us].into_iter().chain(parts).chain([other_us]);
+        let mut row = vec![
+            format!("{}/{}", one.topic, one.partition),
+            one.target.clone(),
+        ];
+        row.extend(times.map(|us| match us {
             0 => "-".to_owned(),
             us => format!("{:.2}", us as f64 / 1_000.0),
-        };
-        rows.add_row(vec![
-            format!("{}/{}", one.topic, one.partition),
-            format!("{} > {}", one.source, one.target),
-            one.outcome.clone(),
-            units::format_millis(one.elapsed_ms),
-            part(one.freeze_us),
-            part(split.settle_us),
-            part(split.drain_us),
-            part(split.persist_us),
-            part(split.install_us),
-            part(split.flip_us),
-            part(split.takeover_us),
-        ]);
-    }
-    format!("freezes and their parts in ms\n{}", render_table(&rows))
+        }));
+        row
+    });
+    format!(
+        "{}\n\nfreezes and their parts in ms; other: the call that freezes, and waits between the parts\n{}",
+        finished(&view.finished),
+        render_rows(&heads, &Vec::from_iter(rows))
+    )
 }
 
 async fn wait(
@@ -428,10 +445,12 @@ mod tests {
         done.outcome = "superseded".into();
         done.freeze_us = 123_456;
         done.split.drain_us = 100_000;
-        done.split.flip_us = 23_456;
+        done.split.flip_us = 20_000;
         let view = FullMovesView::new(Vec::new(), vec![done.into()]);
         let text = history(&view);
-        assert!(text.contains("drain") && text.contains("100"), "{text}");
+        let words = Vec::from_iter(text.split_whitespace()).join(" ");
+        assert!(words.contains("3.0 GiB 200 MiB/s"), "{text}");
+        assert!(words.ends_with("123.46 - 100.00 - 20.00 - 3.46"), "{text}");
         for line in text.lines() {
             assert!(line.chars().count() <= 100, "{line}");
         }

@@ -149,6 +149,20 @@ pub fn table_with_headers(heads: &[&str]) -> Table {
     table
 }
 
+/// Renders rows under these heads. A column whose head ends in `?` is left out if no row has anything to say in it.
+pub(super) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
+    let is_idle = |cell: &str| ["", "-", "0", "?", "0+?"].contains(&cell);
+    let is_shown =
+        |at: &usize| !heads[*at].ends_with('?') || !rows.iter().all(|row| is_idle(&row[*at]));
+    let shown = Vec::from_iter((0..heads.len()).filter(is_shown));
+    let heads = Vec::from_iter(shown.iter().map(|at| heads[*at].trim_end_matches('?')));
+    let mut table = table_with_headers(&heads);
+    for row in rows {
+        table.add_row(shown.iter().map(|at| &row[*at]));
+    }
+    render_table(&table)
+}
+
 /// Renders a table as text, without trailing spaces.
 #[must_use]
 pub fn render_table(table: &Table) -> String {

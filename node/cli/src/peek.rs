@@ -1,11 +1,11 @@
-//! `narad peek`: the records that wait in a topic, partition by partition.
+//! `narad peek`: the unfinished records of a topic, partition by partition.
 //!
 //! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
 
 use crate::args::PeekArgs;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::{BufferedStdout, escape_bytes, render_table, table_with_headers};
+use crate::output::{BufferedStdout, escape_bytes, render_rows};
 use crate::queues::{lease_holder_table_cells, unreached_node_messages};
 use crate::remaining::{self, RemainingRecordCounts};
 use crate::replay::{fail_if_records_skipped, record_json};
@@ -15,7 +15,7 @@ use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::calls::ReplayRequest;
-use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery, TopicView};
+use narad_wire::client::{FullJobView, FullRecord, JobState, JobsQuery, TopicView};
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -23,13 +23,16 @@ use std::time::Instant;
 const BATCH: (u64, u32) = (1_000, 1 << 20);
 
 /// Characters of a value that a table shows.
-const SHOWN_CHARS: usize = 30;
+const VALUE_CHARS: usize = 30;
+/// Characters of a reason that a table shows, in a few lines.
+const REASON_CHARS: usize = 160;
 
 /// Runs `narad peek`.
 pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> CliResult {
-    match (args.in_flight, args.delayed) {
-        (true, _) => return jobs(session, &args, JobState::InFlight).await,
-        (_, true) => return jobs(session, &args, JobState::Delayed).await,
+    match (args.ready, args.in_flight, args.delayed) {
+        (true, ..) => return jobs(session, &args, JobState::Waiting).await,
+        (_, true, _) => return jobs(session, &args, JobState::InFlight).await,
+        (.., true) => return jobs(session, &args, JobState::Delayed).await,
         _ => {}
     }
     let began = Instant::now();
@@ -106,7 +109,7 @@ fn none_failed(topic: &TopicView, args: &PeekArgs) -> CliResult {
     Err(CliError::new("closed", message, hint))
 }
 
-/// Shows the records that are in flight or delayed.
+/// Shows the records of one state, with what their owners know of them.
 async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResult {
     let (mut next, mut records, most) = (
         Some((args.partition.unwrap_or(0), 0)),
@@ -122,7 +125,7 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
             one_partition: args.partition.is_some(),
             max_records: (most - records).min(BATCH.0) as u32,
         };
-        let page = session.jobs(&args.topic, query).await?;
+        let page = session.full_jobs(&args.topic, query).await?;
         if session.json {
             page.jobs
                 .iter()
@@ -152,7 +155,7 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
     }
 }
 
-fn job_json(job: &JobView<FullRecord>) -> serde_json::Value {
+fn job_json(job: &FullJobView<FullRecord>) -> serde_json::Value {
     let mut line = record_json(job.offset, &job.record);
     line["partition"] = job.partition.into();
     line["deliveries"] = job.deliveries.into();
@@ -160,41 +163,59 @@ fn job_json(job: &JobView<FullRecord>) -> serde_json::Value {
     line["due_in_ms"] = job.due_in_ms.into();
     line["holder"] =
         serde_json::json!({ "name": job.consumer, "user": job.user, "address": job.address });
+    if let Some(reason) = &job.reason {
+        line["reason"] = reason.as_str().into();
+    } else if job.reason_lost {
+        line["reason_kept"] = false.into();
+    }
     line
 }
 
-fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
+/// The first characters of what a user wrote, escaped for a table.
+fn excerpt(bytes: &[u8], most_chars: usize) -> String {
+    let text = escape_bytes(&bytes[..bytes.len().min(4 * most_chars + 4)]).replace('\t', " ");
+    let mut chars = text.chars();
+    let shown = String::from_iter(chars.by_ref().take(most_chars));
+    shown + chars.next().map_or("", |_| "…")
+}
+
+fn jobs_table(jobs: &[FullJobView<FullRecord>], state: JobState) -> String {
     let own: &[_] = match state {
+        JobState::Waiting => &[],
         JobState::InFlight => &[">held", ">ends in", "consumer", "user", "address"],
-        _ => &[">due in"],
+        JobState::Delayed => &[">due in"],
     };
-    let mut rows =
-        table_with_headers(&[&[">partition", ">offset", ">deliveries"], own, &["value"]].concat());
-    for job in jobs {
+    let heads = [
+        &[">partition", ">offset", ">deliveries"],
+        own,
+        &["value", "reason?"],
+    ]
+    .concat();
+    let rows = jobs.iter().map(|job| {
         let mut row = vec![
             job.partition.to_string(),
             job.offset.to_string(),
             job.deliveries.to_string(),
         ];
-        if state == JobState::InFlight {
-            row.extend([job.held_ms, job.due_in_ms].map(units::format_millis));
-            row.extend(lease_holder_table_cells([
-                &job.consumer,
-                &job.user,
-                &job.address,
-            ]));
-        } else {
-            row.push(units::format_millis(job.due_in_ms));
+        match state {
+            JobState::Waiting => {}
+            JobState::InFlight => {
+                row.extend([job.held_ms, job.due_in_ms].map(units::format_millis));
+                row.extend(lease_holder_table_cells([
+                    &job.consumer,
+                    &job.user,
+                    &job.address,
+                ]));
+            }
+            JobState::Delayed => row.push(units::format_millis(job.due_in_ms)),
         }
-        let value = &job.record.value;
-        let text = escape_bytes(&value[..value.len().min(4 * SHOWN_CHARS + 4)]).replace('\t', " ");
-        let more = if text.chars().count() > SHOWN_CHARS {
-            "…"
-        } else {
-            ""
-        };
-        row.push(text.chars().take(SHOWN_CHARS).collect::<String>() + more);
-        rows.add_row(row);
-    }
-    render_table(&rows)
+        row.push(excerpt(&job.record.value, VALUE_CHARS));
+        row.push(match &job.reason {
+            Some(reason) => excerpt(reason.as_bytes(), REASON_CHARS),
+            None if job.reason_lost => "(not kept)".into(),
+            None => String::new(),
+        });
+        row
+    });
+    render_rows(&heads, &Vec::from_iter(rows))
 }

@@ -104,7 +104,7 @@ async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) ->
         .await?;
     unreached_node_messages(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
     eprint!(
-        "narad: end {} of {name}, leased and delayed ones too? [y/N] ",
+        "narad: end {} of {name}, also those in flight or delayed? [y/N] ",
         purged_records(&view)
     );
     let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
@@ -178,7 +178,7 @@ pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) 
         .cancel_in(name, args.partition, id.as_bytes(), key)
         .await?;
     let when = match outcome {
-        CancelOutcome::Waiting => "while it waited",
+        CancelOutcome::Waiting => "while no worker ran it",
         CancelOutcome::Running => {
             "while it was running: its lease is lost, its worker is not stopped"
         }
@@ -232,7 +232,7 @@ pub(super) async fn run_settle_record_command(
         .settle_job(name, *partition, *offset, action)
         .await?;
     let is = match action {
-        JobAction::GiveBack => "is due again",
+        JobAction::GiveBack => "is ready again",
         JobAction::DeadLetter => "is in the dead-letter topic",
         JobAction::Discard => "is acked",
     };
@@ -242,6 +242,19 @@ pub(super) async fn run_settle_record_command(
         format_args!(
             "record {offset} of {name}/{partition} {is}; a worker that still runs it is not stopped"
         ),
+    )
+}
+
+pub(super) async fn run_redrive_one_command(
+    session: &CliSession,
+    args: &RecordLocationArgs,
+) -> CliResult {
+    let (name, partition, offset) = (&args.name, args.partition, args.offset);
+    let to = session.redrive_job(name, partition, offset).await?;
+    print_result(
+        session.json,
+        &json!({ "topic": name, "partition": partition, "offset": offset, "to": to }),
+        format_args!("record {offset} of {name}/{partition} went to {to}"),
     )
 }
 

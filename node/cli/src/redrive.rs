@@ -48,7 +48,7 @@ pub struct RedriveArgs {
     /// Only records with this header, as in narad.topic=orders; may be repeated, and all must match
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_filter)]
     header: Vec<(String, String)>,
-    /// Only count the records, and say what else would be affected. With a filter over delayed or exhausted records,
+    /// Only count the records, and say what else would be affected. With a filter over delayed or spent records,
     /// the count is an upper bound
     #[arg(long)]
     dry_run: bool,
@@ -322,7 +322,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
             "to": to, "waiting": waiting, "records": moved.records(), "exact": matches!(moved, Count::Exactly(_)),
             "dry_run": args.dry_run, "touches": touches, "records_by_topic": each,
         }),
-        format_args!("{moved} of {waiting} waiting records {verb} to {to}"),
+        format_args!("{moved} of {waiting} records {verb} to {to}"),
     )?;
     if args.dry_run {
         return Ok(());

@@ -96,22 +96,22 @@ impl RemainingRecordCounts {
 
     /// One message for each reason why partition owners currently withhold records from delivery.
     pub(super) fn withheld_reasons(&self) -> Vec<String> {
-        let awaited = match self.scheduled {
-            0 => "a retry".into(),
-            all if all == self.delayed => "the time that the producer gave".into(),
+        let kind = match self.scheduled {
+            0 => "retry".into(),
+            all if all == self.delayed => "scheduled".into(),
             some => format!(
-                "a retry or, {} of them, for the time that the producer gave",
+                "{} scheduled, the others for a retry",
                 units::format_count(some)
             ),
         };
         let reasons = [
             (
                 self.in_flight,
-                format!("still out with consumers, {}; the oldest lease is {} old", until(self.in_flight_for_ms), units::format_millis(self.oldest_lease_ms)),
+                format!("in flight, {}; the oldest lease is {} old", until(self.in_flight_for_ms), units::format_millis(self.oldest_lease_ms)),
             ),
             (
                 self.delayed,
-                format!("waiting for {awaited}, the last {}", until(self.delayed_for_ms)),
+                format!("delayed ({kind}), the last {}", until(self.delayed_for_ms)),
             ),
             (
                 self.blocked_by.values().fold(self.blocked, |left, named| left.saturating_sub(*named)),
@@ -119,7 +119,7 @@ impl RemainingRecordCounts {
             ),
             (
                 self.spent,
-                "exhausted, and on the way to the dead-letter topic; such records wait while that is missing, or for a retry's time"
+                "spent, and on the way to the dead-letter topic; that waits while the topic is missing, or for a retry's time"
                     .into(),
             ),
         ];
@@ -151,7 +151,7 @@ impl RemainingRecordCounts {
 
     /// The lines about a topic's remaining records that [`Self::print_summary`] prints.
     pub(super) fn summary_lines(&self) -> impl Iterator<Item = String> {
-        let ready = describe_records(self.ready, "waiting for a consumer");
+        let ready = describe_records(self.ready, "ready");
         let unreachable = named(
             &self.unreachable,
             "cannot be reached; records may wait there (narad cluster members)",

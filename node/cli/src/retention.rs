@@ -81,7 +81,7 @@ pub(super) async fn refuse_unaccepted_data_loss(
     );
     if let not_due @ 1.. = sum(|of| of.not_due) {
         loss.push_str(&format!(
-            " and {} not due yet",
+            " and {} delayed (scheduled)",
             units::format_count(not_due)
         ));
     }

@@ -1,6 +1,6 @@
 //! The flags for a topic's settings.
 
-use narad_core::meta::Setting;
+use narad_core::meta::{BadRate, Rate, Setting};
 use narad_text::units::{normalize_backoff_text, parse_ms, parse_size};
 use narad_wire::view::Settings;
 
@@ -8,6 +8,10 @@ fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     parse_size(text)?
         .try_into()
         .map_err(|_| "it is too large".into())
+}
+
+fn rate(text: &str) -> Result<String, BadRate> {
+    Rate::parse(text).map(|_| text.into())
 }
 
 /// A boolean flag: `--flag` turns the setting on, and `--flag=false` turns it off.
@@ -26,6 +30,9 @@ macro_rules! parser {
     };
     (RANGE, $sent:ty) => {
         normalize_backoff_text
+    };
+    (RATE, $sent:ty) => {
+        rate
     };
     (N, $sent:ty) => {
         narad_text::user_input::number::parse_integer::<$sent>

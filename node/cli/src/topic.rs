@@ -6,18 +6,18 @@ use crate::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers, wrap_text};
+use crate::output::{BufferedStdout, ProgressDisplay, wrap_text};
 use crate::remaining::RemainingRecordCounts;
+use crate::topic_tables::{partitions_table, spread, topics_table};
 use crate::{children, queues, removal};
-use narad_core::defaults::{DEDUP_WINDOW_MS, DEFAULT_PARTITIONS};
+use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::meta::Setting;
 use narad_core::plural::count_with_noun;
 use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use narad_text::units;
-use narad_wire::client::{JobAction, PartitionView, TopicView};
+use narad_wire::client::{FullTopicView, JobAction, PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
-use std::collections::BTreeMap;
 
 const ORDER_COST: &str =
     "by key: produce waits out a move's freeze, and fails while the key's owner is dead";
@@ -35,22 +35,7 @@ pub async fn run_topic_command(
     match command {
         TopicCommand::Create(args) => create(session, args, &mut out).await?,
         TopicCommand::List => list(session, &mut out).await?,
-        TopicCommand::Describe { name } => {
-            let topic = session.describe_topic(&name).await?;
-            if session.json {
-                out.write_json_line(&topic)?;
-            } else {
-                describe(&topic, &mut out)?;
-                let mut fed = topic.children;
-                if topic.attached && topic.parent != narad_wire::view::HIDDEN_TOPIC {
-                    fed = session.describe_topic(&topic.parent).await?.children;
-                    fed.retain(|child| child.id == topic.id);
-                }
-                if !fed.is_empty() {
-                    out.write_line(format_args!("\n{}", children::format_child_lag_table(&fed)))?;
-                }
-            }
-        }
+        TopicCommand::Describe { name } => describe_with_children(session, &name, &mut out).await?,
         TopicCommand::Alter(args) => alter(session, args, &mut out).await?,
         TopicCommand::Attach { name, parent, feed } => {
             let attached = session
@@ -87,9 +72,32 @@ pub async fn run_topic_command(
             queues::run_settle_record_command(session, &args, JobAction::Discard).await?
         }
         TopicCommand::Redrive(args) => crate::redrive::run_redrive_command(session, args).await?,
+        TopicCommand::RedriveOne(args) => queues::run_redrive_one_command(session, &args).await?,
         TopicCommand::Delete(args) => removal::run_topic_delete_command(session, &args).await?,
     }
     out.flush()
+}
+
+async fn describe_with_children(
+    session: &CliSession,
+    name: &str,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let topic = session.full_describe_topic(name).await?;
+    if session.json {
+        return out.write_json_line(&topic);
+    }
+    describe(&topic, out)?;
+    let topic = topic.topic;
+    let mut fed = topic.children;
+    if topic.attached && topic.parent != narad_wire::view::HIDDEN_TOPIC {
+        fed = session.describe_topic(&topic.parent).await?.children;
+        fed.retain(|child| child.id == topic.id);
+    }
+    if fed.is_empty() {
+        return Ok(());
+    }
+    out.write_line(format_args!("\n{}", children::format_child_lag_table(&fed)))
 }
 
 async fn create(
@@ -117,14 +125,14 @@ async fn create(
     let topic = session
         .create_topic_with(
             &args.name,
-            args.partitions.unwrap_or(DEFAULT_PARTITIONS),
+            args.partitions.unwrap_or(settings.default_partitions()),
             None,
             &settings,
         )
         .await?;
     warn(&topic);
     if session.json {
-        out.write_json_line(&topic)
+        out.write_json_line(&FullTopicView::from(topic))
     } else {
         created(&topic, out)
     }
@@ -144,6 +152,9 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         eprintln!(
             "narad: its dedup ids count until their jobs are done, whatever the window; producers may cancel jobs; it cannot grow"
         );
+    }
+    if let Some(rate) = describe_rate(topic).filter(|_| topic.partitions.len() > 1) {
+        eprintln!("narad: its rate is {rate}");
     }
     if !topic.dead_letter_sources.is_empty() {
         eprintln!(
@@ -197,7 +208,7 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
     })?;
     warn(&topic);
     if session.json {
-        return out.write_json_line(&topic);
+        return out.write_json_line(&FullTopicView::from(topic));
     }
     out.write_line(format_args!("topic {} is changed", topic.name))?;
     out.write_line(format_args!(
@@ -221,55 +232,21 @@ pub(super) fn check_partition_exists(topic: &TopicView, partition: Option<u32>) 
     }
 }
 
-/// Formats how many partitions each node owns, as in `n1 4, n2 4`.
-fn spread(topic: &TopicView) -> String {
-    let mut owners: BTreeMap<&str, u32> = BTreeMap::new();
-    for partition in &topic.partitions {
-        *owners.entry(&partition.owner).or_default() += 1;
-    }
-    let each: Vec<String> = owners.iter().map(|(id, n)| format!("{id} {n}")).collect();
-    each.join(", ")
-}
-
 async fn list(session: &CliSession, out: &mut BufferedStdout) -> CliResult {
+    let topics = session.full_describe_topics().await?;
     if session.json {
-        return out.write_json_line(&json!({"topics": session.describe_topics().await?}));
+        return out.write_json_line(&json!({ "topics": topics }));
     }
-    let topics = session.describe_topics().await?;
     if topics.is_empty() {
         return out.write_line("no topics; narad topic create NAME makes one");
     }
-    let mut rows = table_with_headers(&[
-        "topic",
-        ">partitions",
-        ">moving",
-        ">waiting",
-        "owners",
-        "parent",
-    ]);
-    for topic in &topics {
-        let moving = topic.partitions.iter().filter(|p| !p.target.is_empty());
-        rows.add_row(vec![
-            topic.name.clone(),
-            topic.partitions.len().to_string(),
-            moving.count().to_string(),
-            units::format_count(topic.partitions.iter().map(PartitionView::waiting).sum())
-                + if topic.partitions.iter().all(|one| one.known) {
-                    ""
-                } else {
-                    "+?"
-                },
-            spread(topic),
-            topic.parent.clone(),
-        ]);
-        if topic.all_settings.paused {
-            eprintln!("narad: {} is paused", topic.name);
-        }
+    for topic in topics.iter().filter(|topic| topic.all_settings.paused) {
+        eprintln!("narad: {} is paused", topic.name);
     }
-    out.write_line(render_table(&rows))
+    out.write_line(topics_table(&topics))
 }
 
-fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
+fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
     out.write_line(format_args!(
         "topic       {} (incarnation {})",
         topic.name, topic.id
@@ -287,26 +264,11 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         let sources = topic.dead_letter_sources.join(", ");
         out.write_line(format_args!("holds       the dead letters of {sources}"))?;
     }
-    out.write_line("")?;
-    let heads = [
-        ">partition",
-        "owner",
-        "moving to",
-        ">epoch",
-        ">start",
-        ">frontier",
-        ">hwm",
-        ">waiting",
-        ">bytes",
-        ">out",
-        ">ready",
-        ">retry",
-    ];
-    let mut rows = table_with_headers(&heads);
-    for partition in &topic.partitions {
-        rows.add_row(partition_row(partition));
-    }
-    out.write_line(render_table(&rows))?;
+    let failures = units::format_count(topic.failures);
+    out.write_line(format_args!(
+        "failures    {failures} since the partitions were opened"
+    ))?;
+    out.write_line(format_args!("\n{}", partitions_table(topic)))?;
     for reason in RemainingRecordCounts::of_topic(topic)
         .withheld_reasons()
         .into_iter()
@@ -318,7 +280,7 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     if topic.dead_letter_missing {
         let missing = &topic.settings.dead_letter;
         out.write_line(wrap_text(&format!(
-            "the dead-letter topic {missing} does not exist, so exhausted records wait here ({} now): create it, or \
+            "the dead-letter topic {missing} does not exist, so spent records stay here ({} now): create it, or \
              name another with narad topic alter {} --dead-letter",
             Count::sum(topic, |one| one.backlog.spent),
             topic.name
@@ -357,6 +319,15 @@ fn pinned(topic: &TopicView) -> Vec<String> {
         )
     };
     partitions.iter().take(NAMED_MAX).map(sentence).collect()
+}
+
+/// The topic's rate, and the share of each partition if it has several.
+fn describe_rate(topic: &TopicView) -> Option<String> {
+    let (rate, share) = (&topic.all_settings.max_rate, topic.max_rate_share()?);
+    Some(match topic.partitions.len() {
+        1 => rate.clone(),
+        count => format!("{rate}, {share} for each of its {count} partitions"),
+    })
 }
 
 /// Prints a topic's boolean settings.
@@ -422,6 +393,9 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         "in flight   at most {} a partition",
         units::format_count(settings.max_leases.into())
     ))?;
+    if let Some(rate) = describe_rate(topic) {
+        out.write_line(format_args!("max rate    {rate}"))?;
+    }
     switches(topic, out)?;
     let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
     if settings.dedup_until_done
@@ -472,51 +446,4 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         ))?;
     }
     Ok(())
-}
-
-fn partition_row(partition: &PartitionView) -> Vec<String> {
-    let figure = |value: u64| {
-        if partition.known {
-            units::format_count(value)
-        } else {
-            "?".to_owned()
-        }
-    };
-    let bytes = if partition.known {
-        units::format_size(partition.bytes)
-    } else {
-        "?".to_owned()
-    };
-    vec![
-        partition.index.to_string(),
-        partition.owner.clone(),
-        partition.target.clone(),
-        partition.epoch.to_string(),
-        figure(partition.start),
-        figure(partition.frontier),
-        figure(partition.hwm),
-        figure(partition.waiting()),
-        bytes,
-        figure(partition.backlog.in_flight),
-        figure(partition.ready()),
-        figure(partition.backlog.retries()),
-    ]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unknown_figures_are_not_zero() {
-        let unknown = partition_row(&PartitionView::default());
-        assert!(unknown[4..].iter().all(|cell| cell == "?"), "{unknown:?}");
-        let known = partition_row(&PartitionView {
-            known: true,
-            hwm: 1500,
-            frontier: 500,
-            ..PartitionView::default()
-        });
-        assert_eq!(known[7], "1,000");
-    }
 }

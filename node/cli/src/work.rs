@@ -78,7 +78,7 @@ pub struct WorkArgs {
     /// Stop after so many records, failed and postponed ones included
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Stop when no command runs and no record is due; end with 1 if due records cannot be had
+    /// Stop when no command runs and no record is due, also under --max-rate; end with 1 if due records cannot be had
     #[arg(long)]
     pub until_empty: bool,
     /// With --until-empty: end with 1 if there was no record

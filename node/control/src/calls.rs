@@ -25,6 +25,9 @@ use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 
+/// The leader keeps so much of each member's warning about its disk, which is one sentence.
+const DISK_WARNING_MAX_CHARS: usize = 512;
+
 /// Fills in the response to the `info` RPC, which identifies this node.
 pub fn fill_node_info_response(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
     results.set_time_ms(narad_base::clock::wall_ms().0);
@@ -309,7 +312,10 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
     for one in waiting.iter() {
         waiting_for.push((parse_node_id(one.get_node()?.to_str()?)?, one.get_records()));
     }
+    let warning = beat.get_disk_warning()?.to_str()?.chars();
+    let warning = String::from_iter(warning.take(DISK_WARNING_MAX_CHARS));
     Ok(NodeHeartbeat {
+        disk_warning: Some(warning).filter(|text| !text.is_empty()),
         waiting_for,
         node: parse_node_id(beat.get_node()?.to_str()?)?,
         incarnation: NodeIncarnation(beat.get_incarnation()),

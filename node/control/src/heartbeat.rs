@@ -193,6 +193,7 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         disk_free_bytes,
         disk_used_bytes,
         partition_bytes,
+        disk_warning: core.ctx.disk_warning.clone(),
         failed_partitions: failed(summaries),
         cluster: core.ctx.known_cluster_id(),
         waiting_for: waiting_for.into_iter().take(MEMBERS_MAX).collect(),

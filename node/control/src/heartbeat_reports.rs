@@ -30,6 +30,7 @@ pub(super) struct NodeReport {
     pub(super) drain: RemainingDataReport,
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
+    pub(super) disk_warning: Option<String>,
     pub(super) failed_partitions: u32,
 }
 
@@ -152,6 +153,7 @@ impl HeartbeatReports {
                 drain: drain.clone(),
                 disk_free_bytes: beat.disk_free_bytes,
                 disk_used_bytes: beat.disk_used_bytes,
+                disk_warning: beat.disk_warning.clone(),
                 failed_partitions: beat.failed_partitions,
             },
         );
@@ -460,6 +462,7 @@ mod tests {
             held_copies: 0,
             disk_free_bytes,
             disk_used_bytes: 0,
+            disk_warning: None,
             failed_partitions: 0,
             partition_bytes: Vec::new(),
             cluster: None,

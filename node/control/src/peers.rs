@@ -8,7 +8,7 @@ use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
-use narad_wire::client::{LossView, MembersView, PlanView};
+use narad_wire::client::{FullMembersView, LossView, PlanView};
 use narad_wire::convert;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;
@@ -168,12 +168,14 @@ impl ControlCore {
     pub(super) async fn fetch_members_from_peer(
         &self,
         addr: &str,
-    ) -> Result<MembersView, WireError> {
+    ) -> Result<FullMembersView, WireError> {
         let call = self.pool.node(addr).await?.members_request();
         let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
-            Ok(read_fields!(results, MembersView; members[member], leader, term, applied, local))
+            Ok(
+                read_fields!(results, FullMembersView; members[full_member], leader, term, applied, local),
+            )
         });
         noted(&self.pool, addr, answer.await)
     }
@@ -232,6 +234,9 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     builder.set_undispatched(beat.undispatched);
     builder.set_held_copies(beat.held_copies);
     builder.set_failed_partitions(beat.failed_partitions);
+    if let Some(warning) = &beat.disk_warning {
+        builder.set_disk_warning(warning);
+    }
     builder.set_disk_free_bytes(beat.disk_free_bytes);
     builder.set_disk_used_bytes(beat.disk_used_bytes);
     builder.set_cluster(beat.cluster.map_or(0, |cluster| cluster.0));

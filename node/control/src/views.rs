@@ -12,7 +12,8 @@ use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
 use narad_core::planner::RebalancePlan;
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{
-    LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
+    FullMemberView, FullMembersView, LossView, LostCopyView, LostPartitionView, MemberView,
+    PlanView,
 };
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -39,7 +40,7 @@ pub fn member_from_metadata(member: &Member) -> MemberView {
 
 impl ControlCore {
     /// Lists the members, through the leader if there is one, since only the leader has the heartbeat reports.
-    pub(super) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
+    pub(super) async fn list_cluster_members(&self) -> Result<FullMembersView, WireFault> {
         if self.leads() {
             return Ok(self.members_view(!self.confirmed().await));
         }
@@ -76,7 +77,7 @@ impl ControlCore {
 
     /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a leader, and possibly
     /// stale.
-    fn members_view(&self, local: bool) -> MembersView {
+    fn members_view(&self, local: bool) -> FullMembersView {
         let state = self.state();
         let status = self.raft.status();
         let holdings = state.partition_counts_by_node();
@@ -109,16 +110,24 @@ impl ControlCore {
                     "none"
                 }
                 .to_owned();
+                let mut view = FullMemberView::from(view);
+                view.disk_warning = self.disk_warning(&state, &member.id);
                 view
             })
             .collect();
-        MembersView {
-            members,
-            leader,
-            term: status.term,
-            applied: state.applied.0,
-            local,
+        let mut view = FullMembersView::default();
+        (view.members, view.leader, view.local) = (members, leader, local);
+        (view.term, view.applied) = (status.term, state.applied.0);
+        view
+    }
+
+    /// Why a member's disk can lose records. A node knows that of its own disk even without a leader.
+    fn disk_warning(&self, state: &MetaState, node: &NodeId) -> Option<String> {
+        if node == self.id() {
+            return self.ctx.disk_warning.clone();
         }
+        let beats = self.beats.borrow();
+        beats.latest_report(node, state)?.disk_warning.clone()
     }
 
     fn member_view(

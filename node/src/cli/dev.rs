@@ -1,7 +1,9 @@
 //! `narad dev`: a single node on loopback with default settings.
 
 use narad_base::config::{Config, ServeArgs};
+use narad_base::data_dir;
 use narad_cli::contexts::{DEFAULT_SERVER, narad_xdg_dir};
+use narad_cli::output::wrap_text;
 use narad_wire::tls::TlsMode;
 use std::path::Path;
 
@@ -63,10 +65,14 @@ pub(super) fn print_banner(config: &Config) {
         TlsMode::Off => "http",
         _ => "https",
     };
+    let warning = data_dir::disk_warning(&config.data_dir);
+    let warning = warning.map_or_else(String::new, |text| {
+        wrap_text(&format!("Warning: {text}.")) + "\n"
+    });
     eprintln!(
         "
 Narad runs at {addr}, with its data in {dir}; ctrl-c stops it.
-Open {scheme}://{http}/, or type in another terminal:
+{warning}Open {scheme}://{http}/, or type in another terminal:
 
 {exports}  narad topic create jobs
   echo hello | narad produce jobs

@@ -120,6 +120,7 @@ impl NodeExecutors {
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_SAFE_INTEGER_LIMIT)),
             disk: dir.disk_id(),
             restored: dir.is_restored_copy(),
+            disk_warning: narad_base::data_dir::disk_warning(&config.data_dir),
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta.subscribe(),

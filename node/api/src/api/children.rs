@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Refuses to attach a first child to a feed-only topic if waiting records before the child's start would count as
 /// acked.
 fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
-    let is_empty = |one: &PartitionView| one.known && one.waiting() + one.backlog.in_flight == 0;
+    let is_empty = |one: &PartitionView| one.known && one.unfinished() == 0;
     if parent.partitions.iter().all(is_empty) {
         return Ok(());
     }
@@ -48,10 +48,10 @@ impl Api {
             .attach(name.as_str(), attach, |parent, attachment| {
                 Command::CreateChild {
                     name: name.clone(),
-                    partitions: if partitions == 0 {
-                        parent.partitions.len() as u32
-                    } else {
-                        partitions
+                    partitions: match partitions {
+                        0 if settings.max_rate.is_some() => 1,
+                        0 => parent.partitions.len() as u32,
+                        named => named,
                     },
                     settings: settings.clone(),
                     full: Vec::new(),

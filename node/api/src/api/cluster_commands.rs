@@ -8,7 +8,7 @@ use narad_control::views;
 use narad_core::access::Operation;
 use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
-use narad_wire::client::{LossView, MembersView, PlanView};
+use narad_wire::client::{FullMembersView, LossView, PlanView};
 use narad_wire::error::WireFault;
 use std::sync::atomic::Ordering;
 
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 pub(crate) type CopyRateLimit = (u64, bool);
 
 impl Api {
-    pub(crate) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
+    pub(crate) async fn list_cluster_members(&self) -> Result<FullMembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlPlaneRequest::Members { answer };
         Ok(self.redact_members(self.ctx().control.send_and_await_reply(request).await??))

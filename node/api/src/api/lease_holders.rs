@@ -1,4 +1,4 @@
-//! Lists a topic's consumers, and its unacked records with their delivery counts and times.
+//! Lists a topic's consumers, and its unacked records with their delivery counts, times and reasons.
 
 use super::move_retry::read_records_at_owner;
 use super::queues::UnreachedNodes;
@@ -15,12 +15,14 @@ use narad_core::access::Operation;
 use narad_core::consumers::{IDLE_CONSUMER_LISTED_MS, Identity, LeaseHolderHash, NAME_MAX_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{Offset, PartitionIndex, TopicId, WallMs};
-use narad_core::leases::{JobState, UnfinishedJob};
+use narad_core::leases::{FailureReason, JobState, UnfinishedJob};
 use narad_core::meta::Topic;
 use narad_storage::StoredRecord;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
-use narad_wire::view::{ConsumerView, ConsumersView, JobView, JobsQuery, JobsView};
+use narad_wire::view::{
+    ConsumerView, ConsumersView, FullJobView, FullJobsView, JobView, JobsQuery,
+};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -166,7 +168,7 @@ impl Api {
         &self,
         name: &str,
         query: JobsQuery,
-    ) -> Result<JobsView<StoredRecord>, WireFault> {
+    ) -> Result<FullJobsView<StoredRecord>, WireFault> {
         let from = (PartitionIndex(query.partition), Offset(query.offset));
         let (_permits, topic) = self.look_at("list_jobs", name, Some(from.0)).await?;
         if query.partition as usize >= topic.partitions.len() {
@@ -221,7 +223,7 @@ impl Api {
                 user,
                 address,
             } = identity.unwrap_or_default();
-            JobView {
+            let view = JobView {
                 partition: partition.0,
                 offset: job.offset.0,
                 record,
@@ -231,13 +233,20 @@ impl Api {
                 consumer: name,
                 user,
                 address,
+            };
+            match found.reason((partition, job.offset)) {
+                Some(FailureReason::Text(text)) => {
+                    FullJobView::new(view, Some(text.clone()), false)
+                }
+                other => FullJobView::new(view, None, other.is_some()),
             }
         });
-        Ok(JobsView {
-            jobs: jobs.collect(),
-            next: next.map(|(partition, offset)| (partition.0, offset.0)),
-            unreached: missing.into_views(),
-        })
+        let next = next.map(|(partition, offset)| (partition.0, offset.0));
+        Ok(FullJobsView::new(
+            jobs.collect(),
+            next,
+            missing.into_views(),
+        ))
     }
 
     /// Reads the records of the first jobs, and returns them with the place of the first that was not read.

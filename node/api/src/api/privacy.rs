@@ -5,7 +5,8 @@
 use super::Api;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
-    FullMovesView, HIDDEN_TOPIC, LossView, MembersView, PlanView, TopicView, TouchView,
+    FullMembersView, FullMovesView, FullTopicView, HIDDEN_TOPIC, LossView, PlanView, TopicView,
+    TouchView,
 };
 
 impl Api {
@@ -70,6 +71,11 @@ impl Api {
         topic
     }
 
+    pub(super) fn redact_full_topic(&self, mut view: FullTopicView) -> FullTopicView {
+        view.topic = self.redact_topic(view.topic);
+        view
+    }
+
     pub(super) fn redact_moves(&self, mut view: FullMovesView) -> FullMovesView {
         for moves in [&mut view.moves, &mut view.finished] {
             moves.retain(|one| self.may_see_topic(&one.topic));
@@ -94,11 +100,12 @@ impl Api {
         loss
     }
 
-    pub(super) fn redact_members(&self, mut view: MembersView) -> MembersView {
+    pub(super) fn redact_members(&self, mut view: FullMembersView) -> FullMembersView {
         // These reasons name the partitions that hold a drain back.
         for member in view
             .members
             .iter_mut()
+            .map(|one| &mut one.member)
             .filter(|one| !self.may_read(&one.held))
         {
             (member.held, member.holds) = (HIDDEN_TOPIC.into(), Vec::new());

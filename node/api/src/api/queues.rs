@@ -427,7 +427,7 @@ impl Api {
                 continue;
             }
             if dry_run || one.hwm == 0 {
-                outcome.records += one.waiting() + one.backlog.in_flight;
+                outcome.records += one.unfinished();
                 outcome.partitions.insert(index);
             } else {
                 ends.insert(index, (Epoch(one.epoch), Offset(one.hwm)));
@@ -498,7 +498,7 @@ impl Api {
     }
 
     /// Sends a command for one record to its partition's owner, and retries at the new owner after a move.
-    async fn settle_at_owner(
+    pub(super) async fn settle_at_owner(
         &self,
         topic: &Topic,
         place: RecordPosition,

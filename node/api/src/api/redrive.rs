@@ -5,6 +5,7 @@
 
 mod batch;
 mod limits;
+mod one_record;
 mod runner;
 mod skipped_records;
 

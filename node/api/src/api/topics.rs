@@ -22,7 +22,7 @@ use narad_shard::upkeep::describe::{
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc::{MemoryReservation, MemoryShare};
-use narad_wire::view::{FarewellView, LocationView, TopicView};
+use narad_wire::view::{FarewellView, FullTopicView, LocationView, TopicView};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Partitions that one call reads at once. Each may bring a frame of some MiB.
@@ -45,7 +45,7 @@ impl Api {
     pub(crate) async fn list_topics(
         &self,
         detail: ListDetail,
-    ) -> Result<Vec<TopicView>, WireFault> {
+    ) -> Result<Vec<FullTopicView>, WireFault> {
         let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
         topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         Ok(topics)
@@ -57,7 +57,7 @@ impl Api {
         detail: ListDetail,
         from: TopicId,
         limit: usize,
-    ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
+    ) -> Result<(Vec<FullTopicView>, Option<TopicId>), WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().applied_metadata();
         // An empty list during startup would look like data loss.
@@ -70,17 +70,17 @@ impl Api {
             .filter(|topic| topic.id >= from && self.may_see_topic(topic.name.as_str()));
         let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
         let views = if detail == ListDetail::Statistics {
-            self.describe_topics(&ids, Retention::default()).await
+            self.full_describe_topics(&ids, Retention::default()).await
         } else {
             let placed = detail == ListDetail::Placement;
             let _charge = self.room_for(&ids, placed).await;
             let sources = TopicViewBuilder::from_metadata(&state);
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
-                .map(|topic| sources.build_with_optional_partitions(topic, placed))
+                .map(|topic| sources.build_with_optional_partitions(topic, placed).into())
                 .collect()
         };
-        let views = views.into_iter().map(|view| self.redact_topic(view));
+        let views = views.into_iter().map(|view| self.redact_full_topic(view));
         Ok((views.collect(), shown.next().map(|topic| topic.id)))
     }
 
@@ -107,8 +107,17 @@ impl Api {
         ids: &[TopicId],
         retention: Retention,
     ) -> Vec<TopicView> {
+        let described = self.full_describe_topics(ids, retention).await;
+        described.into_iter().map(|view| view.topic).collect()
+    }
+
+    async fn full_describe_topics(
+        &self,
+        ids: &[TopicId],
+        retention: Retention,
+    ) -> Vec<FullTopicView> {
         let _charge = self.room_for(ids, true).await;
-        let unknown = |views: &Vec<TopicView>| {
+        let unknown = |views: &Vec<FullTopicView>| {
             let all = views
                 .iter()
                 .flat_map(|view| view.partitions.iter().map(|one| (view.id, one)));
@@ -322,12 +331,15 @@ impl Api {
         &self,
         name: &str,
         retention: Retention,
-    ) -> Result<TopicView, WireFault> {
+    ) -> Result<FullTopicView, WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
-        let described = self.describe_topics(&[topic.id], retention).await.pop();
+        let described = self
+            .full_describe_topics(&[topic.id], retention)
+            .await
+            .pop();
         described
-            .map(|view| self.redact_topic(view))
+            .map(|view| self.redact_full_topic(view))
             .ok_or_else(|| faults::unknown_topic(name))
     }
 

@@ -8,7 +8,7 @@ use futures::future::Either;
 use hyper::Method;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
-use narad_wire::client::{FullMovesView, LossView, MembersView, PlanView};
+use narad_wire::client::{FullMembersView, FullMovesView, LossView, PlanView};
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
@@ -60,7 +60,7 @@ pub(super) async fn members(
     call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
-) -> HandlerResult<Json<MembersView>> {
+) -> HandlerResult<Json<FullMembersView>> {
     Ok(Json(
         call.caller_api_session()
             .await?

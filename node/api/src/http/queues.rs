@@ -6,8 +6,10 @@ use super::records::{Message, query_values_as_bytes};
 use super::reply::{HandlerResult, Problem};
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
+use narad_storage::StoredRecord;
 use narad_wire::view::{
-    CancelOutcome, ConsumersView, JobAction, JobState, JobsQuery, PauseView, PurgeView, Unreached,
+    CancelOutcome, ConsumersView, FullJobView, JobAction, JobState, JobsQuery, PauseView,
+    PurgeView, Unreached,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -144,7 +146,8 @@ pub(super) async fn consumers(
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WhichJobs {
-    /// The state of the jobs to list: `waiting` (the default), `in_flight` or `delayed`.
+    /// The state of the jobs to list: `ready` (the default, also called `waiting`; with the blocked and spent ones),
+    /// `in_flight` or `delayed`.
     state: Option<String>,
     /// List only the jobs of this partition.
     partition: Option<u32>,
@@ -166,6 +169,30 @@ struct Job {
     consumer: String,
     user: String,
     address: String,
+    /// Why the job's last delivery failed, in its consumer's words; absent if none did, or the job is in flight.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// `false` if there was a reason that the job's owner had no room to keep; otherwise absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason_kept: Option<bool>,
+}
+
+impl Job {
+    fn new(topic: &str, one: FullJobView<StoredRecord>) -> Self {
+        let job = one.job;
+        let message =
+            Message::from_stored_record(topic, job.partition, Offset(job.offset), job.record.get());
+        Self {
+            message: message.with_delivery_count(job.deliveries),
+            held_ms: job.held_ms,
+            due_in_ms: job.due_in_ms,
+            consumer: job.consumer,
+            user: job.user,
+            address: job.address,
+            reason: one.reason,
+            reason_kept: one.reason_lost.then_some(false),
+        }
+    }
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -181,13 +208,14 @@ pub(super) async fn jobs(
     which: WhichJobs,
     (): (),
 ) -> HandlerResult<Json<Jobs>> {
-    let state = which.state.map_or(Ok(JobState::Waiting), |state| {
-        serde_json::from_value(state.into())
-    });
+    let state = match which.state.as_deref() {
+        None | Some("ready") => Ok(JobState::Waiting),
+        Some(state) => serde_json::from_value(state.into()),
+    };
     let state = state.map_err(|_| {
         Problem::bad_request(
             "there is no such state",
-            "state is waiting, in_flight or delayed",
+            "state is ready, in_flight or delayed",
         )
     })?;
     let place = |token: String| {
@@ -218,20 +246,7 @@ pub(super) async fn jobs(
         .await?
         .list_unacked_jobs(call.args[0], query)
         .await?;
-    let jobs = view.jobs.into_iter().map(|job| Job {
-        message: Message::from_stored_record(
-            call.args[0],
-            job.partition,
-            Offset(job.offset),
-            job.record.get(),
-        )
-        .with_delivery_count(job.deliveries),
-        held_ms: job.held_ms,
-        due_in_ms: job.due_in_ms,
-        consumer: job.consumer,
-        user: job.user,
-        address: job.address,
-    });
+    let jobs = view.jobs.into_iter().map(|one| Job::new(call.args[0], one));
     Ok(Json(Jobs {
         jobs: jobs.collect(),
         next_page_token: view.next.map_or_else(String::new, |(partition, offset)| {
@@ -283,4 +298,21 @@ pub(super) async fn discard(
     (): (),
 ) -> HandlerResult<EmptyResponse> {
     settle(call, which, JobAction::Discard).await
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Redriven {
+    /// The topic that has the record now.
+    to: String,
+}
+
+pub(super) async fn redrive_one(
+    call: &HttpCall<'_>,
+    which: WhichRecord,
+    (): (),
+) -> HandlerResult<Json<Redriven>> {
+    let place = (PartitionIndex(which.partition), Offset(which.offset));
+    let api = call.caller_api_session().await?;
+    let to = api.redrive_job(call.args[0], place).await?;
+    Ok(Json(Redriven { to }))
 }

@@ -4,21 +4,20 @@ use super::bodies::{EmptyResponse, Json, NoQuery};
 use super::call::HttpCall;
 use super::reply::{HandlerResult, Problem};
 use crate::api::topics::ListDetail;
-use narad_core::defaults::DEFAULT_PARTITIONS;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
 use narad_text::json::input_error::merge_alias_fields;
 use narad_text::names::parse_topic_name;
-use narad_wire::convert::settings_from_view;
+use narad_wire::convert::{settings_from_view, settings_to_view};
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{Attach, Retention, Settings, TopicView, TouchView};
+use narad_wire::view::{Attach, FullTopicView, Retention, Settings, TouchView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Topic {
     #[serde(flatten)]
-    view: TopicView,
+    view: FullTopicView,
     retention_ms: u64,
     visibility_timeout_ms: u64,
     max_in_flight_per_partition: u32,
@@ -59,7 +58,8 @@ struct PartitionStats {
 }
 
 impl Topic {
-    pub(super) fn from_topic_view(call: &HttpCall<'_>, view: TopicView) -> Self {
+    pub(super) fn from_topic_view(call: &HttpCall<'_>, view: impl Into<FullTopicView>) -> Self {
+        let view = view.into();
         let state = call.connection.ctx.applied_metadata();
         let creation = state
             .topic_creation_info(&view.name)
@@ -140,7 +140,7 @@ pub(super) async fn list(
 }
 
 /// The topic that the path names, with its statistics.
-pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<TopicView> {
+pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<FullTopicView> {
     let (name, hint) = (call.args[0], "see /v1/topics");
     call.caller_api_session()
         .await?
@@ -218,7 +218,7 @@ pub(super) async fn describe(
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Age {
-    /// Time since the oldest waiting record became due; null if none is due at an owner that answers.
+    /// Time since the oldest ready or blocked record became due; null if none is due at an owner that answers.
     oldest_waiting_ms: Option<u64>,
     /// The number of partitions missing from the age, since their owner does not answer, cannot serve them or has not
     /// read their oldest record yet.
@@ -255,7 +255,7 @@ macro_rules! wanted {
             parent: Option<String>,
             /// With `parent`: how long to delay the copies of the parent's records.
             fanout_delay_ms: Option<u64>,
-            /// The partition count, which can only grow. Default: 3, or the parent's.
+            /// The partition count, which can only grow. Default: 1 with `max_rate`, else 3 or the parent's.
             partitions: Option<u32>,
             $($field: Option<$sent>,)*
             /// The same as `visibility_ms`.
@@ -352,13 +352,8 @@ pub(super) async fn create(
             .topic
         }
         (None, 0) => {
-            api.create_topic(
-                name,
-                partitions.unwrap_or(DEFAULT_PARTITIONS),
-                None,
-                settings,
-            )
-            .await?
+            let partitions = partitions.unwrap_or(settings_to_view(&settings).default_partitions());
+            api.create_topic(name, partitions, None, settings).await?
         }
         (None, _) => {
             return Err(Problem::bad_request(

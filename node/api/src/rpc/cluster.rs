@@ -14,10 +14,10 @@ pub(super) async fn members(
     results: &mut node::MembersResults,
 ) -> RpcResult {
     let view = match params.get()?.get_local() {
-        true => api.local_member_list().await?,
+        true => api.local_member_list().await?.into(),
         false => api.list_cluster_members().await?,
     };
-    write_fields!(results.get(), view; members[member], leader, term, applied, local);
+    write_fields!(results.get(), view; members[full_member], leader, term, applied, local);
     Ok(())
 }
 

@@ -68,6 +68,7 @@ impl node::Server for Api {
         list_consumers => queues::consumers,
         list_jobs => queues::jobs,
         settle_job => queues::settle_job,
+        redrive_job => queues::redrive_job,
         report => upkeep::report,
         backup => upkeep::backup,
     }

@@ -101,7 +101,11 @@ pub(super) async fn jobs(
     let view = api
         .list_unacked_jobs(params.get_topic()?.to_str()?, query)
         .await?;
-    let bytes = view.jobs.iter().map(|job| job.record.bytes()).sum();
+    let sizes = view
+        .jobs
+        .iter()
+        .map(|job| job.record.bytes() + job.reason.as_ref().map_or(0, String::len));
+    let bytes = sizes.sum();
     let mut answer =
         with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || {
             results.get()
@@ -115,7 +119,10 @@ pub(super) async fn jobs(
     let mut list = answer.init_jobs(list_len(view.jobs.len()));
     for (index, job) in (0..).zip(&view.jobs) {
         let mut one = list.reborrow().get(index);
-        write_fields!(one.reborrow(), job; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address);
+        write_fields!(one.reborrow(), job; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address, reason_lost);
+        if let Some(reason) = &job.reason {
+            one.set_reason(reason);
+        }
         write_record(one.init_record(), job.record.get());
     }
     Ok(())
@@ -134,4 +141,17 @@ pub(super) async fn settle_job(
     let action = convert::job_action_from_wire(params.get_action().map_err(capnp::Error::from)?);
     api.force_settle_job(params.get_topic()?.to_str()?, place, action)
         .await
+}
+
+pub(super) async fn redrive_job(
+    api: &Api,
+    params: node::RedriveJobParams,
+    results: &mut node::RedriveJobResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let (name, partition) = (params.get_topic()?.to_str()?, params.get_partition());
+    let place = (PartitionIndex(partition), Offset(params.get_offset()));
+    let to = api.redrive_job(name, place).await?;
+    results.get().set_to(&to);
+    Ok(())
 }

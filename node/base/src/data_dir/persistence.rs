@@ -62,18 +62,30 @@ fn locate(dir: &Path) -> Option<(PathBuf, (u32, u32), String)> {
     Some((real, (major(device) as u32, minor(device) as u32), mounts))
 }
 
-/// Warns if the data directory is not persistent or may lose data in a power cut. The node still starts, to allow
-/// trials.
-pub fn warn_unless_persistent(dir: &Path) {
-    if let Some(danger) = VolatileStorageKind::detect(dir) {
-        tracing::warn!(data_dir = %dir.display(), "the data directory is {danger}");
-    }
+/// Why the data directory is not persistent or may lose data in a power cut, a sentence each.
+fn dangers(dir: &Path) -> impl Iterator<Item = String> {
+    let volatile = VolatileStorageKind::detect(dir);
     let risk = locate(dir).and_then(|(real, device, mounts)| {
         PowerLossRisk::of_mount(nearest_mount(&real, &mounts)?, device)
     });
-    if let Some(risk) = risk {
-        tracing::warn!(data_dir = %dir.display(), "a power cut can lose acknowledged records: the data directory is {risk}");
+    let volatile = volatile.map(|kind| format!("the data directory is {kind}"));
+    let risk = risk.map(|risk| {
+        format!("a power cut can lose acknowledged records: the data directory is {risk}")
+    });
+    volatile.into_iter().chain(risk)
+}
+
+/// Logs why the data directory can lose records. The node still starts, to allow trials.
+pub fn warn_unless_persistent(dir: &Path) {
+    for danger in dangers(dir) {
+        tracing::warn!(data_dir = %dir.display(), "{danger}");
     }
+}
+
+/// The greatest reason why the data directory can lose records, for operators.
+#[must_use]
+pub fn disk_warning(dir: &Path) -> Option<String> {
+    dangers(dir).next()
 }
 
 /// A field of a line of proc_pid_mountinfo(5): device, root and mount point are fields 2 to 4.

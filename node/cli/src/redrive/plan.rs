@@ -1,6 +1,6 @@
 //! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
 
-use super::withheld::{count_blocked_records, explain_blocked_records, ignore_max_leases_blocker};
+use super::withheld::{count_blocked_records, explain_blocked_records, ignore_limits_of_consumers};
 use super::{BATCH, RedriveArgs};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
@@ -136,7 +136,7 @@ impl<'a> RedrivePlan<'a> {
         mut from: TopicView,
         to: Vec<TopicView>,
     ) -> CliResult<Self> {
-        ignore_max_leases_blocker(&mut from);
+        ignore_limits_of_consumers(&mut from);
         let mut plan = Self {
             args,
             from,
@@ -450,7 +450,7 @@ impl<'a> RedrivePlan<'a> {
         let mut reasons = vec![
             (
                 sum(|one| one.backlog.in_flight),
-                "they are out with consumers".to_owned(),
+                "they are in flight".to_owned(),
             ),
             (
                 sum(|one| one.backlog.delayed),
@@ -490,7 +490,7 @@ impl<'a> RedrivePlan<'a> {
             let (count, next) = (Count::Exactly(spent), &self.from.settings.dead_letter);
             let note = format!(
                 "{from} has {} for its own dead-letter topic {next}; redrive them from there",
-                count.of("exhausted record")
+                count.of("spent record")
             );
             touches.push(TouchView::new(next, Relation::DeadLetter, count, note));
         }

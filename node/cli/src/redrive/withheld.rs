@@ -1,16 +1,18 @@
 //! The waiting records of a dead-letter topic that a redrive does not get, and why.
 
 use narad_core::defaults::LEASES_MAX;
-use narad_wire::view::{Count, PartitionView, TopicView};
+use narad_wire::view::{Block, Count, PartitionView, TopicView};
 
-/// Stops counting records as blocked if only a low `max_leases` blocks them, since a redrive ignores that limit.
-pub(super) fn ignore_max_leases_blocker(topic: &mut TopicView) {
+/// Stops counting records as blocked if only a low `max_leases` or the rate blocks them, since a redrive ignores both.
+pub(super) fn ignore_limits_of_consumers(topic: &mut TopicView) {
     let bound = u64::from(topic.settings.max_leases);
-    if topic.all_settings.paused || bound >= LEASES_MAX as u64 {
+    if topic.all_settings.paused {
         return;
     }
     for backlog in topic.partitions.iter_mut().map(|one| &mut one.backlog) {
-        if backlog.in_flight + backlog.retries() >= bound {
+        let is_at_bound =
+            bound < LEASES_MAX as u64 && backlog.in_flight + backlog.retries() >= bound;
+        if is_at_bound || backlog.blocked_by == Some(Block::Rate) {
             backlog.blocked = backlog.behind_key;
         }
     }
@@ -35,9 +37,9 @@ pub(super) fn explain_undelivered(topic: &TopicView) -> String {
     let sum = |figure: fn(&PartitionView) -> u64| Count::sum(topic, figure).records();
     let all = [
         (sum(|one| one.backlog.delayed), "delayed"),
-        (sum(|one| one.backlog.spent), "exhausted"),
+        (sum(|one| one.backlog.spent), "spent"),
         (sum(count_blocked_records), "blocked"),
-        (sum(|one| one.backlog.in_flight), "leased"),
+        (sum(|one| one.backlog.in_flight), "in flight"),
     ];
     let some = all.into_iter().filter(|(records, _)| *records > 0);
     let some = Vec::from_iter(some.map(|(records, state)| format!("{records} {state}")));

@@ -72,6 +72,7 @@ operations! {
         "POST /v1/topics/{topic}/postpone", "POST /v1/topics/{topic}/postpones", "POST /v1/topics/{topic}/reject", "POST /v1/topics/{topic}/rejects",
         "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
         "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
+        "redriveJob", "POST /v1/topics/{topic}/redrive-one",
     ];
     /// Creates a topic.
     CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];

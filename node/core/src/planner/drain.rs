@@ -185,14 +185,14 @@ impl fmt::Display for NodeRemovalObstacle {
             ),
             Self::HeldCopies(n) => write!(
                 f,
-                "{} not salvaged yet",
-                count_with_noun(n, "copy on its disk is", "copies on its disk are")
+                "{} still on its disk",
+                count_with_noun(n, "old copy is", "old copies are")
             ),
             Self::Leader => f.write_str("leads; leadership is being moved away"),
             Self::LearnerFirst(id) => write!(f, "learner {id} is being made a voter first"),
             Self::MinVoters { voters, min } => write!(
                 f,
-                "MinVoters: {} would be left, and at least {min} must stay: add a node",
+                "is needed as a voter: {} would be left, and at least {min} must stay: add a node",
                 count_with_noun(voters - 1, "voter", "voters")
             ),
             Self::Quorum { alive, needed } => write!(
@@ -385,7 +385,7 @@ impl fmt::Display for BlockerNeedingOperator {
             Self::OtherDrains { others, left, min } => {
                 write!(
                     f,
-                    "MinVoters: {} would be left without it and",
+                    "is needed as a voter: {} would be left without it and",
                     count_with_noun(left, "voter", "voters")
                 )?;
                 for (at, id) in others.iter().enumerate() {

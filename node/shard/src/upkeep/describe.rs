@@ -14,7 +14,7 @@ use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, Topic
 use narad_core::meta::{MetaState, Topic};
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::convert::settings_to_view;
-use narad_wire::view::{ChildView, PartitionView, Retention, TopicView};
+use narad_wire::view::{ChildView, FullTopicView, PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,7 +129,11 @@ pub fn topics_sorted_by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Top
 
 impl Shard {
     /// Describes topics for clients, with the counters that their partitions' owners report.
-    pub async fn describe_topics(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
+    pub async fn describe_topics(
+        &self,
+        ids: &[TopicId],
+        retention: Retention,
+    ) -> Vec<FullTopicView> {
         let confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.applied_metadata();
         let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
@@ -177,10 +181,10 @@ fn with_figures(
     topic: &Topic,
     stats: &HashMap<CopyId, PartitionStat>,
     confirmed: bool,
-) -> TopicView {
+) -> FullTopicView {
     // For each attached child topic: the summed lag, and the number of partitions that reported one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
-    let mut logs = 0;
+    let (mut logs, mut failures) = (0, 0_u64);
     for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
         let key = PartitionKey {
             topic: topic.id,
@@ -206,6 +210,7 @@ fn with_figures(
         (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
         one.expiring = figures.expiring;
         one.segments = figures.segments;
+        failures = failures.saturating_add(figures.failures);
     }
     for child in &mut view.children {
         let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
@@ -214,7 +219,7 @@ fn with_figures(
         child.not_due_records = lag.not_due;
         (child.dropped_records, child.lag_complete) = (lag.dropped, reported == logs);
     }
-    view
+    FullTopicView::new(view, failures)
 }
 
 /// Statistics of this node's partitions of one topic, or of all topics.

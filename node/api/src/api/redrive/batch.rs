@@ -49,6 +49,15 @@ pub(super) fn dead_letter_sources(state: &MetaState, from: &Topic) -> Vec<String
         .collect()
 }
 
+/// The partition count of a redrive's destination, and whether it is a delayed child that gets its own dead letters back.
+pub(super) fn partitions_and_delay(state: &MetaState, from: &Topic, name: &str) -> (usize, bool) {
+    let to = state.names.get(name).and_then(|id| state.topics.get(id));
+    let source = to.filter(|to| to.settings.dead_letter.as_ref() == Some(&from.name));
+    let feed = source.and_then(|source| state.attached_parent(source));
+    let skips_delay = feed.is_some_and(|(_, child)| child.delay_ms > 0);
+    (to.map_or(0, |to| to.partitions.len()), skips_delay)
+}
+
 pub(super) fn group_by_destination<'a>(
     state: &MetaState,
     from: &Topic,
@@ -70,11 +79,7 @@ pub(super) fn group_by_destination<'a>(
             sorted.homeless.push(one);
             continue;
         };
-        let to = state.names.get(name).and_then(|id| state.topics.get(id));
-        let source = to.filter(|to| to.settings.dead_letter.as_ref() == Some(&from.name));
-        let feed = source.and_then(|source| state.attached_parent(source));
-        let skips_delay = feed.is_some_and(|(_, child)| child.delay_ms > 0);
-        let partitions = to.map_or(0, |to| to.partitions.len());
+        let (partitions, skips_delay) = partitions_and_delay(state, from, name);
         let redriven = match redrive.is_sqs_move_task() {
             true => RedriveRecord {
                 record: new_message(from, one, letter),

@@ -154,7 +154,7 @@ impl RedriveSkippedRecords {
             }
             let (mut unexplained, mut causes) = (rest, Vec::new());
             for (records, cause) in [
-                (leased, "with consumers"),
+                (leased, "in flight"),
                 (sum(&|one| one.backlog.delayed), "delayed"),
                 (sum(&|one| one.backlog.spent), "spent"),
                 (rest, "held back by earlier records"),

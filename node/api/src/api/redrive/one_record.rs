@@ -1,0 +1,173 @@
+//! Sends one dead letter back, by its partition and offset.
+//!
+//! Invariants: the record is acked only after it is durable in its new place; a caller that hangs up does not come
+//! between the two. No lease is taken, so a consumer of the dead letters may get the record meanwhile.
+
+use super::{batch, refused};
+use crate::api::Api;
+use crate::api::records::ParsedProduceRequest;
+use narad_base::faults;
+use narad_base::messages::ReplayRange;
+use narad_base::messages::commands::RecordPosition;
+use narad_base::task;
+use narad_core::access::Operation;
+use narad_core::features::Feature;
+use narad_core::ids::TopicId;
+use narad_core::meta::Topic;
+use narad_core::record::Record;
+use narad_core::redrive::{RedriveRecord, source_topic};
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_shard::upkeep::commands::JOB_FINISHED_ERROR_DETAIL;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::JobAction;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard};
+
+/// The dead letters that calls of this node are sending back. The bound on calls bounds them.
+static UNDER_WAY: Mutex<BTreeSet<(TopicId, RecordPosition)>> = Mutex::new(BTreeSet::new());
+
+/// An entry of [`UNDER_WAY`]. It keeps a double click from storing a record twice.
+struct Claim((TopicId, RecordPosition));
+
+impl Claim {
+    fn all() -> MutexGuard<'static, BTreeSet<(TopicId, RecordPosition)>> {
+        UNDER_WAY.lock().expect("a panic ends the process")
+    }
+
+    fn new(topic: TopicId, place: RecordPosition) -> Option<Self> {
+        let is_new = Self::all().insert((topic, place));
+        is_new.then(|| Self((topic, place)))
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        Self::all().remove(&self.0);
+    }
+}
+
+fn record_name(from: &Topic, (partition, offset): RecordPosition) -> String {
+    format!("record {offset} of {}/{partition}", from.name)
+}
+
+impl Api {
+    /// Sends one dead letter back to the topic that it came from, and returns that topic's name.
+    pub(crate) async fn redrive_job(
+        &self,
+        name: &str,
+        place: RecordPosition,
+    ) -> Result<String, WireFault> {
+        let from = self.dead_letters(name).await?;
+        self.require(Feature::QueueCommands).await?;
+        if place.0.0 as usize >= from.partitions.len() {
+            return Err(faults::unknown_partition(
+                name,
+                place.0,
+                from.partitions.len(),
+            ));
+        }
+        if from
+            .queue
+            .as_ref()
+            .is_some_and(|queue| queue.active_redrive().is_some())
+        {
+            let message = format!("a redrive of {name} runs, which may take the record too");
+            return Err(refused(message, "wait for its end, or cancel it"));
+        }
+        let claim = Claim::new(from.id, place).ok_or_else(|| {
+            let message = format!("{} is on its way back already", record_name(&from, place));
+            refused(message, "nothing more is needed")
+        })?;
+        let letter = self.read_dead_letter(&from, place).await?;
+        let (to, request) = self.way_back(&from, place, letter)?;
+        let allowed = self.authorize(Operation::Produce, &to).await;
+        allowed.map_err(|fault| self.redact_refusal(fault))?;
+        self.audit(json!({ "command": "redrive_job", "name": name, "partition": place.0, "offset": place.1, "to": to }));
+        let api = self.clone();
+        task::finish_even_if_cancelled("a redrive of one record", async move {
+            let _claim = claim;
+            let placed = api.produce(request).await?.pop();
+            match placed.expect("a produce has one outcome for each record") {
+                ProducedRecordOutcome::Refused(fault) => Err(*fault),
+                ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
+                    api.ack_dead_letter(&from, place, &to).await.map(|()| to)
+                }
+            }
+        })
+        .await
+    }
+
+    /// Reads a record that is unfinished and that no consumer holds.
+    async fn read_dead_letter(
+        &self,
+        from: &Topic,
+        place: RecordPosition,
+    ) -> Result<Record, WireFault> {
+        let range = ReplayRange {
+            waiting_only: true,
+            ..ReplayRange::single_record(place)
+        };
+        let batch = self.replay(from.name.as_str(), range, false).await?;
+        let found = batch.records.iter().find(|(offset, _)| *offset == place.1);
+        found.map(|(_, record)| record.to_record()).ok_or_else(|| {
+            let why = match batch.skipped {
+                _ if place.1 >= batch.hwm => "does not exist",
+                0 => "is done, or in flight",
+                _ => "is damaged",
+            };
+            let message = format!("{} {why}", record_name(from, place));
+            refused(
+                message,
+                "narad peek --ready shows the records that can go back",
+            )
+        })
+    }
+
+    /// The topic that a dead letter goes back to, and the produce that stores it there.
+    fn way_back(
+        &self,
+        from: &Topic,
+        place: RecordPosition,
+        letter: Record,
+    ) -> Result<(String, ParsedProduceRequest), WireFault> {
+        let state = self.ctx().applied_metadata();
+        let sources = batch::dead_letter_sources(&state, from);
+        let to = source_topic(&letter, &sources).ok_or_else(|| {
+            let record = record_name(from, place);
+            let message = format!("{record} names no topic that sends its dead letters there");
+            refused(message, "use narad topic redrive --to")
+        })?;
+        let (partitions, skips_delay) = batch::partitions_and_delay(&state, from, to);
+        let back = RedriveRecord::new(letter, to, partitions, skips_delay);
+        let records = [back.record.as_ref()].into_iter().collect();
+        let request = ParsedProduceRequest::new(
+            to.into(),
+            records,
+            back.partition,
+            back.needs_hand_over.into(),
+        );
+        Ok((to.into(), request?))
+    }
+
+    /// Acks a dead letter that is stored in `to`. No failure is one that clients repeat, which would store it twice.
+    async fn ack_dead_letter(
+        &self,
+        from: &Topic,
+        place: RecordPosition,
+        to: &str,
+    ) -> Result<(), WireFault> {
+        let acked = self.settle_at_owner(from, place, JobAction::Discard, String::new());
+        match acked.await {
+            Err(fault) if fault.detail != JOB_FINISHED_ERROR_DETAIL => {
+                let (record, why) = (record_name(from, place), fault.message);
+                let message = format!(
+                    "{record} is stored in {to}, but may still be a dead letter too: {why}"
+                );
+                Err(WireFault::new(ErrorCode::UnknownOutcome, message)
+                    .hint("discard it; sending it back again would store it twice"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
