@@ -96,7 +96,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A record of {{ $labels.topic }} has been due for {{ $value | humanizeDuration }}
-          description: Its consumers are away or too slow.
+          description: Its consumers are away or too slow, or its max-rate is too low.
 
       - alert: NaradTopicPaused
         expr: max by (job, topic) (narad_topic_paused) == 1
@@ -123,8 +123,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A record of {{ $labels.topic }} has been leased for {{ $value | humanizeDuration }}
+          summary: A record of {{ $labels.topic }} has been in flight for {{ $value | humanizeDuration }}
           description: Its worker keeps the lease and does not finish. narad topic consumers names both.
+
+      - alert: NaradJobsFailing
+        expr: |
+          sum by (job, topic) (rate(narad_failures_total[5m]))
+          / sum by (job, topic) (rate(narad_failures_total[5m]) + rate(narad_topic_acked_records_total[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the deliveries of {{ $labels.topic }} fail"
+          description: narad peek {{ $labels.topic }} --delayed and the web page show why.
 
       - alert: NaradRetriesPileUp
         expr: |
@@ -132,7 +142,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} records of {{ $labels.topic }} have failed and wait"
+          summary: "{{ $value | humanize }} records of {{ $labels.topic }} are delayed for a retry, or spent"
           description: What its workers depend on is down, or its dead-letter topic is missing.
 
       - alert: NaradDeadLetters

@@ -79,6 +79,7 @@ def start() -> None:
     create("audit", n3, "--parent orders")
     create("dead", n1)
     create("poison", n1, "--max-deliveries 1 --dead-letter dead")
+    create("flaky", n1)
     create("brief", n1, "--retention-bytes 1MiB")
     create("pinned", n1, "--delete-acked")
     create("decaying", n3)
@@ -144,12 +145,16 @@ def node_dies() -> None:
 def clients_misbehave() -> None:
     def misbehave() -> None:
         request(n1.http, "/v1/topics/poison/consume?visibility=100ms")
+        if failed := request(n1.http, "/v1/topics/flaky/leases", b"\n")[1]:
+            request(n1.http, "/v1/topics/flaky/nacks", failed)
         assert request(n1.http, "/v1/topics/orders/produce", b"x" * 2048)[0] == 413
         request(n1.http, "/v1/topics/audit/consume?partition=0&offset=0")
         narad(f"topic list --server {small.listen} --certs-dir certs", check=False)
 
-    n1.ask("produce poison --count 1 --size 10")
+    for topic in "poison", "flaky":
+        n1.ask(f"produce {topic} --count 1 --size 10")
     fires("DeadLetters", misbehave, topic="poison")
+    fires("JobsFailing", misbehave, topic="flaky")
     fires("RecordsRefused", misbehave, instance=n1.http)
     fires("CallsRefused", misbehave, instance=n1.http, outcome="unavailable")
     fires("AccessDenied", misbehave, job="narad-tls")

@@ -58,3 +58,23 @@ tests:
       - {expr: 'count(ALERTS{alertstate="firing",topic="(other)",alertname="NaradBacklogOld"})', eval_time: 30m, exp_samples: [{value: 1}]}
       - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradTopicPaused"})', eval_time: 65m, exp_samples: [{value: 1}]}
       - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradBacklogOld"})', eval_time: 85m, exp_samples: [{value: 1}]}
+  - name: failures are told when they last and are many, counted over all nodes
+    interval: 1m
+    input_series:
+      - {series: 'narad_failures_total{job="narad",instance="a",topic="broken"}', values: 0+30x30}
+      - {series: 'narad_topic_acked_records_total{job="narad",instance="a",topic="broken"}', values: 0+90x30}
+      - {series: 'narad_failures_total{job="narad",instance="a",topic="few"}', values: 0+30x30}
+      - {series: 'narad_topic_acked_records_total{job="narad",instance="a",topic="few"}', values: 0+90x30}
+      - {series: 'narad_failures_total{job="narad",instance="b",topic="few"}', values: 0x30}
+      - {series: 'narad_topic_acked_records_total{job="narad",instance="b",topic="few"}', values: 0+900x30}
+      - {series: 'narad_failures_total{job="narad",instance="a",topic="once"}', values: 0x8 500x21}
+      - {series: 'narad_topic_acked_records_total{job="narad",instance="a",topic="once"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: NaradJobsFailing, eval_time: 10m, exp_alerts: []}
+      - alertname: NaradJobsFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: narad, topic: broken, severity: warning}
+            exp_annotations:
+              summary: 25% of the deliveries of broken fail
+              description: narad peek broken --delayed and the web page show why.
