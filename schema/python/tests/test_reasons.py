@@ -1,9 +1,10 @@
-"""Dead letters that tell why."""
+"""Retries and dead letters that tell why."""
 
 import asyncio
 import pickle
 import threading
 import time
+from datetime import timedelta
 from unittest import mock
 
 from support import Case, numbered
@@ -72,6 +73,30 @@ class Reasons(Case):
         stored = [one.record.headers async for one in self.client.replay(self.topic, 0, 2)]
         self.assertEqual(stored, [{}] + [{"trace": b"t"}] * 3)
         self.assertIn("narad.reason", traced.headers)
+
+    async def test_a_retry_shows_its_reason_and_failures_are_counted(self):
+        await self.client.alter_topic(self.topic, max_deliveries=5, retry_backoff="1h..1h")
+        await self.client.produce(self.topic, numbered(3))
+        told, silent, postponed = await self.leased(self.topic, 3)
+        await self.client.nack(self.topic, [told], reason=ValueError("no stock"))
+        await self.client.nack(self.topic, [silent])
+        await self.client.postpone(self.topic, [postponed], timedelta(hours=1))
+        jobs = (await self.client.jobs(self.topic, "delayed")).jobs
+        self.assertEqual([job.reason for job in jobs], ["ValueError: no stock", "", ""])
+        self.assertFalse(any(job.reasonLost for job in jobs))
+        self.assertEqual((await self.client.describe_topic(self.topic)).failures, 2)
+
+    async def test_one_dead_letter_goes_back(self):
+        await self.client.produce(self.topic, numbered(2))
+        await self.client.nack(self.topic, await self.leased(self.topic, 2))
+        while len(letters := (await self.client.jobs(self.dead)).jobs) < 2:
+            await asyncio.sleep(0.02)
+        with narad.BlockingClient() as client:
+            self.assertEqual(client.redrive_job(self.dead, 0, 1), self.topic)
+        with self.assertRaisesRegex(narad.NaradError, "refused"):
+            await self.client.redrive_job(self.dead, 0, 1)
+        self.assertEqual([one.record.value for one in await self.leased(self.topic, 1)], [letters[1].record.value])
+        self.assertEqual([job.offset for job in (await self.client.jobs(self.dead)).jobs], [0])
 
     async def test_nacks_share_a_call_only_with_the_same_reason(self):
         await self.client.produce(self.topic, numbered(5))

@@ -39,6 +39,7 @@ class TopicSettings(View):
     feedOnly: bool
     dedupUntilDone: bool
     paused: bool
+    maxRate: str
 
 
 class Backlog(View):
@@ -84,6 +85,7 @@ class Topic(View):
     partitions: list[PartitionInfo]
     children: list[Child]
     warnings: list[str]
+    failures: int
 
 
 class Unreached(View):
@@ -115,6 +117,8 @@ class Job(View):
     heldMs: int
     dueInMs: int
     consumer: str
+    reason: str
+    reasonLost: bool
 
 
 class Jobs(View):
@@ -130,6 +134,7 @@ class Member(View):
     addr: str
     status: str
     role: str
+    diskWarning: str
 
 
 class CopyTimes(View):

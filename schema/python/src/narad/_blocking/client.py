@@ -160,6 +160,7 @@ class BlockingClient:
     consumers = _blocking(Calls.consumers)
     jobs = _blocking(Calls.jobs)
     settle_job = _blocking(Calls.settle_job)
+    redrive_job = _blocking(Calls.redrive_job)
     members = _blocking(Calls.members)
     move_to = _blocking(Calls.move_to)
     moves = _blocking(Calls.moves)

@@ -29,7 +29,7 @@ from .._records import (
 )
 from .._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
 from .sender import Sender, Unsettled, any_failed
-from .settings import Rules, Setting, adopted, setting_fields
+from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
 
 JobState = Literal["waiting", "inFlight", "delayed"]
 JobAction = Literal["giveBack", "deadLetter", "discard"]
@@ -129,7 +129,7 @@ class Calls(Sender):
         """Gives these back, for delivery after `delay_ms`; 0: the topic's retry backoff, if any. Returns as `ack`.
 
         `unread`: nobody has looked at them, so they come again at once, and this delivery does not count.
-        `reason`: text or an exception, cut to 512 bytes. A last delivery's dead letter has it as `narad.reason`.
+        `reason`: text or an exception, cut to 512 bytes. `jobs` shows it, and a dead letter has it as `narad.reason`.
         """
         delay_ms, reason = millis("delay_ms", delay_ms, most=UINT32_MAX), read_reason(reason)
         return await self._settle(
@@ -183,14 +183,25 @@ class Calls(Sender):
         )
 
     async def create_topic(
-        self, /, topic: str, partitions: int = 3, parent: str = "", *, exist_ok: bool = False, **settings: Setting
+        self,
+        /,
+        topic: str,
+        partitions: int | None = None,
+        parent: str = "",
+        *,
+        exist_ok: bool = False,
+        **settings: Setting,
     ) -> Topic:
         """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`.
 
         `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
+        `max_rate="100/s"` limits deliveries, and each partition gets an equal share of it. So `partitions` is 1 by
+        default with a rate, and 3 without.
         With `exist_ok`, a topic that exists is returned as it is, whatever its partitions and settings.
         """
         fields = setting_fields(settings, ("partitions", "parent", "exist_ok"))
+        if partitions is None:
+            partitions = 1 if has_max_rate(fields) else 3
         partitions = count("partitions", partitions)
         again = TRANSIENT if exist_ok else TRY_AGAIN
         try:
@@ -265,6 +276,7 @@ class Calls(Sender):
     ) -> Jobs:
         """A page of the unfinished records in a state, from this partition and offset on. Nothing is leased.
 
+        "waiting" lists the ready, blocked and spent ones. A job's `reason` says why its last delivery failed.
         With `more`, the next page begins at `nextPartition` and `nextOffset`.
         """
         _check_choice("state", state, JobState)
@@ -279,6 +291,16 @@ class Calls(Sender):
         _check_choice("action", action, JobAction)
         partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
         await self._call(lambda node: node.settleJob(topic, partition, offset, action), lambda _: None, TRY_AGAIN)
+
+    async def redrive_job(self, topic: str, partition: int, offset: int) -> str:
+        """Sends one record of a dead-letter topic back to the topic that it came from, and returns that topic's name.
+
+        It is stored there before it is acked here, so after an unknown outcome it may be in both.
+        """
+        partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
+        return await self._call(
+            lambda node: node.redriveJob(topic, partition, offset), lambda answer: str(answer.to), TRY_AGAIN
+        )
 
     async def members(self) -> list[Member]:
         """The nodes of the cluster."""

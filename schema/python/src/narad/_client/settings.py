@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Union
 
 from .._errors import NaradError
 from .._extras import span_ms
-from .._numbers import UINT64_MAX, count, millis
+from .._numbers import UINT64_MAX, WrongArgument, count, millis
 from .._process.green import log
 from .._records import Fields, schema
 from .._views import Topic
@@ -48,11 +48,20 @@ def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...]
     for name, value in fields.items():
         if name.endswith("Ms"):
             fields[name] = millis(name, value, most=UINT64_MAX)
+        elif name == "maxRate":
+            if not isinstance(value, str):
+                raise WrongArgument(
+                    f'max_rate must be text with a unit, as in "100/s", "5/min" or "off", not {value!r}'
+                )
         elif name.endswith("Bytes") or name.startswith("max"):
             fields[name] = count(name, value, most=UINT64_MAX)
         elif name == "retryBackoff" and isinstance(value, timedelta):
             fields[name] = f"{millis(name, value)}ms"
     return fields
+
+
+def has_max_rate(settings: Fields) -> bool:
+    return str(settings.get("maxRate", "")).strip() not in ("", "off")
 
 
 def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
@@ -65,6 +74,9 @@ def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
     if settings.get("dedupUntilDone") and not topic.settings.dedupUntilDone:
         message = f"the topic is {done}, but without dedup_until_done: the node's release is older than 0.12.0"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    if has_max_rate(settings) and not topic.settings.maxRate:
+        message = f"the topic is {done}, but without max_rate: the node's release is older than 0.16.0"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
     has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
     if (has_backoff and not topic.settings.retryBackoff) or (

@@ -1,0 +1,58 @@
+"""Topics with a limit on their deliveries."""
+
+import asyncio
+from unittest import mock
+
+from support import Case, numbered, until
+from test_backoff import OldNode
+
+import narad
+
+
+class Rate(Case):
+    async def test_the_setting_and_the_default_of_partitions(self):
+        def shown(topic):
+            return topic.settings.maxRate, len(topic.partitions)
+
+        self.assertEqual(shown(await self.client.create_topic("limited", max_rate="100/s")), ("100/s", 1))
+        self.assertEqual(shown(await self.client.alter_topic("limited", max_rate="off")), ("", 1))
+        with narad.BlockingClient() as client:
+            self.assertEqual(shown(client.create_topic("limited-2", 2, maxRate="5/min")), ("5/min", 2))
+            self.assertEqual(shown(client.create_topic("unlimited", max_rate="off")), ("", 3))
+            self.assertEqual(shown(client.alter_topic("unlimited", max_rate="2/h")), ("2/h", 3))
+            self.assertRaisesRegex(TypeError, "100/s", client.alter_topic, "limited", max_rate=100)
+            self.assertRaisesRegex(narad.NaradError, "invalid", client.alter_topic, "limited", max_rate="fast")
+
+    async def test_an_old_node_does_not_drop_it_silently(self):
+        async with await self.connect_to_mock(OldNode()) as client:
+            for call in client.create_topic, client.alter_topic:
+                with self.assertRaisesRegex(narad.NaradError, "without max_rate.*0.16.0.*unsupported"):
+                    await call("old", max_rate="5/s")
+            await client.create_topic("old", max_rate="off")
+
+    @mock.patch.multiple(narad._worker.polls, _POLL_MS=60_000, _RETURN_S=60)
+    async def test_a_surplus_record_costs_neither_a_delivery_nor_its_turn(self):
+        limited = await self.new_topic("limited")
+        await self.client.alter_topic(limited, max_rate="1/s")
+        stop, answers, lease = asyncio.Event(), [], self.client._lease
+
+        async def watched(topic, *arguments):
+            got = await lease(topic, *arguments)
+            if topic == limited and (got or answers):
+                answers.append([one.deliveries for one in got])
+            return got
+
+        async def handle(delivery):
+            if delivery.topic == limited:
+                stop.set()
+            else:  # the poll that is still parked gets this record
+                await self.client.produce(limited, numbered(1))
+                await stop.wait()
+
+        with mock.patch.object(self.client, "_lease", side_effect=watched) as polls:
+            worker = asyncio.create_task(self.client.work([self.topic, limited], handle, concurrency=2, stop=stop))
+            await until(lambda: sum(call.args[2] > 1 for call in polls.call_args_list) == 2)
+            await self.client.produce(self.topic, numbered(1))
+            await worker
+        self.assertEqual(answers, [[1], [1]])
+        self.assertEqual((await self.client.describe_topic(limited)).failures, 0)
