@@ -53,12 +53,13 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             expect(cell(page, "moves", "orders/0", "Copied")).to_contain_text(re.compile(r"of [\d.]+ MiB"))
             expect(cell(page, "moves", "orders/0", "Bottleneck")).to_have_text(re.compile(r"^throttle\s*throttle \d"))
             expect(cell(page, "nodes", "n2", "Disk")).to_contain_text("free")
-            for column, text in ("Waiting", "1,193"), ("Ready", "1,190"), ("For retry", "3"), ("Leased", "7"):
+            figures = {"Unfinished": "1,200", "Ready": "1,190", "In flight": "7", "Delayed": "3" + "3 retries"}
+            for column, text in figures.items():
                 expect(cell(page, "topics", "orders", column).first).to_have_text(text)
             # The records' own time is three days ago, but they have been due only since they were stored.
-            for column in "Oldest waiting", "Oldest lease":
+            for column in "Oldest due", "Oldest lease":
                 expect(cell(page, "topics", "orders", column).first).to_have_text(re.compile(r"^[\d.]+ (ms|s|min)"))
-            expect(cell(page, "topics", "reminders", "Not due")).to_have_text("1,200")
+            expect(page.locator("#topics")).to_contain_text("fed by orders after 30 min; 1,200 delayed there")
             look(page, "moving")
             page.get_by_role("button", name="Throttle").click()
             page.get_by_label("Limit").select_option("unlimited")
@@ -124,14 +125,16 @@ def test_a_thousand_topics_behind_a_prefix(browser: Browser, node: Node, topic: 
         page.clock.install(time=0)
         page.clock.pause_at(3_600)
         page.goto("/narad/")
-        expect(cell(page, "topics", "q024", "Oldest waiting")).to_have_text("5 s")
+        expect(cell(page, "topics", "q024", "Oldest due")).to_have_text("5 s")
         expect(page.locator("#updated")).to_contain_text("as of")
         expect(page.locator("#topics a")).to_have_count(25)
-        page.get_by_label("Order of topics").select_option("waiting")
+        page.get_by_label("Order of topics").select_option("unfinished")
         page.get_by_role("link", name="q005").focus()
         topics[9]["partitions"][0].update(hwm=101, frontier=20)
+        topics[9]["failures"] = 6
         page.clock.run_for(2_000)
-        expect(page.locator("#topics tbody tr").first.locator("td")).to_contain_text(["81", "5 s", "0", "50", "10"])
+        first = page.locator("#topics tbody tr").first.locator("td")
+        expect(first).to_have_text(["81", "81", "0", "0", "0", "0", "5 s", "–", "50", "10", "3", re.compile("B")])
         expect(page.get_by_role("link", name="q005")).to_be_focused()
         assert len(ages) == 25
         look(page, "many")
@@ -212,15 +215,74 @@ def test_charts_have_gaps_and_no_spikes(browser: Browser, node: Node, topic: str
         refresh(hwm=0, frontier=0)
         for step in range(3):
             refresh(hwm=500 + 10 * step)
-        assert (strokes("waiting"), strokes("producedPerS")) == ("M" + "MLL" * 3, "ML" * 3)
+        assert (strokes("unfinished"), strokes("producedPerS")) == ("M" + "MLL" * 3, "ML" * 3)
         rates = page.locator("#charts").get_by_role("img", name="Records a second")
         expect(rates).to_have_accessible_name("Records a second in the last 1 min, at most 10")
         expect(page.locator("#charts")).to_contain_text("In a gap")
         look(page, "gaps")
+        # An owner that has restarted counts its failures from 0.
+        for listed["failures"] in 8, 0, 4:
+            refresh()
+        assert strokes("failedPerS") == "ML" * 3 + "LM"
+        expect(page.locator("#charts")).to_contain_text("failed 2")
         refresh(60_000)
-        assert strokes("waiting").endswith("LM")
+        assert strokes("unfinished").endswith("LM")
         refresh(290_000)
-        assert strokes("waiting") == "MM"
+        assert strokes("unfinished") == "MM"
+
+
+def test_a_retry_shows_why_it_failed(browser: Browser, node: Node, name: str) -> None:
+    topic = node.create(name, retry_backoff="1h..1h")
+    node.fill(topic, [{"payload": "told"}, {"payload": "silent"}, {"payload": "later", "delay": "1h"}])
+    for reason in MARKUP, "":
+        job = node.get(f"{topic}/consume", wait="30s")
+        node.http.post(f"{topic}/nacks", params={"reason": reason}, json=job).raise_for_status()
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}")
+        # The dialog opens on the first list that has records.
+        expect(page.locator("#records .reason")).to_have_text([MARKUP])
+        expect(page.locator("img, b")).to_have_count(0)
+        expect(page.locator("article")).to_contain_text(["Delayed (retry)", "Delayed (retry)", "Delayed (scheduled)"])
+        expect(page.locator("#lists button")).to_have_text(["Ready 0", "In flight 0", "Delayed 3", "Newest"])
+        expect(page.locator("#topic-charts")).to_contain_text("unfinished 3")
+        expect(page.locator("#notices")).to_contain_text("2 deliveries have failed")
+        look(page, "retry")
+        # Only the loss of the reason is the test's.
+        listed = node.get(f"{topic}/jobs", state="delayed")
+        listed["jobs"][1]["reason_kept"] = False
+        page.route("**/jobs?state=delayed*", lambda route: route.fulfill(json=listed))
+        page.get_by_role("button", name="Ready 0").click()
+        expect(page.locator("#records")).to_have_text("No record is ready, blocked, or spent.")
+        page.get_by_role("button", name="Show why").click()
+        expect(page.locator("article", has_text="was not kept").locator("pre")).to_have_text("silent")
+
+
+def test_a_rate_is_named_as_what_blocks_records(browser: Browser, node: Node, name: str) -> None:
+    node.fill(node.create(name, 2, max_rate="2/h"), [{"payload": "held"}] * 3, partition=0)
+    with tab(browser, node) as page:
+        page.goto("/")
+        page.get_by_label("Filter topics").fill(name)
+        expect(cell(page, "topics", "max 2/h", "Blocked")).to_have_text("3" + "by max-rate")
+        page.get_by_role("link", name=name).click()
+        for text in "3 records are blocked by max-rate.", "limited to 2/h, which is 1/h for each partition":
+            expect(page.locator("#notices")).to_contain_text(text)
+        expect(page.get_by_role("button", name="Blocked 3")).to_have_attribute("aria-pressed", "true")
+        expect(page.locator("#records pre")).to_have_count(3)
+        look(page, "rate")
+
+
+def test_a_disk_that_can_lose_records_is_named(browser: Browser, node: Node) -> None:
+    """The warning is the test's, since this machine's disk may or may not have one."""
+    cluster = node.get("/v1/cluster/members")
+    [member] = cluster["members"]
+    member.pop("disk_warning", None)
+    cluster["members"].append({**member, "id": "n2", "disk_warning": f"a power cut can lose records: {MARKUP}"})
+    with tab(browser, node) as page:
+        page.route("/v1/cluster/members", lambda route: route.fulfill(json=cluster))
+        page.goto("/")
+        expect(page.locator("#summary")).to_contain_text("the disk of n2 can lose records")
+        expect(cell(page, "nodes", "n2", "Disk")).to_contain_text(f"a power cut can lose records: {MARKUP}")
+        look(page, "disk")
 
 
 def test_the_record_that_keeps_space_is_named(browser: Browser, node: Node, topic: str, name: str) -> None:
@@ -233,7 +295,7 @@ def test_the_record_that_keeps_space_is_named(browser: Browser, node: Node, topi
     with tab(browser, node) as page:
         page.route("/v1/topics", lambda route: route.fulfill(json={"topics": [listed]}))
         page.goto("/")
-        expect(cell(page, "topics", name, "Leased")).to_have_text("1")
+        expect(cell(page, "topics", name, "In flight")).to_have_text("1")
         expect(page.locator("#topics")).not_to_contain_text("keeps")
         listed["partitions"][0]["pinned_bytes"] += 1
         expect(page.locator("#topics")).to_contain_text("unfinished record 1 of partition 0 keeps 64 MiB")

@@ -28,7 +28,7 @@ def dead(node: Node, name: str) -> str:
 
 def open_redrive(page: Page, name: str) -> None:
     page.goto(f"/#/{name}-dead")
-    press(page, "Redrive")
+    press(page, "Redrive all")
 
 
 def test_an_order_spares_a_topic_that_was_made_anew(browser: Browser, node: Node, name: str) -> None:
@@ -54,7 +54,7 @@ def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, 
     with tab(browser, node) as page:
         page.goto(f"/#/{name}")
         expect(cell(page, "consumers", MARKUP, "Holds")).to_have_text("3")
-        expect(page.locator("#lists button")).to_have_text(["Waiting 22", "In flight 3", "Delayed 1", "Newest"])
+        expect(page.locator("#lists button")).to_have_text(["Ready 22", "In flight 3", "Delayed 1", "Newest"])
         page.get_by_text("Settings", exact=True).press("Enter")
         expect(page.locator("#settings dl div", has_text="max-deliveries").locator("dd")).to_have_text("5")
         press(page, "Later records")
@@ -62,7 +62,7 @@ def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, 
         press(page, "Earlier records")
         expect(page.locator("#records pre")).to_have_count(20)
         press(page, "Delayed")
-        expect(page.locator("#records")).to_contain_text(re.compile(r"Due in [\d.]+ h. 1 delivery so far"))
+        expect(page.locator("#records")).to_contain_text(re.compile(r"due in [\d.]+ h. 1 delivery so far"))
         press(page, "In flight")
         expect(page.locator("#records bdi")).to_have_text([MARKUP] * 3)
         expect(page.locator("article").first.locator("dd")).to_have_text([MARKUP, "/w== (binary, in base64)"])
@@ -92,7 +92,7 @@ def test_publish_pause_and_purge(browser: Browser, node: Node, topic: str, name:
         for label, text in ("Value", MARKUP), ("Key", "k&=ä"), ("Headers", "a=b=c\nbare"), ("Delay", "soon"):
             page.locator("#ask").get_by_label(label).fill(text)
         node.fill(topic, [{"payload": "a"}, {"payload": "b"}])
-        expect(page.locator("#list-waiting")).to_have_text("Waiting 2")
+        expect(page.locator("#list-waiting")).to_have_text("Ready 2")
         expect(page.get_by_label("Delay")).to_be_focused()
         for complaint, label, text in ("as NAME=VALUE", "Headers", "a=b=c\n"), ("with its unit", "Delay", "1h"):
             answer(page, "Publish")
@@ -114,7 +114,7 @@ def test_publish_pause_and_purge(browser: Browser, node: Node, topic: str, name:
             press(page, "Purge")
             expect(page.locator("#ask")).to_contain_text("This ends 3 records")
             answer(page, verb)
-            expect(page.locator("#list-waiting")).to_have_text(f"Waiting {left}")
+            expect(page.locator("#list-waiting")).to_have_text(f"Ready {left}")
             assert len(jobs(node, topic)) == left
         expect(page.get_by_role("status")).to_have_text("Purged 3 records.")
 
@@ -154,8 +154,8 @@ def test_redrive_returns_what_it_may_and_says_what_stayed(browser: Browser, node
         expect(page.locator("#records .reason").first).to_have_text(MARKUP)
         expect(page.locator("img, b")).to_have_count(0)
         look(page, "dead")
-        press(page, "Redrive")
-        for text in "257 waiting records", f"if they had them: {name}-copy", f"{name}-small is paused":
+        press(page, "Redrive all")
+        for text in "257 records", f"if they had them: {name}-copy", f"{name}-small is paused":
             expect(page.locator("#ask")).to_contain_text(text)
         look(page, "redrive")
         answer(page, "Redrive")
@@ -172,6 +172,26 @@ def test_redrive_returns_what_it_may_and_says_what_stayed(browser: Browser, node
     assert node.stored(former) == 1
 
 
+def test_one_dead_letter_goes_back(browser: Browser, node: Node, name: str, dead: str) -> None:
+    topic = source(node, name, dead)
+    for payload in "stays", "mended":
+        node.fill(topic, [{"payload": payload}])
+        kill(node, topic, dead, 1)
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}-dead")
+        press(page, "Redrive record 1 ")
+        answer(page, "Redrive")
+        expect(page.get_by_role("status")).to_have_text(f"It went back to {name}.")
+        answer(page, "Close")
+        expect(page.locator("#records pre")).to_have_text(["stays"])
+        # Somebody else has dealt with the other meanwhile.
+        node.http.post(f"{dead}/discard?partition=0&offset=0").raise_for_status()
+        press(page, "Redrive record 0 ")
+        answer(page, "Redrive")
+        expect(page.get_by_role("status")).to_contain_text("Request failed")
+    assert [job["payload"] for job in until(lambda: jobs(node, topic))] == ["mended"]
+
+
 def test_a_redrive_outlives_its_tab_and_is_stopped_in_another(
     browser: Browser, node: Node, name: str, dead: str
 ) -> None:
@@ -186,7 +206,7 @@ def test_a_redrive_outlives_its_tab_and_is_stopped_in_another(
         node.http.delete(f"{dead}/pause").raise_for_status()
         slow = {"POST": f"{node.url}{dead}/redrive?records_per_s=1"}
         page.route(f"{dead}/redrive", lambda route: route.continue_(url=slow.get(route.request.method)))
-        press(page, "Redrive")
+        press(page, "Redrive all")
         answer(page, "Redrive")
         expect(page.locator("#redriven")).to_contain_text("is running")
     at_close = node.stored(topic)

@@ -67,6 +67,15 @@ def test_what_cannot_be_done_is_answered(node: Node, name: str) -> None:
     assert latest(node, node.create(f"{name}-dead")) is None
 
 
+def test_one_record_goes_back_once(node: Node, name: str) -> None:
+    topic, dead = with_letters(node, name, 2)
+    first, second = until(lambda: len(found := payloads(node, dead)) == 2 and found)
+    path = f"{dead}/redrive-one?partition=0&offset=1"
+    assert node.http.post(path).json() == {"to": name}
+    assert node.http.post(path).status_code == 409
+    until(lambda: (payloads(node, dead), payloads(node, topic)) == ([first], [second]))
+
+
 def test_a_record_that_dies_again_does_not_circle(alone: Node, name: str) -> None:
     topic, dead = with_letters(alone, name, 4)
     lines(alone.http.post(f"{dead}/leases?max=1&visibility=1h&wait=30s"))

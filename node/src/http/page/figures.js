@@ -1,6 +1,6 @@
 // The figures of topics, their history since the page was opened, and its charts.
 
-import { count, counted, duration, element, note, size, sum } from "./parts.js";
+import { atLeast, count, counted, duration, element, note, present, size, small, sum } from "./parts.js";
 
 const MINUTE_MS = 60_000;
 // With both bounds, a thousand topics take some 10 MiB of the browser's memory.
@@ -12,14 +12,57 @@ const JOINED_MS = 30_000;
 const RATE_MIN_MS = 1_000;
 // A topic that deletes what is acked stays under this a partition, unless a record holds it back.
 const PINNED_BYTES = 64 * 1024 ** 2;
-const SERIES = ["waiting", "leased", "producedPerS", "ackedPerS"];
+const SERIES = ["unfinished", "inFlight", "producedPerS", "ackedPerS", "failedPerS"];
 export const ALL_TOPICS = "all";
+const BLOCKS = {
+  key: "by earlier records of their keys",
+  paused: "by the pause",
+  rate: "by max-rate",
+  handover: "until the new owner has the leases",
+  max_leases: "by max-leases",
+  retries: "by retries, which count under a low max-leases",
+  memory: "since the owner's memory for delivery state is used up",
+  waiting_limit: "by the limit of delayed and blocked records",
+  clock: "since the owner doubts its clock",
+};
 
 const settled = (partition) => partition.frontier + partition.acked_ahead;
 export const unfinished = (partition) => Math.max(0, partition.hwm - settled(partition));
-export const waiting = (partition) => Math.max(0, unfinished(partition) - partition.in_flight);
-export const retries = (partition) => partition.delayed - partition.scheduled;
-export const ready = (partition) => Math.max(0, waiting(partition) - partition.delayed - partition.blocked - partition.spent);
+
+// The records of these partitions by state. Each figure is null if no owner has answered.
+export function states(partitions) {
+  const known = partitions.filter((one) => one.known);
+  const total = (of) => (known.length ? sum(known, of) : null);
+  return {
+    unfinished: total(unfinished),
+    ready: total((one) => Math.max(0, unfinished(one) - one.in_flight - one.delayed - one.blocked - one.spent)),
+    inFlight: total((one) => one.in_flight),
+    delayed: total((one) => one.delayed),
+    retry: total((one) => one.delayed - one.scheduled),
+    blocked: total((one) => one.blocked),
+    spent: total((one) => one.spent),
+    blockedBy: present([...new Set(known.map((one) => one.blocked && BLOCKS[one.blocked_by]))]).join(", and "),
+  };
+}
+
+// Names the states that have records, as in "3 ready, 1 delayed".
+export function statesText({ ready, inFlight, delayed, blocked, spent }) {
+  const named = Object.entries({ ready, "in flight": inFlight, delayed, blocked, spent }).filter(([, records]) => records);
+  return named.map(([state, records]) => `${count(records)} ${state}`).join(", ");
+}
+
+export const STATE_HEADS = [">Unfinished", ">Ready", ">In flight", ">Delayed", ">Blocked", ">Spent"];
+
+// The cells under STATE_HEADS. `isPartial` marks the figures as lower bounds.
+export function stateCells(figures, isPartial) {
+  const figure = (name) => atLeast(figures[name], isPartial);
+  return [
+    figure("unfinished"), figure("ready"), figure("inFlight"),
+    [figure("delayed"), small(figures.retry > 0 && counted(figures.retry, "retry", "retries"), "bad")],
+    [figure("blocked"), small(figures.blockedBy, "warn cause")],
+    figure("spent"),
+  ];
+}
 
 export const pinning = (topic) =>
   topic.partitions.filter((one) => one.pinned_bytes >= PINNED_BYTES).sort((a, b) => b.pinned_bytes - a.pinned_bytes);
@@ -27,12 +70,12 @@ export const pinnedText = (one) =>
   `unfinished record ${one.frontier} of partition ${one.index} keeps ${size(one.pinned_bytes)} on disk`;
 
 // The latest sample, and the one that it was compared with.
-let last = { atMs: 0, partitions: new Map() };
+let last = { atMs: 0, topics: new Map() };
 let base = last;
 let histories = new Map();
 
 // The next figures of this topic are not compared with the last, since a purge would look like a burst of acks.
-export const skipRates = (id) => [last, base].forEach((one) => one.partitions.delete(id));
+export const skipRates = (id) => [last, base].forEach((one) => one.topics.delete(id));
 
 // Counters are in doubt where the owner has changed or they have gone back. They may catch up until the next sample.
 function judged(one, old) {
@@ -41,36 +84,33 @@ function judged(one, old) {
   return { ...one, isInDoubt, isComparable: isSeenTwice && !isInDoubt && !old.isInDoubt };
 }
 
-function withFigures(topic, seconds, notDue) {
-  const old = base.partitions.get(topic.id);
-  const partitions = topic.partitions.map((one) => judged(one, old?.[one.index]));
+function withFigures(topic, seconds, delayedInParent) {
+  const old = base.topics.get(topic.id);
+  const partitions = topic.partitions.map((one) => judged(one, old?.partitions[one.index]));
   const known = partitions.filter((one) => one.known);
   const twice = known.filter((one) => one.isComparable && seconds >= RATE_MIN_MS / 1_000);
-  const total = (of) => (known.length ? sum(known, of) : null);
-  const rate = (of) => (twice.length ? sum(twice, (one) => of(one) - of(old[one.index])) / seconds : null);
+  const rate = (of) => (twice.length ? sum(twice, (one) => of(one) - of(old.partitions[one.index])) / seconds : null);
+  // Failures are one sum over the owners that answer, and each begins anew when it opens a partition.
+  const hasFailureRate = twice.length === partitions.length && topic.failures >= old?.failures;
   return {
     ...topic,
     partitions,
-    waiting: total(waiting),
-    ready: total(ready),
-    retry: total(retries),
-    delayed: total((one) => one.delayed),
-    notDue: notDue + sum(known, (one) => one.scheduled),
+    ...states(partitions),
+    delayedInParent,
     oldestLeaseMs: known.reduce((most, one) => Math.max(most, one.oldest_lease_ms), 0),
-    leased: total((one) => one.in_flight),
-    spent: total((one) => one.spent),
-    bytes: total((one) => one.bytes),
+    bytes: known.length ? sum(known, (one) => one.bytes) : null,
     unavailable: partitions.filter((one) => !one.known || one.failure).length,
     producedPerS: rate((one) => one.hwm),
     ackedPerS: rate(settled),
+    failedPerS: hasFailureRate ? (topic.failures - old.failures) / seconds : null,
   };
 }
 
 // A sum that lacks a partition would look like a drop, so it is a gap.
-function point({ partitions, waiting, leased, producedPerS, ackedPerS }) {
+function point({ partitions, unfinished, inFlight, producedPerS, ackedPerS, failedPerS }) {
   return {
-    ...(partitions.every((one) => one.known && !one.isInDoubt) && { waiting, leased }),
-    ...(partitions.every((one) => one.isComparable) && { producedPerS, ackedPerS }),
+    ...(partitions.every((one) => one.known && !one.isInDoubt) && { unfinished, inFlight }),
+    ...(partitions.every((one) => one.isComparable) && { producedPerS, ackedPerS, failedPerS }),
   };
 }
 
@@ -86,7 +126,7 @@ export function sample(listed) {
   if (Math.abs(atMs - last.atMs) >= RATE_MIN_MS) base = last;
   const notDue = new Map(listed.flatMap((topic) => topic.children).map((child) => [child.id, child.not_due_records]));
   const topics = listed.map((topic) => withFigures(topic, (atMs - base.atMs) / 1_000, notDue.get(topic.id) ?? 0));
-  last = { atMs, partitions: new Map(topics.map((topic) => [topic.id, topic.partitions])) };
+  last = { atMs, topics: new Map(topics.map((topic) => [topic.id, topic])) };
   const points = topics.map((topic) => [topic.id, point(topic)]);
   const whole = SERIES.filter((name) => points.every(([, one]) => one[name] != null));
   remember([...points, [ALL_TOPICS, Object.fromEntries(whole.map((name) => [name, sum(points, ([, one]) => one[name])]))]], atMs);
@@ -95,7 +135,7 @@ export function sample(listed) {
 
 // Notes that the node gave no figures.
 export function sampleNothing() {
-  base = last = { atMs: 0, partitions: new Map() };
+  base = last = { atMs: 0, topics: new Map() };
   remember([...histories.keys()].map((id) => [id, {}]), Date.now());
 }
 
@@ -134,8 +174,8 @@ export function charts(id) {
   const minutes = Math.max(1, Math.ceil(watchedMs / MINUTE_MS));
   const hasGap = points.slice(1).some((one, index) => one.ackedPerS == null || one.atMs - points[index].atMs > JOINED_MS);
   return [
-    chart("Records", points, minutes, [["waiting", "waiting"], ["leased", "leased"]]),
-    chart("Records a second", points, minutes, [["producedPerS", "produced"], ["ackedPerS", "acked"]]),
+    chart("Records", points, minutes, [["unfinished", "unfinished"], ["inFlight", "in flight"]]),
+    chart("Records a second", points, minutes, [["producedPerS", "produced"], ["ackedPerS", "acked"], ["failedPerS", "failed"]]),
     note([
       watchedMs < HISTORY_MS - JOINED_MS && `The history is short: this tab has watched for ${
         counted(Math.round(watchedMs / 1_000), "second")}, and keeps ${duration(HISTORY_MS)}. `,

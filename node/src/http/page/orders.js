@@ -32,7 +32,7 @@ export function askPublish({ name, children, settings }) {
     body: [
       field("Value", value), field("Key", key), field("Headers", headers), field("Delay", delay),
       children.length && note(`The children of ${name} get it too.`, "warn"),
-      settings.paused && note(`${name} is paused, so the record waits.`, "warn"),
+      settings.paused && note(`${name} is paused, so the record is blocked.`, "warn"),
     ],
     act: async () => {
       const record = { payload: value.value, key: key.value || null, headers: parseHeaders(headers.value), delay: delay.value.trim() };
@@ -48,7 +48,7 @@ export const askPurge = ({ id, name, children }) => askAfter(`Purge ${name}?`, a
     verb: "Purge",
     isGrave: true,
     body: [
-      note(`This ends ${counted(records, "record")}, whether waiting, delayed or in flight, and any that arrive until you confirm. It cannot be undone.`, ""),
+      note(`This ends ${counted(records, "record")}, in whatever state, and any that arrive until you confirm. It cannot be undone.`, ""),
       children.length && note("Its children keep theirs, and still get what they are owed."),
       unreachedNotes(unreached, "so its records are not counted and would stay"),
     ],
@@ -77,6 +77,7 @@ export function askPause({ name, settings: { paused } }) {
 export const RECORD_ORDERS = {
   "give-back": ["Give back", "It is due at once. A consumer that holds it loses its lease, but may still be working on it."],
   "dead-letter": ["Dead-letter", "It moves to the dead-letter topic, whoever holds it. A redrive brings it back."],
+  "redrive-one": ["Redrive", "It goes back to the topic that it came from, with its key and its producer's headers, and leaves this one."],
   discard: ["Discard", "It counts as acked, whoever holds it, and is not delivered again. This cannot be undone."],
 };
 
@@ -89,7 +90,8 @@ export function askAboutRecord({ id, name }, { order, partition, offset }) {
     body: note(effect, ""),
     act: async () => {
       await checkSameTopic(name, id);
-      await request("POST", `${topicPath(name)}/${order}?partition=${partition}&offset=${offset}`);
+      const answer = await request("POST", `${topicPath(name)}/${order}?partition=${partition}&offset=${offset}`);
+      return order === "redrive-one" && note(`It went back to ${JSON.parse(answer).to}.`, "good");
     },
   });
 }

@@ -1,6 +1,6 @@
 // The web page's overview of nodes, moves and topics, and its refreshes.
 
-import { ALL_TOPICS, charts, pinnedText, pinning, sample, sampleNothing } from "./figures.js";
+import { ALL_TOPICS, STATE_HEADS, charts, pinnedText, pinning, sample, sampleNothing, stateCells, states, statesText } from "./figures.js";
 import { askRebalancing, askThrottle } from "./orders.js";
 import {
   $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, show, size, small, sum, table, topicPath,
@@ -39,7 +39,10 @@ function nodeRow(node) {
     ],
     node.role,
     node.version,
-    !free && !used ? UNKNOWN : [`${size(used)} used, ${size(free)} free`, gauge("Disk used", used, used + free)],
+    [
+      !free && !used ? UNKNOWN : [`${size(used)} used, ${size(free)} free`, gauge("Disk used", used, used + free)],
+      node.disk_warning && small(node.disk_warning, "bad cause"),
+    ],
     count(node.owned),
   ];
 }
@@ -107,27 +110,29 @@ async function askPlanner() {
 
 // --- Topics
 
+const hasDueRecords = (topic) => topic.ready + topic.blocked > 0;
+
 function topicRow(topic) {
-  const { name, unavailable, delay_ms: delayMs } = topic;
+  const { name, unavailable, failedPerS, delay_ms: delayMs } = topic;
   return [
     [
       element("a", { id: `open-${name}`, href: `#/${name}` }, name),
       marks(topic),
       pinning(topic).slice(0, 1).map((one) => small(pinnedText(one), "warn")),
-      topic.attached && small(`fed by ${topic.parent}${delayMs ? ` after ${duration(delayMs)}` : ""}`),
-      topic.dead_letter_missing && small(
-        `dead-letter topic ${topic.settings.dead_letter} is missing; exhausted records waiting: ${atLeast(topic.spent, unavailable)}`, "bad"),
+      topic.attached && small([
+        `fed by ${topic.parent}`,
+        delayMs && ` after ${duration(delayMs)}`,
+        topic.delayedInParent && `; ${count(topic.delayedInParent)} delayed there`,
+      ]),
+      topic.dead_letter_missing && small(`dead-letter topic ${topic.settings.dead_letter} is missing, so spent records stay`, "bad"),
       unavailable && small(`${unavailable} of ${counted(topic.partitions.length, "partition")} unavailable`, "bad"),
     ],
-    atLeast(topic.waiting, unavailable),
-    atLeast(topic.ready, unavailable),
-    atLeast(topic.retry, unavailable),
-    atLeast(topic.waiting == null && !topic.notDue ? null : topic.notDue, unavailable),
-    duration(topic.waiting ? state.ages.get(topic.id)?.ms : null),
-    atLeast(topic.leased, unavailable),
-    duration(topic.leased ? topic.oldestLeaseMs : null),
+    ...stateCells(topic, unavailable),
+    duration(hasDueRecords(topic) ? state.ages.get(topic.id)?.ms : null),
+    duration(topic.inFlight ? topic.oldestLeaseMs : null),
     count(topic.producedPerS),
     count(topic.ackedPerS),
+    element("span", { class: failedPerS ? "bad" : "" }, count(failedPerS)),
     size(topic.bytes),
   ];
 }
@@ -142,8 +147,7 @@ function showTopics() {
   state.page = Math.max(0, Math.min(state.page, last));
   const first = state.page * ROWS_MAX;
   state.shown = found.slice(first, first + ROWS_MAX);
-  const heads = ["Topic", ">Waiting", ">Ready", ">For retry", ">Not due", ">Oldest waiting", ">Leased", ">Oldest lease",
-    ">Produced/s", ">Acked/s", ">Size"];
+  const heads = ["Topic", ...STATE_HEADS, ">Oldest due", ">Oldest lease", ">Produced/s", ">Acked/s", ">Failed/s", ">Size"];
   if (found.length) show("topics", table(heads, state.shown.map(topicRow)));
   else if (state.topics.length) show("topics", note("No topic matches the filter."));
   else show("topics", note("No topics yet. Create one:"), element("pre", {}, "narad topic create orders"));
@@ -156,7 +160,7 @@ function showTopics() {
 async function askAges() {
   if (state.askingAges) return;
   state.askingAges = true;
-  const due = state.shown.filter((topic) => topic.waiting);
+  const due = state.shown.filter(hasDueRecords);
   state.ages = new Map(due.map(({ id }) => [id, state.ages.get(id)]));
   for (const { id, name } of due) {
     if (state.denied || state.ages.get(id)?.untilMs > performance.now()) continue;
@@ -172,15 +176,16 @@ function showSummary() {
   const alive = members.filter((node) => node.status === "alive").length;
   const total = (field) => (topics.length && topics.every((one) => one[field] == null) ? null : sum(topics, (one) => one[field]));
   const unavailable = total("unavailable");
-  const tile = (title, figure, detail, bad) =>
-    element("div", {}, element("dt", {}, title), element("dd", { class: bad ? "bad" : "" }, figure, small(detail)));
+  const unsafe = members.filter((node) => node.disk_warning).map((node) => node.id);
+  const tile = (title, figure, detail, bad, warning) => element("div", {},
+    element("dt", {}, title), element("dd", { class: bad ? "bad" : "" }, figure, small(detail), small(warning, "bad")));
   show("summary",
-    tile("Nodes alive", `${alive} of ${members.length}`, leader ? `${leader} leads` : "no leader", !leader || alive < members.length),
+    tile("Nodes alive", `${alive} of ${members.length}`, leader ? `${leader} leads` : "no leader", !leader || alive < members.length,
+      unsafe.length && `the ${unsafe.length > 1 ? "disks" : "disk"} of ${unsafe.join(", ")} can lose records`),
     tile("Topics", count(topics.length),
       unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
-    tile("Records waiting", atLeast(total("waiting"), unavailable),
-      `${count(total("ready"))} ready, ${count(total("retry"))} for retry; ${count(total("leased"))} leased`),
-    tile("Produced/s", count(total("producedPerS")), `${count(total("ackedPerS"))} acked/s`));
+    tile("Unfinished records", atLeast(total("unfinished"), unavailable), statesText(states(topics.flatMap((one) => one.partitions)))),
+    tile("Produced/s", count(total("producedPerS")), `${count(total("ackedPerS"))} acked/s, ${count(total("failedPerS"))} failed/s`));
 }
 
 // --- Refreshing

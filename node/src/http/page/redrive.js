@@ -1,6 +1,6 @@
 // Starts, shows and stops the redrive of a dead-letter topic. The cluster runs it, so the tab may close.
 
-import { waiting } from "./figures.js";
+import { unfinished } from "./figures.js";
 import { ask, askAfter, code, count, counted, element, gauge, getJson, json, note, sum, topicPath } from "./parts.js";
 
 // Destinations that the question describes.
@@ -37,7 +37,7 @@ export async function stopRedrive(name) {
 function warnings({ name, children, settings, delay_ms: delayMs, at_quota: isAtQuota }) {
   return [
     children.length && `The children of ${name} get the records too, a second time if they had them: ${children.map((one) => one.name).join(", ")}.`,
-    settings.paused && `${name} is paused, so the records wait there.`,
+    settings.paused && `${name} is paused, so the records are blocked there.`,
     isAtQuota && `${name} is at its quota, so its records stay.`,
     delayMs && `${name} is a delay child, which takes its records at once, and only from a user who may alter it.`,
   ].filter(Boolean);
@@ -46,15 +46,15 @@ function warnings({ name, children, settings, delay_ms: delayMs, at_quota: isAtQ
 export const askRedrive = (name) => askAfter(`Redrive ${name}?`, async () => {
   const [{ topics }, from, { redrive }] = await Promise.all(["topics", topicPath(name), redrivePath(name)].map(getJson));
   if (isActive(redrive)) return { body: note(`A redrive of ${name} runs already. Wait for its end, or stop it.`, "warn") };
-  const records = sum(from.partitions, waiting);
+  const records = sum(from.partitions, unfinished);
   if (from.settings.paused) return { body: note(`${name} is paused, so it hands out no records. Resume it first.`, "warn") };
-  if (!records && from.partitions.every((one) => one.known)) return { body: note(`No record waits in ${name}.`) };
+  if (!records && from.partitions.every((one) => one.known)) return { body: note(`${name} has no unfinished record.`) };
   const sources = from.dead_letter_sources;
   const warned = topics.filter((one) => one.settings.dead_letter === name).flatMap(warnings);
   return {
     verb: "Redrive",
     body: [
-      note(`This sends up to ${counted(records, "waiting record")} back, each to the topic that it came from: ${
+      note(`This sends up to ${counted(records, "record")} back, each to the topic that it came from: ${
         sources.length > NAMED_MAX ? `one of ${count(sources.length)}` : sources.join(", ")}. They keep their keys and their producers' headers.`, ""),
       warned.slice(0, NAMED_MAX).map((text) => note(text, "warn")),
       warned.length > NAMED_MAX && note(`${counted(warned.length - NAMED_MAX, "more such warning is", "more such warnings are")} not shown.`, "warn"),

@@ -1,7 +1,7 @@
 // The dialog of one topic. Its figures and consumers follow each refresh. Its records are read on request, since records
 // that scroll away cannot be read.
 
-import { charts, pinnedText, pinning, ready, retries, waiting } from "./figures.js";
+import { STATE_HEADS, charts, pinnedText, pinning, stateCells, states } from "./figures.js";
 import { RECORD_ORDERS, askAboutRecord, askPause, askPublish, askPurge } from "./orders.js";
 import {
   $, UNKNOWN, badge, code, count, counted, dismiss, duration, element, enable, getJson, lines, note, pairs, present,
@@ -17,26 +17,24 @@ const PINNING_MAX = 3;
 // A record of 1 MiB would bury the others.
 const TEXT_MAX_CHARS = 2_000;
 const HEADER_MAX_CHARS = 600;
-const STATES = { waiting: "Waiting", in_flight: "In flight", delayed: "Delayed" };
-const BLOCKS = {
-  key: "by earlier records of their keys",
-  paused: "by the pause",
-  handover: "until its new owner has the leases",
-  max_leases: "by max-leases",
-  retries: "by retries, which count under a low max-leases",
-  memory: "since its node's memory for delivery state is used up",
-  waiting_limit: "by its limit of waiting records",
-  clock: "since its node doubts its clock",
+// The node's lists of jobs, with the states that each holds. It lists ready, blocked and spent records together.
+const LISTS = {
+  waiting: { ready: "ready", blocked: "blocked", spent: "spent" },
+  in_flight: { inFlight: "in flight" },
+  delayed: { delayed: "delayed" },
 };
 
+const anyOf = new Intl.ListFormat("en", { type: "disjunction" });
+
 let topics = null;
-// Null while no topic is open. `list` is a state, "newest", or "one" for the record at `place`. `tokens` lead to the pages
-// so far, and `next` to the one after.
+// Null while no topic is open. `list` is one of LISTS, "newest", "one" for the record at `place`, or null for the first
+// that has records. `tokens` lead to the pages so far, and `next` to the one after.
 let view = null;
 const opened = () => topics?.find((topic) => topic.name === view?.name);
 
 export const marks = ({ settings, dead_letter_sources: sources, at_quota: isAtQuota }) => present([
   settings.paused && badge("paused", "warn"),
+  settings.max_rate && badge(`max ${settings.max_rate}`, "muted"),
   sources.length && badge("dead letters", "bad"),
   isAtQuota && badge("at its quota", "bad"),
 ]).map((mark) => [" ", mark]);
@@ -52,11 +50,17 @@ function notices(topic) {
   const { settings, dead_letter_sources: sources, children } = topic;
   return [
     settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
+    topic.retry && note([`${counted(topic.retry, "record is", "records are")} delayed for a retry. `,
+      element("button", { id: "why-delayed", class: "link", "data-order": "why-delayed" }, "Show why")], "bad"),
+    topic.blocked && !settings.paused && note(`${counted(topic.blocked, "record is", "records are")} blocked${topic.blockedBy && ` ${topic.blockedBy}`}.`, "warn"),
     (topic.warnings ?? []).map((warning) => note(`${warning}.`, "warn")),
     pinning(topic).slice(0, PINNING_MAX).map((one) =>
       note([`The ${pinnedText(one)}. `, finder(`pinning-${one.index}`, "Show it", one.index, one.frontier)], "warn")),
-    topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so exhausted records wait here.`, "bad"),
+    topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so spent records stay here.`, "bad"),
     note([
+      settings.max_rate && `Its deliveries are limited to ${settings.max_rate}${
+        topic.partitions.length > 1 ? `, which is ${topic.max_rate_share} for each partition` : ""}. `,
+      topic.failures && `${counted(topic.failures, "delivery has", "deliveries have")} failed since its partitions last moved or restarted. `,
       settings.dead_letter && !topic.dead_letter_missing && ["Its dead letters go to ", link(settings.dead_letter), ". "],
       sources.length && ["It gets the dead letters of ", links(sources), ". "],
       topic.attached && ["It is fed by ", link(topic.parent), ". "],
@@ -81,13 +85,22 @@ function chosen(partitions) {
 }
 
 function partitionRow(one) {
-  const figures = [count(waiting(one)), count(ready(one)), count(retries(one)), count(one.in_flight), count(one.hwm), size(one.bytes)];
   return [
-    [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad"),
-      small(one.blocked > 0 && `${count(one.blocked)} blocked ${BLOCKS[one.blocked_by] ?? ""}`, "warn")],
+    [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
     one.target ? `${one.owner} → ${one.target}` : one.owner,
-    ...figures.map((figure) => (one.known ? figure : UNKNOWN)),
+    ...stateCells(states([one])),
+    ...[count(one.hwm), size(one.bytes)].map((figure) => (one.known ? figure : UNKNOWN)),
   ];
+}
+
+const filledStates = (list, figures) => Object.keys(LISTS[list]).filter((state) => figures?.[state]);
+
+// A list is named after the states that it has records of, as in "Ready 3, blocked 1".
+function listLabel(list, figures) {
+  const filled = filledStates(list, figures);
+  const named = filled.length ? filled : Object.keys(LISTS[list]).slice(0, 1);
+  const text = named.map((state) => LISTS[list][state] + (figures?.[state] == null ? "" : ` ${count(figures[state])}`)).join(", ");
+  return text[0].toUpperCase() + text.slice(1);
 }
 
 function showFigures() {
@@ -95,8 +108,7 @@ function showFigures() {
   for (const part of document.querySelectorAll(".of-topic")) part.hidden = !topic;
   show("topic-title", view.name, topic && marks(topic));
   show("notices", topic ? notices(topic) : topics && note("No such topic is listed.", "warn"));
-  const figures = topic?.waiting == null ? {} : { waiting: topic.waiting - topic.delayed, in_flight: topic.leased, delayed: topic.delayed };
-  for (const [state, text] of Object.entries(STATES)) show(`list-${state}`, text, state in figures && ` ${count(figures[state])}`);
+  for (const list of Object.keys(LISTS)) show(`list-${list}`, listLabel(list, topic));
   if (!topic) return;
   show("pause-topic", topic.settings.paused ? "Resume" : "Pause");
   $("redrive").hidden = !topic.dead_letter_sources.length;
@@ -104,7 +116,7 @@ function showFigures() {
   show("settings", pairs(Object.entries(topic.settings).filter(([name]) => name !== "max_acked_ahead").map(setting)));
   const [shown, all] = [chosen(topic.partitions), topic.partitions.length];
   show("partitions",
-    shown.length && table(["Partition", "Owner", ">Waiting", ">Ready", ">For retry", ">Leased", ">Next offset", ">Size"], shown.map(partitionRow)),
+    shown.length && table(["Partition", "Owner", ...STATE_HEADS, ">Next offset", ">Size"], shown.map(partitionRow)),
     shown.length < all && note(`${count(shown.length)} of ${counted(all, "partition")}. Enter a number under Records to see another.`));
 }
 
@@ -168,9 +180,14 @@ function standing({ state, headers, deliveries, consumer, user, address, held_ms
   const holder = [consumer ? element("bdi", {}, consumer) : "a consumer without a name", (user || address) && ` (${present([user, address]).join(" at ")})`];
   return note([
     state === "in_flight" && ["Held by ", holder, ` for ${duration(heldMs)}; its lease ends in ${duration(dueInMs)}. `],
-    state === "delayed" && `Due in ${duration(dueInMs)}. `,
+    state === "delayed" && `Delayed (${deliveries ? "retry" : "scheduled"}), due in ${duration(dueInMs)}. `,
     deliveries ? `${counted(deliveries, "delivery", "deliveries")} so far.` : !headers?.["narad.topic"] && "Not delivered yet.",
   ], "");
+}
+
+function lastFailure({ reason, reason_kept: isKept }) {
+  if (reason) return note(["Last failure: ", element("bdi", { class: "reason" }, reason)], "bad");
+  return isKept === false && note("The reason for its last failure was not kept.", "warn");
 }
 
 function deadLetterHeaders(headers) {
@@ -184,16 +201,18 @@ function deadLetterHeaders(headers) {
   ], "bad");
 }
 
-function orderButtons({ state, partition, offset, deliveries }, settings) {
+function orderButtons({ state, partition, offset, deliveries }, { settings, dead_letter_sources: sources }) {
   // A record that waits for its producer's time cannot be made due.
-  const orders = [(state === "in_flight" || (state === "delayed" && deliveries)) && "give-back", settings.dead_letter && "dead-letter", "discard"];
+  const mayGiveBack = state === "in_flight" || (state === "delayed" && deliveries);
+  const mayRedrive = sources.length && state !== "in_flight";
+  const orders = [mayGiveBack && "give-back", settings.dead_letter && "dead-letter", mayRedrive && "redrive-one", "discard"];
   return present(orders).map((order) => element("button", {
     id: `${order}-${partition}-${offset}`, "aria-label": `${RECORD_ORDERS[order][0]} record ${offset} of partition ${partition}`,
     "data-order": order, "data-partition": partition, "data-offset": offset,
   }, RECORD_ORDERS[order][0]));
 }
 
-function recordCard(record, settings) {
+function recordCard(record, topic) {
   const { partition, offset, key, payload, state, headers = {} } = record;
   return element("article", {},
     element("div", { class: "bar" },
@@ -206,8 +225,9 @@ function recordCard(record, settings) {
           key && [record.key_encoding ? " · key in base64 " : " · key ", code(cut(key))],
         ]),
         deadLetterHeaders(headers),
+        lastFailure(record),
         state && standing(record)),
-      state && element("div", { class: "buttons" }, orderButtons(record, settings))),
+      state && element("div", { class: "buttons" }, orderButtons(record, topic))),
     payload && element("pre", {}, cut(payload)),
     record.headers && pairs(Object.entries(headers).map(([name, value]) => [name, headerText(value)])));
 }
@@ -235,24 +255,31 @@ async function newest({ name, partitions }, isOutdated) {
 async function jobs(name, state, query) {
   const given = Object.entries({ state, ...query }).filter(([, value]) => value !== "");
   const { jobs: found, unreached, next_page_token: next } = await getJson(`${topicPath(name)}/jobs?${new URLSearchParams(given)}`);
-  return { records: found.map((job) => ({ ...job, state })), unreached, next, none: `No record is ${STATES[state].toLowerCase()}.` };
+  return { records: found.map((job) => ({ ...job, state })), unreached, next, none: `No record is ${anyOf.format(Object.values(LISTS[state]))}.` };
 }
 
 async function oneJob(name, { partition, offset }) {
-  const pages = await Promise.all(Object.keys(STATES).map((state) => jobs(name, state, { partition, page_token: `${partition}:${offset}`, max: 1 })));
+  const pages = await Promise.all(Object.keys(LISTS).map((state) => jobs(name, state, { partition, page_token: `${partition}:${offset}`, max: 1 })));
   const records = pages.flatMap((page) => page.records).filter((job) => job.offset === Number(offset)).slice(0, 1);
   return { records, unreached: pages[0].unreached, none: `Record ${offset} of partition ${partition} is not among the unfinished ones now.` };
 }
 
+function markList() {
+  for (const button of $("lists").children) button.setAttribute("aria-pressed", button.id === `list-${view.list}`);
+}
+
 async function readRecords() {
-  const { name, list, place, tokens } = view;
+  const { name, place, tokens } = view;
   const reading = (view.reading = Symbol());
   const isOutdated = () => view?.reading !== reading;
-  for (const button of $("lists").children) button.setAttribute("aria-pressed", button.id === `list-${list}`);
+  markList();
   $("records").classList.add("stale");
   let shown, page;
   try {
     const topic = await getJson(topicPath(name));
+    if (isOutdated()) return;
+    const list = (view.list ??= Object.keys(LISTS).find((one) => filledStates(one, states(topic.partitions)).length) ?? "waiting");
+    markList();
     if (!chosen(topic.partitions).length) throw new Error(`The partitions are 0 to ${topic.partitions.length - 1}.`);
     if (list === "newest") page = await newest(topic, isOutdated);
     else if (list === "one") page = await oneJob(name, place);
@@ -260,7 +287,7 @@ async function readRecords() {
     shown = [
       note(page.records.length ? `As of ${new Date().toLocaleTimeString()}. Reading them here takes no lease.` : page.none),
       unreachedNotes(page.unreached, "so its records are missing"),
-      page.records.map((record) => recordCard(record, topic.settings)),
+      page.records.map((record) => recordCard(record, topic)),
     ];
   } catch (failure) {
     shown = note(failure.message, "warn");
@@ -309,7 +336,7 @@ export function followAddress() {
   showTopic(topics);
   $("topic").showModal();
   $("topic").scrollTop = 0;
-  choose("waiting");
+  choose(null);
 }
 
 $("close").onclick = $("topic").oncancel = () => {
@@ -319,9 +346,9 @@ $("close").onclick = $("topic").oncancel = () => {
 $("topic").onclick = ({ target: { dataset } }) => {
   if (dataset.order in RECORD_ORDERS) askAboutRecord(opened(), dataset);
   if (dataset.order === "stop-redrive") stopRedrive(view.name);
-  if (dataset.order !== "find") return;
+  if (!["find", "why-delayed"].includes(dataset.order)) return;
   $("partition").value = "";
-  choose("one", { ...dataset });
+  choose(dataset.order === "find" ? "one" : "delayed", { ...dataset });
   $("reread").focus();
 };
 for (const button of $("lists").children) button.onclick = () => choose(button.id.replace("list-", ""));
