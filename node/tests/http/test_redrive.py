@@ -83,7 +83,7 @@ def test_a_record_that_dies_again_does_not_circle(alone: Node, name: str) -> Non
     kill(alone, topic, dead, 3)
     redrive = ended(alone, dead)
     [(why, count)] = redrive["stayed"].items()
-    assert (redrive["moved_by_topic"], count) == ({name: 3}, 1) and "1 with consumers" in why
+    assert (redrive["moved_by_topic"], count) == ({name: 3}, 1) and "1 in flight" in why
     assert [job["offset"] for job in jobs(alone, dead)] == [4, 5, 6]
 
 

@@ -48,14 +48,14 @@ export function states(partitions) {
 // Names the states that have records, as in "3 ready, 1 delayed".
 export function statesText({ ready, inFlight, delayed, blocked, spent }) {
   const named = Object.entries({ ready, "in flight": inFlight, delayed, blocked, spent }).filter(([, records]) => records);
-  return named.map(([state, records]) => `${count(records)} ${state}`).join(", ");
+  return named.map(([state, records]) => `${count(records)} ${state}`.replaceAll(" ", "\u00a0")).join(", ");
 }
 
 export const STATE_HEADS = [">Unfinished", ">Ready", ">In flight", ">Delayed", ">Blocked", ">Spent"];
 
 // The cells under STATE_HEADS. `isPartial` marks the figures as lower bounds.
 export function stateCells(figures, isPartial) {
-  const figure = (name) => atLeast(figures[name], isPartial);
+  const figure = (name) => element("span", { class: figures[name] ? "" : "muted" }, atLeast(figures[name], isPartial));
   return [
     figure("unfinished"), figure("ready"), figure("inFlight"),
     [figure("delayed"), small(figures.retry > 0 && counted(figures.retry, "retry", "retries"), "bad")],

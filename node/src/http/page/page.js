@@ -132,7 +132,7 @@ function topicRow(topic) {
     duration(topic.inFlight ? topic.oldestLeaseMs : null),
     count(topic.producedPerS),
     count(topic.ackedPerS),
-    element("span", { class: failedPerS ? "bad" : "" }, count(failedPerS)),
+    element("span", { class: failedPerS ? "bad" : "muted" }, count(failedPerS)),
     size(topic.bytes),
   ];
 }
