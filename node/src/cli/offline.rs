@@ -3,14 +3,14 @@
 //! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is not: recovery
 //! removes it and no acknowledged record is in it.
 
-use super::error::{CliError, CliResult};
-use super::output::{BufferedStdout, render_table, table_with_headers};
-use super::units;
-use crate::user_input::tilde_path_parser;
 use clap::Args;
+use narad_cli::error::{CliError, CliResult};
+use narad_cli::output::{BufferedStdout, render_table, table_with_headers};
 use narad_core::plural::count_with_noun;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};
+use narad_text::units;
+use narad_text::user_input::tilde_path_parser;
 use serde_json::json;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
 
 /// Fails for a backup that lacks files which it was made with.
 pub(super) fn check_backup_complete(dir: &Path) -> CliResult {
-    match crate::data_dir::contents::describe_missing_backup_files(dir) {
+    match narad_base::data_dir::contents::describe_missing_backup_files(dir) {
         None => Ok(()),
         Some(missing) => Err(CliError::new(
             "corrupt",

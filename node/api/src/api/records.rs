@@ -1,0 +1,382 @@
+//! Produce, consume, settle and replay.
+//!
+//! While a call waits, its memory is charged to the caller instead of the request message's.
+
+use super::Api;
+use super::gate::LargeResponseKind;
+use futures::future::{Either, select};
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::resolve_topic;
+use narad_base::messages::{
+    LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
+};
+use narad_base::metrics::ConsumeOutcome;
+use narad_base::task;
+use narad_core::access::Operation;
+use narad_core::consumers::LeaseHolderHash;
+use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_core::features::Feature;
+use narad_core::ids::MonoMs;
+use narad_core::meta::{MetaState, Refusal, TopicSettings};
+use narad_core::record::Sender;
+use narad_shard::consumers::owners::{self, SettleResults};
+use narad_shard::consumers::{LeasedRecords, found_nothing, local};
+use narad_shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
+use narad_shard::partition::stall::POST_STALL_WINDOW_MS;
+use narad_shard::placed::ProducedRecordOutcome;
+pub(crate) use narad_shard::produce::ParsedProduceRequest;
+use narad_shard::produce::validate_and_store_records;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::limits::{BATCH_MAX_RECORDS, CALL_COST_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
+use narad_wire::rpc::{MemoryReservation, MemoryShare};
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// A consume call. Its sizes and its wait are clamped to their limits.
+pub(crate) struct ConsumeCallParams {
+    pub(crate) topic: String,
+    /// The consumer name that the client chose.
+    pub(crate) consumer: String,
+    pub(crate) wait_ms: u32,
+    /// The lease request. This node fills in the topic id, and the lease holder unless another node relays the call.
+    pub(crate) options: LeaseRequest,
+}
+
+fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault> {
+    if (least_ms..=VISIBILITY_MAX_MS).contains(&ms) {
+        return Ok(());
+    }
+    Err(faults::invalid(
+        format!("{name} must be {least_ms} to {VISIBILITY_MAX_MS}, not {ms}"),
+        "name a length of time in ms; a record that is out longer is better left to come again",
+    ))
+}
+
+fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
+    let id = state.names.get(name);
+    let full = id.filter(|id| state.at_quota.contains(id));
+    let topic = full.and_then(|id| state.topics.get(id));
+    topic
+        .and_then(|topic| faults::quota::topic_at_quota(topic))
+        .map_or(Ok(()), Err)
+}
+
+impl Api {
+    pub(super) fn charge_call_memory(&self, bytes: usize) -> MemoryReservation {
+        self.connection
+            .charge(MemoryShare::Requests, (bytes + CALL_COST_BYTES) as u64)
+    }
+
+    /// Stores records durably, and returns one outcome for each.
+    pub(crate) async fn produce(
+        &self,
+        request: ParsedProduceRequest,
+    ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
+        let mut placed = self
+            .place(request)
+            .await
+            .map_err(|fault| self.redact_refusal(fault))?;
+        self.add_disk_full_hints(&mut placed).await;
+        Ok(placed)
+    }
+
+    async fn place(
+        &self,
+        mut request: ParsedProduceRequest,
+    ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
+        let (topic, options) = (&request.topic, &mut request.options);
+        // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
+        // who could detach the child anyway.
+        let may_forward = || {
+            self.caller.who.user().is_none()
+                || self
+                    .caller
+                    .is_granted(self.ctx(), Operation::ChangeTopic, topic)
+        };
+        // A redrive puts dead letters back at the end of their own topic, with their dead-letter headers.
+        let may_requeue = || {
+            self.caller
+                .is_granted(self.ctx(), Operation::Consume, topic)
+        };
+        if options.hops > 0 && (may_forward() || may_requeue()) {
+            options.sender = Sender::Forwarder;
+        }
+        if options.hops > 0 && !may_forward() {
+            options.hops = 0;
+        }
+        let shard = self.shard();
+        if shard.ctx.closing.load(Ordering::Relaxed) {
+            return Err(faults::shutting_down());
+        }
+        let charge = self
+            .connection
+            .charge(MemoryShare::Requests, request.cost_bytes);
+        let producing = shard.produce.producing.clone();
+        let _permit = self.enter(Operation::Produce, topic).await?;
+        if options.named.is_none()
+            && !self.placement.has_moved()
+            && self.gate.is_first_produce_to(topic)
+        {
+            shard.rotate_sticky_partition(topic);
+        }
+        // Records that another node forwards have passed the quota check there.
+        if options.hops == 0 || self.caller.who.user().is_some() {
+            check_quota(&shard.applied_metadata(), topic)?;
+        }
+        let unsynced = self
+            .memory_slot
+            .credit
+            .track_unsynced_bytes(request.cost_bytes);
+        let may_move = shard.ctx.config.move_connections;
+        let id = may_move.then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
+        let placed =
+            validate_and_store_records(shard, request, (charge, unsynced, producing)).await?;
+        if let Some(id) = id.flatten() {
+            let partition = match placed.first() {
+                Some(ProducedRecordOutcome::Committed { partition, .. }) => Some(*partition),
+                _ => None,
+            };
+            self.note_produce(id, partition);
+        }
+        Ok(placed)
+    }
+
+    /// Leases records. They are given back if the answer is dropped before the caller has it.
+    pub(crate) async fn consume(
+        &self,
+        request: ConsumeCallParams,
+    ) -> Result<LeasedRecords, WireFault> {
+        let (began, arrived_at) = (Instant::now(), mono_ms());
+        let leasing = async {
+            let visibility_ms = request.options.visibility_ms;
+            let leased = self.lease(request, began).await?;
+            Ok(leased
+                .renew_if_stale(self.shard(), began, visibility_ms)
+                .await)
+        };
+        // A long poll must not delay closing the connection at shutdown.
+        let leased = match select(pin!(leasing), pin!(self.connection.closing())).await {
+            Either::Left((leased, _)) => leased,
+            Either::Right(_) => Err(faults::shutting_down()),
+        };
+        let answer = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
+        if let Ok(leased) = &answer {
+            let first = leased.records.first();
+            self.note_call(leased.topic, first.map(|one| one.lease.partition));
+        }
+        let outcome = match &answer {
+            Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
+            Ok(_) => ConsumeOutcome::Delivered,
+            Err(_) => ConsumeOutcome::Refused,
+        };
+        self.ctx()
+            .metrics
+            .observe_consume_latency(outcome, began.elapsed());
+        answer
+    }
+
+    /// Gives the leases back if their consumer is unlikely to get them.
+    fn check_deliverable(
+        &self,
+        leased: LeasedRecords,
+        arrived_at: MonoMs,
+    ) -> Result<LeasedRecords, WireFault> {
+        if leased.records.is_empty() {
+            return Ok(leased);
+        }
+        if arrived_at < self.shard().deliver.deadlines.stalls.observe(mono_ms()) {
+            let fault = WireFault::new(
+                ErrorCode::Busy,
+                "this node stood still, and the call may be old",
+            );
+            return Err(fault.hint("ask again").retry_after_ms(POST_STALL_WINDOW_MS));
+        }
+        // A long poll has reserved no memory for its response.
+        if self.connection.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
+            || self
+                .connection
+                .try_reserve_memory(MemoryShare::Answers, 0)
+                .is_none()
+        {
+            return Err(faults::node_overloaded(
+                "this connection's room for unread answers",
+            ));
+        }
+        Ok(leased)
+    }
+
+    async fn lease(
+        &self,
+        request: ConsumeCallParams,
+        began: Instant,
+    ) -> Result<LeasedRecords, WireFault> {
+        check_lease_time("visibilityMs", request.options.visibility_ms.into(), 0)?;
+        if self.ctx().closing.load(Ordering::Relaxed) {
+            return Err(faults::shutting_down());
+        }
+        let reservation = self.charge_call_memory(request.topic.len() + request.consumer.len());
+        let permit = self.enter(Operation::Consume, &request.topic).await?;
+        let spec = self.check_consume(&request).await?;
+        let (router, user) = (&self.frontend.router, self.caller.who.user());
+        if let Some(leased) = router.poll_others_if_due(&spec).await {
+            return Ok(leased);
+        }
+        // This does not cover other nodes, which may be slow and bound their own responses.
+        let max_bytes = spec.max_bytes;
+        let answer_memory = self
+            .gate
+            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.connection)
+            .await?;
+        drop(reservation);
+        let mut leased = local::lease(self.shard(), spec, None, answer_memory).await;
+        if !found_nothing(&leased) {
+            return leased;
+        }
+        if let Some(leased) = Box::pin(router.poll_others(&spec, user, request.wait_ms)).await {
+            return Ok(leased);
+        }
+        if request.wait_ms > 0 {
+            drop(permit);
+            let _parked = self.gate.acquire_poll_permit(&self.connection)?;
+            let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
+            let parked = router.long_poll(&spec, user, until);
+            leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
+        }
+        match leased? {
+            empty if empty.records.is_empty() => {
+                router.recent_remote_error(&spec).map_or(Ok(empty), Err)
+            }
+            leased => Ok(leased),
+        }
+    }
+
+    /// Checks a consume against its topic, and completes its lease request.
+    async fn check_consume(&self, request: &ConsumeCallParams) -> Result<LeaseRequest, WireFault> {
+        let topic = self.shard().resolve_topic(&request.topic, None).await?;
+        if let Some(partition) = request.options.partition {
+            Box::pin(self.require(Feature::Access)).await?;
+            let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
+                faults::unknown_partition(&request.topic, partition, topic.partitions.len())
+            })?;
+            if !self.ctx().applied_metadata().is_alive(&assignment.owner) {
+                return Err(faults::refusal::refusal_to_wire_fault(&Refusal::OwnerDead));
+            }
+        }
+        if topic.settings.feed_only {
+            let message = format!(
+                "{} only feeds its children, and has no consumers",
+                topic.name
+            );
+            return Err(WireFault::new(ErrorCode::Refused, message)
+                .hint("consume a child, or alter the topic with --feed-only=false"));
+        }
+        // A waiting long poll would be woken for records that it does not take.
+        if request.options.below.is_some() && request.wait_ms > 0 {
+            return Err(faults::invalid(
+                "a consume with `below` cannot wait",
+                "set waitMs to 0",
+            ));
+        }
+        let mut spec = request.options;
+        if spec.holder == LeaseHolderHash(0)
+            || self.caller.is_denied(self.ctx(), Operation::Peer, "")
+        {
+            spec.holder = self.record_consumer_activity(topic.id, &request.consumer, None)?;
+        }
+        spec.topic = topic.id;
+        spec.max_records = spec.max_records.clamp(1, BATCH_MAX_RECORDS);
+        spec.max_bytes = spec.max_bytes.clamp(1, READ_MAX_BYTES);
+        Ok(spec)
+    }
+
+    /// The topic's settings, for a consumer that uses the default visibility timeout or backoff.
+    pub(crate) async fn lease_settings(&self, topic: &str) -> Result<TopicSettings, WireFault> {
+        let _permit = self.enter(Operation::Consume, topic).await?;
+        Ok(resolve_topic(self.ctx(), topic).await?.settings.clone())
+    }
+
+    /// Settles or extends leases. `consumer` is the name that the caller of an extension has given.
+    pub(crate) async fn settle_or_extend_leases(
+        &self,
+        topic: &str,
+        verdict: SettleAction,
+        leases: Vec<LeaseRef>,
+        local_only: bool,
+        consumer: &str,
+    ) -> Result<SettleResults, WireFault> {
+        match verdict.how {
+            Settle::Nack { delay_ms } | Settle::Postpone { delay_ms } => {
+                check_lease_time("delayMs", delay_ms, 0)?
+            }
+            Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
+            Settle::Ack
+            | Settle::AckInTime
+            | Settle::Undeliver
+            | Settle::Abandon
+            | Settle::Reject => {}
+        }
+        let _reservation = self.charge_call_memory(topic.len() + size_of_val(leases.as_slice()));
+        let _permit = self.enter(Operation::Consume, topic).await?;
+        if matches!(verdict.how, Settle::Postpone { .. } | Settle::Reject) {
+            Box::pin(self.require(Feature::JobControl)).await?;
+        }
+        let _answer = self
+            .connection
+            .reserve_memory(
+                MemoryShare::Answers,
+                leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES,
+            )
+            .await;
+        let settled =
+            owners::settle_leases_at_owners(self.shard(), topic, &verdict, &leases, local_only)
+                .await?;
+        self.receipts.note(verdict.how, &leases, &settled);
+        if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
+            self.record_lease_extension(topic, consumer, lease);
+        }
+        Ok(settled)
+    }
+
+    /// Reads stored records without leasing or consuming them.
+    pub(crate) async fn replay(
+        &self,
+        topic: &str,
+        mut range: ReplayRange,
+        local_only: bool,
+    ) -> Result<ReplayBatch, WireFault> {
+        range.max_records = range.max_records.clamp(1, BATCH_MAX_RECORDS);
+        range.max_bytes = range.max_bytes.clamp(1, READ_MAX_BYTES);
+        let _reservation = self.charge_call_memory(topic.len());
+        let _permit = self.enter(Operation::Consume, topic).await?;
+        let max_bytes = range.max_bytes;
+        let answer_permit = self
+            .gate
+            .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.connection)
+            .await?;
+        let (shard, topic) = (self.shard().clone(), topic.to_owned());
+        task::finish_even_if_cancelled("a replay", async move {
+            let _permit = answer_permit;
+            super::move_retry::read_records_at_owner(&shard, &topic, range, local_only).await
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_times_are_bounded_at_both_ends() {
+        for (ms, least_ms) in [(0, 0), (1, 1), (VISIBILITY_MAX_MS, 1)] {
+            assert_eq!(check_lease_time("t", ms, least_ms), Ok(()));
+        }
+        for (ms, least_ms) in [(0, 1), (VISIBILITY_MAX_MS + 1, 0), (u32::MAX.into(), 0)] {
+            let fault = check_lease_time("delayMs", ms, least_ms).unwrap_err();
+            assert_eq!(fault.code, ErrorCode::Invalid);
+            assert!(fault.message.contains("delayMs") && fault.message.contains("43200000"));
+        }
+    }
+}

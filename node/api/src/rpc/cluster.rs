@@ -1,0 +1,152 @@
+//! RPC handlers for cluster status and operator commands.
+
+use crate::api::Api;
+use narad_base::faults::{self, parse_node_id};
+use narad_base::methods::RpcResult;
+use narad_schema::client_capnp::node;
+use narad_wire::client::PlanView;
+use narad_wire::convert::write_loss;
+use narad_wire::write_fields;
+
+pub(super) async fn members(
+    api: &Api,
+    params: node::MembersParams,
+    results: &mut node::MembersResults,
+) -> RpcResult {
+    let view = match params.get()?.get_local() {
+        true => api.local_member_list().await?,
+        false => api.list_cluster_members().await?,
+    };
+    write_fields!(results.get(), view; members[member], leader, term, applied, local);
+    Ok(())
+}
+
+pub(super) async fn moves(
+    api: &Api,
+    _: node::MovesParams,
+    results: &mut node::MovesResults,
+) -> RpcResult {
+    let view = api.list_partition_moves().await?;
+    write_fields!(results.get(), view; moves[full_move], finished[full_move]);
+    Ok(())
+}
+
+pub(super) async fn plan(
+    api: &Api,
+    _: node::PlanParams,
+    results: &mut node::PlanResults,
+) -> RpcResult {
+    let plan = api.preview_rebalance_plan(None).await?;
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
+    Ok(())
+}
+
+pub(super) async fn move_to(
+    api: &Api,
+    params: node::MoveToParams,
+    results: &mut node::MoveToResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let topic = params.get_topic()?.to_str()?;
+    let to = parse_node_id(params.get_to()?.to_str()?)?;
+    let id = api
+        .move_partition(topic, params.get_partition(), to)
+        .await?;
+    results.get().set_move_id(id.0);
+    Ok(())
+}
+
+pub(super) async fn cancel_move(
+    api: &Api,
+    params: node::CancelMoveParams,
+    _: &mut node::CancelMoveResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let topic = params.get_topic()?.to_str()?;
+    api.cancel_move(topic, params.get_partition()).await
+}
+
+pub(super) async fn decommission(
+    api: &Api,
+    params: node::DecommissionParams,
+    results: &mut node::DecommissionResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let id = parse_node_id(params.get_node()?.to_str()?)?;
+    let (draining, dry_run) = (!params.get_cancel(), params.get_dry_run());
+    if !dry_run {
+        api.set_draining(&id, draining).await?;
+    }
+    let plan = match api.decommission_plan(&id, draining).await {
+        Ok(plan) => plan,
+        Err(fault) if dry_run => return Err(fault),
+        // The command has taken effect, so the call must not report a failure.
+        Err(fault) => PlanView {
+            notes: vec![format!("done; the plan cannot be shown now: {fault}")],
+            ..PlanView::default()
+        },
+    };
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
+    Ok(())
+}
+
+pub(super) async fn throttle(
+    api: &Api,
+    params: node::ThrottleParams,
+    results: &mut node::ThrottleResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let limit = (params.get_bytes_per_s(), params.get_adaptive());
+    if params.get_set() && matches!(limit, (1.., true)) {
+        return Err(faults::invalid(
+            "a throttle is a rate or adaptive",
+            "with adaptive, set bytesPerS to 0",
+        ));
+    }
+    let (bytes_per_s, adaptive) = api
+        .get_or_set_copy_rate(params.get_set().then_some(limit))
+        .await?;
+    results.get().set_bytes_per_s(bytes_per_s);
+    results.get().set_adaptive(adaptive);
+    results.get().set_since_move_id(api.copy_rate_since().0);
+    Ok(())
+}
+
+pub(super) async fn pause(
+    api: &Api,
+    params: node::PauseRebalanceParams,
+    results: &mut node::PauseRebalanceResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let set = params.get_set().then(|| params.get_paused());
+    let paused = api.get_or_set_rebalance_pause(set).await?;
+    results.get().set_paused(paused);
+    Ok(())
+}
+
+pub(super) async fn forget(
+    api: &Api,
+    params: node::ForgetParams,
+    results: &mut node::ForgetResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let id = parse_node_id(params.get_node()?.to_str()?)?;
+    let deaths = Some(params.get_deaths()).filter(|deaths| *deaths != 0);
+    let loss = match params.get_accept_loss() {
+        true => api.forget_node(&id, deaths).await?,
+        false => api.preview_forget_node(&id).await?,
+    };
+    results.get().set_done(params.get_accept_loss());
+    write_loss(results.get().init_loss(), &loss);
+    Ok(())
+}
+
+pub(super) async fn confirm_clock(
+    api: &Api,
+    _: node::ConfirmClockParams,
+    results: &mut node::ConfirmClockResults,
+) -> RpcResult {
+    let now = api.trust_clock_after_jump().await?;
+    results.get().set_time_ms(now.0);
+    Ok(())
+}

@@ -1,0 +1,271 @@
+//! Calls to other nodes' control cores.
+//!
+//! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
+
+use crate::ControlCore;
+use narad_base::limits;
+use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
+use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
+use narad_core::meta::{Command, Reply};
+use narad_schema::peer_capnp::{heartbeat, join_request, peer};
+use narad_wire::client::{LossView, MembersView, PlanView};
+use narad_wire::convert;
+use narad_wire::error::WireError;
+use narad_wire::pool::PeerPool;
+use narad_wire::read_fields;
+use narad_wire::rpc;
+use std::time::Duration;
+
+/// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds. Even a node that
+/// accepts no Raft messages yet answers it.
+pub(super) const BOOTSTRAP_QUERY_MESSAGE_KIND: u16 = 1_000;
+
+/// Timeout of one request to another node's control core.
+fn deadline() -> Duration {
+    Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS)
+}
+
+/// Drops the pooled connection to a peer if the request's error shows that it is broken.
+fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result<T, WireError> {
+    if result.as_ref().is_err_and(WireError::connection_lost) {
+        pool.failed(addr);
+    }
+    result.map_err(|error| match error {
+        // The leader refuses a removed node's certificate. A client must not mistake that error for its own login
+        // being revoked.
+        WireError::Fault(fault) if fault.detail == narad_wire::error::denied::LOGIN_ENDED => {
+            narad_base::faults::shutting_down().into()
+        }
+        other => other,
+    })
+}
+
+/// Fetches the id and wall clock time of the node at `addr`. Older releases report no time.
+pub(super) async fn fetch_id_and_clock(
+    peers: &PeerPool,
+    addr: &str,
+) -> Result<(NodeId, Option<WallMs>), WireError> {
+    let call = peers.node(addr).await?.info_request();
+    let answer = rpc::call(deadline(), call.send(), |results| {
+        let info = convert::read_node(results.get_info()?)?;
+        let id = NodeId::parse(&info.id).map_err(|error| WireError::Protocol {
+            message: format!("node id {:?} {error}", info.id),
+        })?;
+        Ok((
+            id,
+            Some(WallMs(results.get_time_ms())).filter(|time| time.0 != 0),
+        ))
+    });
+    noted(peers, addr, answer.await)
+}
+
+/// Connects to the node at `addr`, unless it belongs to another cluster. The timeout is short, since other addresses
+/// can be tried.
+pub(super) async fn connect_and_identify(
+    peers: &PeerPool,
+    addr: &str,
+) -> Result<(NodeId, peer::Client), WireError> {
+    let reach = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
+    let reached = rpc::with_deadline(reach, async {
+        let (node, _) = fetch_id_and_clock(peers, addr).await?;
+        peers.peer(&node, addr).await.map(|peer| (node, peer))
+    });
+    noted(peers, addr, reached.await)
+}
+
+impl ControlCore {
+    /// Returns a connection to another node's control core.
+    async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
+        self.peers.peer(node, addr).await
+    }
+
+    /// The timeout of a status query to the leader. It grows with the setting that a wide link needs.
+    pub(super) fn status_timeout(&self) -> Duration {
+        let election_min_ms = self.ctx.config.timings.election_min_ms;
+        Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS.max(election_min_ms))
+    }
+
+    /// Forwards a metadata command to the leader, which proposes it to Raft.
+    pub(super) async fn send_proposal_to_leader(
+        &self,
+        node: &NodeId,
+        addr: &str,
+        command: &Command,
+    ) -> Result<(RaftIndex, Reply), WireError> {
+        let mut call = self.peer(node, addr).await?.propose_request();
+        call.get()
+            .set_command(&crate::machine::encode_raft_command(command));
+        let limit = Duration::from_millis(limits::RAFT_PROPOSAL_TIMEOUT_MS);
+        let answer = rpc::call(limit, call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            let reply = crate::machine::decode_proposal_reply(results.get_reply()?)
+                .map_err(|message| WireError::Protocol { message })?;
+            Ok((RaftIndex(results.get_index()), reply))
+        });
+        noted(&self.peers, addr, answer.await)
+    }
+
+    /// Sends a heartbeat to the leader.
+    pub(super) async fn send_heartbeat_to_leader(
+        &self,
+        node: &NodeId,
+        addr: &str,
+        beat: &NodeHeartbeat,
+    ) -> Result<HeartbeatResponse, WireError> {
+        let mut call = self.peer(node, addr).await?.heartbeat_request();
+        write_beat(call.get().init_beat(), beat);
+        let answer = rpc::call(deadline(), call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            Ok(HeartbeatResponse {
+                commit: RaftIndex(results.get_commit_index()),
+                lease_ms: results.get_lease_ms(),
+                term: RaftTerm(results.get_term()),
+                registered: results.get_registered(),
+                time: narad_core::ids::WallMs(results.get_time_ms()),
+            })
+        });
+        noted(&self.peers, addr, answer.await)
+    }
+
+    /// Registers this node through the node at `addr`. Returns the registration's log index and the cluster id.
+    pub(super) async fn send_join_request(
+        &self,
+        addr: &str,
+        request: &JoinRequest,
+    ) -> Result<(RaftIndex, Option<ClusterId>), WireError> {
+        let (_, peer) = connect_and_identify(&self.peers, addr).await?;
+        let mut call = peer.join_request();
+        write_join(call.get().init_request(), request);
+        // Joining is idempotent, so a request that times out is simply retried.
+        let limit = Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS);
+        let answer = rpc::call(limit, call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            let cluster = results.get_cluster();
+            let cluster = (cluster != 0).then_some(ClusterId(cluster));
+            Ok((RaftIndex(results.get_index()), cluster))
+        });
+        noted(&self.peers, addr, answer.await)
+    }
+
+    /// Fetches a founding member's disk state; see [`crate::founding`].
+    pub(super) async fn send_bootstrap_query(
+        &self,
+        node: &NodeId,
+        addr: &str,
+        body: &[u8],
+    ) -> Result<Vec<u8>, WireError> {
+        let mut call = self.peer(node, addr).await?.raft_request();
+        call.get().set_kind(BOOTSTRAP_QUERY_MESSAGE_KIND);
+        call.get().set_body(body);
+        let answer = rpc::call(deadline(), call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            Ok(results.get_body()?.to_vec())
+        });
+        noted(&self.peers, addr, answer.await)
+    }
+
+    /// Fetches the cluster's member list from the node at `addr`.
+    pub(super) async fn fetch_members_from_peer(
+        &self,
+        addr: &str,
+    ) -> Result<MembersView, WireError> {
+        let call = self.pool.node(addr).await?.members_request();
+        let limit = self.status_timeout();
+        let answer = rpc::call(limit, call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            Ok(read_fields!(results, MembersView; members[member], leader, term, applied, local))
+        });
+        noted(&self.pool, addr, answer.await)
+    }
+
+    /// Fetches the rebalance plan from the node at `addr`, or a dry run of draining the node `draining`.
+    pub(super) async fn fetch_rebalance_plan(
+        &self,
+        addr: &str,
+        draining: Option<&NodeId>,
+    ) -> Result<PlanView, WireError> {
+        let node = self.pool.node(addr).await?;
+        let limit = self.status_timeout();
+        let answer = match draining {
+            None => {
+                rpc::call(limit, node.plan_request().send(), |results| {
+                    convert::check(results.has_error(), results.get_error())?;
+                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
+                })
+                .await
+            }
+            Some(id) => {
+                let mut call = node.decommission_request();
+                call.get().set_node(id.as_str());
+                call.get().set_dry_run(true);
+                rpc::call(limit, call.send(), |results| {
+                    convert::check(results.has_error(), results.get_error())?;
+                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]))
+                })
+                .await
+            }
+        };
+        noted(&self.pool, addr, answer)
+    }
+
+    /// Fetches from the node at `addr` a preview of the data that forgetting the node `id` would lose.
+    pub(super) async fn fetch_data_loss_preview(
+        &self,
+        addr: &str,
+        id: &NodeId,
+    ) -> Result<LossView, WireError> {
+        let mut call = self.pool.node(addr).await?.forget_request();
+        call.get().set_node(id.as_str());
+        let limit = self.status_timeout();
+        let answer = rpc::call(limit, call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            convert::read_loss(results.get_loss()?)
+        });
+        noted(&self.pool, addr, answer.await)
+    }
+}
+
+fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
+    builder.set_node(beat.node.as_str());
+    builder.set_incarnation(beat.incarnation.0);
+    builder.set_applied(beat.applied.0);
+    builder.set_undispatched(beat.undispatched);
+    builder.set_held_copies(beat.held_copies);
+    builder.set_failed_partitions(beat.failed_partitions);
+    builder.set_disk_free_bytes(beat.disk_free_bytes);
+    builder.set_disk_used_bytes(beat.disk_used_bytes);
+    builder.set_cluster(beat.cluster.map_or(0, |cluster| cluster.0));
+    let mut list = builder
+        .reborrow()
+        .init_waiting_for(convert::list_len(beat.waiting_for.len()));
+    for (slot, (owner, records)) in (0..).zip(&beat.waiting_for) {
+        let mut entry = list.reborrow().get(slot);
+        entry.set_node(owner.as_str());
+        entry.set_records(*records);
+    }
+    let mut list = builder.init_partition_bytes(convert::list_len(beat.partition_bytes.len()));
+    for (slot, size) in (0..).zip(&beat.partition_bytes) {
+        let mut entry = list.reborrow().get(slot);
+        entry.set_bytes(size.bytes);
+        entry.set_spared_bytes(size.spared_bytes);
+        convert::write_partition_key(entry.init_partition(), size.key);
+    }
+}
+
+fn write_join(mut builder: join_request::Builder<'_>, request: &JoinRequest) {
+    builder.set_node(request.node.as_str());
+    builder.set_addr(&request.addr);
+    builder.set_bulk_addr(&request.bulk_addr);
+    builder.set_http_addr(&request.http_addr);
+    builder.set_incarnation(request.incarnation.0);
+    builder.set_disk(request.disk);
+    builder.set_shards(request.shards);
+    builder.set_version(&request.version);
+    builder.set_founder(request.founder);
+    let heritage = &request.heritage;
+    builder.set_cluster(heritage.cluster.map_or(0, |cluster| cluster.0));
+    builder.set_has_log(heritage.has_log);
+    builder.set_recovery(heritage.recovery.map_or(0, |recovery| recovery.0));
+    builder.set_applied_term(heritage.applied.term.0);
+    builder.set_applied_index(heritage.applied.index.0);
+}

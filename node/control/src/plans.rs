@@ -1,0 +1,220 @@
+//! Formats rebalance and drain plans for operators: current and later moves with their sizes, and what blocks others.
+//!
+//! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
+//! are shown by name.
+
+use crate::ControlCore;
+use narad_base::limits;
+use narad_core::ids::{NodeId, PartitionKey};
+use narad_core::meta::MetaState;
+use narad_core::planner::{
+    DrainTotals, NodeRemovalObstacle, PlanNote, PlannedMove, RebalancePlan,
+    blockers_needing_operator, list_node_removal_obstacles, write_dead_target_note,
+};
+use narad_core::plural::count_with_noun;
+use narad_wire::client::{PlanStepView, PlanView};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The error for a plan request when no leader is known, or too many requests are being forwarded.
+pub(super) fn no_leader_fault() -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        "no leader can be asked for the plan now",
+    )
+    .hint(
+        "try again in a moment; narad cluster members shows whether a majority of the voters runs",
+    )
+    .retry_after_ms(500)
+}
+
+/// The error for a failed plan request: the leader's own error, or that the leader is unreachable.
+pub(super) fn plan_request_fault(error: WireError) -> WireFault {
+    match error {
+        WireError::Fault(_) | WireError::Protocol { .. } => error.into_fault(),
+        unreached => no_leader_fault().detail(unreached.to_string()),
+    }
+}
+
+impl ControlCore {
+    /// The plan for draining `node`, with everything that delays or blocks its removal.
+    pub(super) fn drain_plan_view(&self, node: &NodeId) -> PlanView {
+        let state = self.state();
+        let plan = self.preview_drain(&state, node);
+        let beats = self.beats.borrow();
+        let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
+        let totals = DrainTotals::new(&state, node, &plan, beats.partition_sizes());
+        (view.total_steps, view.total_bytes) = (totals.partitions as u64, totals.bytes);
+        // The planner does not look at the sizes of partitions that have nowhere to go, or whose owner is dead.
+        if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
+            let (node, partitions) = (node.clone(), totals.unknown_sizes);
+            view.notes
+                .push(PlanNote::Unreported { node, partitions }.to_string());
+        }
+        let mut drained = (*state).clone();
+        if let Some(member) = drained.members.get_mut(node) {
+            Arc::make_mut(member).draining = true;
+        }
+        let told = beats.latest_report(node, &state).map(|told| &told.drain);
+        let group = self.raft_group_members();
+        let mut holds = list_node_removal_obstacles(
+            &drained,
+            node,
+            told,
+            Some(&plan),
+            group.as_borrowed_view(),
+        );
+        let blocks = blockers_needing_operator(&drained, node, &holds, group.as_borrowed_view());
+        view.blocked
+            .extend(blocks.iter().map(|block| format!("{node} {block}")));
+        // Drop the blockers that the plan's notes already mention.
+        holds.retain(|hold| {
+            !matches!(
+                hold,
+                NodeRemovalObstacle::Paused
+                    | NodeRemovalObstacle::NoRoom { .. }
+                    | NodeRemovalObstacle::NoPlace(_)
+                    | NodeRemovalObstacle::SizesUnreported(_)
+            )
+        });
+        let holds = describe_drain_blockers(&holds);
+        view.notes
+            .extend(holds.iter().map(|hold| format!("{node} {hold}")));
+        view
+    }
+}
+
+/// Converts a move plan for display: at most [`limits::PLAN_LISTED_MOVES_MAX`] of its moves, and their total number.
+pub(super) fn move_plan_to_view(
+    state: &MetaState,
+    plan: &RebalancePlan,
+    sizes: &BTreeMap<PartitionKey, u64>,
+) -> PlanView {
+    let bytes = |step: &PlannedMove| sizes.get(&step.key).copied().unwrap_or(0);
+    let list = |steps: &[PlannedMove], most: usize| {
+        let steps = steps.iter().take(most);
+        let shown = steps.map(|step| PlanStepView {
+            topic: topic_name_of_partition(state, step.key),
+            partition: step.key.partition.0,
+            from: step.owner.0.clone(),
+            to: step.target.0.clone(),
+            reason: step.reason.to_string(),
+            bytes: bytes(step),
+        });
+        shown.collect::<Vec<PlanStepView>>()
+    };
+    let mut notes: Vec<String> = plan.notes.iter().map(|n| note(state, n)).collect();
+    for cancel in &plan.cancels {
+        notes.push(format!(
+            "{}/{}: the running move or its handoff is taken back, because {}",
+            topic_name_of_partition(state, cancel.key),
+            cancel.key.partition,
+            cancel.reason
+        ));
+    }
+    let worked_out = plan.steps.len() + plan.later.len();
+    if worked_out > limits::PLAN_LISTED_MOVES_MAX {
+        let more = worked_out - limits::PLAN_LISTED_MOVES_MAX;
+        notes.push(format!(
+            "{} not shown",
+            count_with_noun(more, "more step is", "more steps are")
+        ));
+    }
+    let untold = plan.notes.iter().map(|note| match note {
+        PlanNote::Unreported { partitions, .. } => *partitions,
+        _ => 0,
+    });
+    let more = plan.more + untold.sum::<usize>();
+    let steps = list(&plan.steps, limits::PLAN_LISTED_MOVES_MAX);
+    let all = plan.steps.iter().chain(&plan.later);
+    PlanView {
+        later: list(&plan.later, limits::PLAN_LISTED_MOVES_MAX - steps.len()),
+        steps,
+        total_steps: (worked_out + more) as u64,
+        total_bytes: all.fold(plan.more_bytes, |sum, step| sum.saturating_add(bytes(step))),
+        notes,
+        blocked: Vec::new(),
+    }
+}
+
+/// Formats a planner's note, with topic names in place of ids.
+fn note(state: &MetaState, note: &PlanNote) -> String {
+    let PlanNote::ManualTargetDead { key, target } = note else {
+        return note.to_string();
+    };
+    let partition = format!("{}/{}", topic_name_of_partition(state, *key), key.partition);
+    let mut text = String::new();
+    // Writing to a `String` cannot fail.
+    let _ = write_dead_target_note(&mut text, &partition, target);
+    text
+}
+
+/// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if nothing else blocks.
+pub(super) fn describe_drain_blockers(holds: &[NodeRemovalObstacle]) -> Vec<String> {
+    let last = |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::Leader);
+    let only = holds.iter().all(last);
+    holds
+        .iter()
+        .filter(|hold| only || !last(hold))
+        .map(ToString::to_string)
+        .collect()
+}
+
+/// The name of a partition's topic, or the topic's id if it was deleted.
+pub fn topic_name_of_partition(state: &MetaState, key: PartitionKey) -> String {
+    state
+        .topics
+        .get(&key.topic)
+        .map_or_else(|| format!("t{}", key.topic), |topic| topic.name.0.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_core::ids::{Epoch, PartitionIndex, RaftIndex, TopicId};
+    use narad_core::planner::MoveReason;
+
+    fn steps(first: u32, count: u32) -> Vec<PlannedMove> {
+        let step = |partition| PlannedMove {
+            key: PartitionKey {
+                topic: TopicId(7),
+                partition: PartitionIndex(partition),
+            },
+            owner: NodeId("n1".into()),
+            epoch: Epoch(1),
+            replaces: None,
+            seen: RaftIndex(1),
+            target: NodeId("n2".into()),
+            reason: MoveReason::Drain,
+            bytes: 10,
+        };
+        (first..first + count).map(step).collect()
+    }
+
+    #[test]
+    fn a_list_that_is_cut_short_says_how_much_there_is() {
+        let plan = RebalancePlan {
+            steps: steps(0, 8),
+            later: steps(8, 2_992),
+            more: 2_000,
+            more_bytes: 20_000,
+            notes: vec![PlanNote::Unreported {
+                node: NodeId("n3".into()),
+                partitions: 7,
+            }],
+            ..RebalancePlan::default()
+        };
+        let all = plan.steps.iter().chain(&plan.later);
+        let sizes = all.map(|step| (step.key, 10)).collect();
+        let view = move_plan_to_view(&MetaState::default(), &plan, &sizes);
+        assert_eq!((view.steps.len(), view.later.len()), (8, 992));
+        assert_eq!((view.total_steps, view.total_bytes), (5_007, 50_000));
+        assert_eq!(view.later[0].bytes, 10);
+        assert!(
+            view.notes
+                .iter()
+                .any(|note| note.starts_with("2000 more steps"))
+        );
+    }
+}

@@ -1,0 +1,329 @@
+//! Cluster status for operators: the members with their roles and removal blockers, and the rebalance plan.
+//!
+//! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
+//! forward requests that need them.
+
+use crate::plans::{describe_drain_blockers, topic_name_of_partition};
+use crate::{ControlCore, plans};
+use narad_base::context::NodeContext;
+use narad_base::messages::ProposeError;
+use narad_core::ids::NodeId;
+use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
+use narad_core::planner::RebalancePlan;
+use narad_core::plural::count_with_noun;
+use narad_wire::client::{
+    LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
+};
+use narad_wire::error::refused;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+
+/// Builds a member's view from its metadata entry alone.
+pub fn member_from_metadata(member: &Member) -> MemberView {
+    MemberView {
+        id: member.id.0.clone(),
+        addr: member.addr.clone(),
+        bulk_addr: member.bulk_addr.clone(),
+        http_addr: member.http_addr.clone(),
+        status: match member.status {
+            MemberStatus::Alive => "alive".into(),
+            MemberStatus::Dead => "dead".into(),
+        },
+        draining: member.draining,
+        shards: member.shards,
+        version: member.version.clone(),
+        incarnation: member.incarnation.0,
+        ..MemberView::default()
+    }
+}
+
+impl ControlCore {
+    /// Lists the members, through the leader if there is one, since only the leader has the heartbeat reports.
+    pub(super) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
+        if self.leads() {
+            return Ok(self.members_view(!self.confirmed().await));
+        }
+        let Some((addr, _forwarded)) = self.whom_to_ask() else {
+            return Ok(self.members_view(true));
+        };
+        match self.fetch_members_from_peer(&addr).await {
+            Ok(view) => Ok(view),
+            Err(error) => {
+                tracing::debug!(%error, "the leader's view is not to be had; answering with this node's");
+                Ok(self.members_view(true))
+            }
+        }
+    }
+
+    /// Whether a majority confirms this node's metadata: a partitioned leader still believes that it leads. Returns
+    /// before the caller's request times out.
+    async fn confirmed(&self) -> bool {
+        self.raft.barrier(self.status_timeout() / 2).await.is_ok()
+    }
+
+    /// The address of a remote leader, unless too many status requests are already being forwarded. The limit stops an
+    /// endless loop between two nodes that each believe the other leads.
+    fn whom_to_ask(&self) -> Option<(String, tokio::sync::SemaphorePermit<'_>)> {
+        if self.leads() {
+            return None;
+        }
+        let (leader, addr) = self.leader()?;
+        if leader == *self.id() {
+            return None;
+        }
+        Some((addr, self.forwarded.try_acquire().ok()?))
+    }
+
+    /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a leader, and possibly
+    /// stale.
+    fn members_view(&self, local: bool) -> MembersView {
+        let state = self.state();
+        let status = self.raft.status();
+        let holdings = state.partition_counts_by_node();
+        let leader = status.leader.map(|(id, _)| id).unwrap_or_default();
+        // Do not show this node as leader if no majority confirms it.
+        let leader = if local && leader == self.id().as_str() {
+            String::new()
+        } else {
+            leader
+        };
+        let drains = state.members.values().any(|member| member.draining);
+        let plan = (drains && self.leads()).then(|| self.cached_or_new_plan(&state));
+        let members = state
+            .members
+            .values()
+            .map(|member| {
+                let held = holdings.get(&member.id).copied().unwrap_or_default();
+                let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+                let mut view = self.member_view(&state, member, plan.as_deref());
+                view.owned = count(held.owned);
+                view.inbound = count(held.inbound);
+                view.outbound = count(held.outbound);
+                view.role = if member.id.as_str() == leader {
+                    "leader"
+                } else if status.membership.voters.contains_key(member.id.as_str()) {
+                    "voter"
+                } else if status.membership.learners.contains_key(member.id.as_str()) {
+                    "learner"
+                } else {
+                    "none"
+                }
+                .to_owned();
+                view
+            })
+            .collect();
+        MembersView {
+            members,
+            leader,
+            term: status.term,
+            applied: state.applied.0,
+            local,
+        }
+    }
+
+    fn member_view(
+        &self,
+        state: &MetaState,
+        member: &Member,
+        plan: Option<&RebalancePlan>,
+    ) -> MemberView {
+        let told = self
+            .beats
+            .borrow()
+            .latest_report(&member.id, state)
+            .cloned();
+        let told = told.as_ref();
+        let holds = match member.draining {
+            true => self.node_removal_blockers(state, &member.id, plan),
+            false => Vec::new(),
+        };
+        MemberView {
+            disk_free_bytes: told.map(|told| told.disk_free_bytes),
+            disk_used_bytes: told.map(|told| told.disk_used_bytes),
+            undispatched: told.map(|told| told.drain.undispatched),
+            failed_partitions: told.map_or(0, |told| told.failed_partitions),
+            held: describe_drain_blockers(&holds).join("; "),
+            holds: holds.iter().map(Into::into).collect(),
+            ..member_from_metadata(member)
+        }
+    }
+
+    /// The partition moves that the planner would start now, or if the node `draining` were drained.
+    pub(super) async fn rebalance_plan_view(
+        self: &Rc<Self>,
+        draining: Option<NodeId>,
+    ) -> Result<PlanView, WireFault> {
+        if let Some(node) = &draining {
+            require_member(&self.ctx, node, self.raft_read_barrier()).await?;
+        }
+        if let Some((addr, _forwarded)) = self.whom_to_ask() {
+            let asked = self.fetch_rebalance_plan(&addr, draining.as_ref()).await;
+            return asked.map_err(plans::plan_request_fault);
+        }
+        // Check leadership twice: to fail fast, and because the barrier may have gone through a new leader.
+        if !self.leads() || !self.confirmed().await || !self.leads() {
+            return Err(plans::no_leader_fault());
+        }
+        Ok(match &draining {
+            Some(node) => self.drain_plan_view(node),
+            None => {
+                let state = self.state();
+                let plan = self.rebalance_plan_for_display(&state);
+                plans::move_plan_to_view(&state, &plan, self.beats.borrow().partition_sizes())
+            }
+        })
+    }
+
+    /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the node's last report.
+    pub(super) async fn preview_forget_data_loss(
+        self: &Rc<Self>,
+        node: NodeId,
+    ) -> Result<LossView, WireFault> {
+        if let Some((addr, _forwarded)) = self.whom_to_ask() {
+            let asked = self.fetch_data_loss_preview(&addr, &node).await;
+            return asked.map_err(narad_wire::error::WireError::into_fault);
+        }
+        require_member(&self.ctx, &node, self.raft_read_barrier()).await?;
+        let state = self.state();
+        let beats = self.beats.borrow();
+        let told = beats.latest_report(&node, &state);
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let partitions = state
+            .partitions_owned_by(&node)
+            .map(|(key, a)| LostPartitionView {
+                topic: topic_name_of_partition(&state, key),
+                partition: key.partition.0,
+                epoch: a.epoch.0,
+                bytes: beats.partition_sizes().get(&key).copied(),
+                target: a
+                    .target
+                    .as_ref()
+                    .map_or_else(String::new, |t| t.node.0.clone()),
+            });
+        let partitions: Vec<LostPartitionView> = partitions.collect();
+        let holdings = state
+            .partition_counts_by_node()
+            .remove(&node)
+            .unwrap_or_default();
+        Ok(LossView {
+            copies: lost_copies(&state, &node),
+            deaths: state.members.get(&node).map_or(0, |member| member.deaths.0),
+            notes: loss_notes(&state, &node, &partitions),
+            partitions,
+            inbound: count(holdings.inbound),
+            undispatched: told.map_or(0, |told| told.drain.undispatched),
+            told: told.is_some(),
+        })
+    }
+}
+
+/// Fails if `node` is not a member. A removal is final, but an unknown id is rechecked after `barrier`, since a node
+/// that has just started or was partitioned may have stale metadata. `barrier` is awaited only in that case.
+pub async fn require_member(
+    ctx: &NodeContext,
+    node: &NodeId,
+    barrier: impl Future<Output = Result<impl Sized, ProposeError>>,
+) -> Result<(), WireFault> {
+    let mentions =
+        |state: &MetaState| state.members.contains_key(node) || state.removed.contains_key(node);
+    if !mentions(&ctx.applied_metadata()) {
+        barrier.await.map_err(not_current)?;
+    }
+    let state = ctx.applied_metadata();
+    if state.members.contains_key(node) {
+        return Ok(());
+    }
+    Err(no_member(&state, node))
+}
+
+/// The error that explains why `node` is not a member. `state` must be current.
+fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
+    let fault = |text: String| WireFault::new(ErrorCode::NotMember, text);
+    if state.forgotten.contains(node) {
+        return fault(format!("{node} was given up while it was dead (narad cluster forget)"))
+            .detail(refused::REASON_NODE_FORGOTTEN)
+            .hint(
+                "what only its disk holds is handed over by starting it once more, or by narad salvage; \
+                 do not empty the disk before that",
+            );
+    }
+    if state.removed.contains_key(node) {
+        return fault(format!("{node} has left the cluster already"))
+            .detail(refused::REASON_NODE_REMOVED)
+            .hint("it can be switched off; its id is not used again");
+    }
+    fault(format!("there is no member {node}")).hint("see narad cluster members for the ids")
+}
+
+/// The error for an unknown member id while this node's metadata may be stale.
+fn not_current(why: ProposeError) -> WireFault {
+    let text = format!("this node cannot tell who the members are now: {why}");
+    WireFault::new(ErrorCode::Unavailable, text)
+        .hint("ask another node, or try again in a moment")
+        .retry_after_ms(100)
+}
+
+/// The leftover copies of moved partitions that the metadata still lists on the node's disk.
+fn lost_copies(state: &MetaState, node: &NodeId) -> Vec<LostCopyView> {
+    let mut copies = Vec::new();
+    for (key, assignment) in state.assignments() {
+        for ended in assignment.ended.iter().filter(|one| one.owner == *node) {
+            let (end, from) = match ended.end {
+                EpochEndCause::Completed { captured_end } => ("completed", captured_end.0),
+                EpochEndCause::Promoted { told_hwm } => ("promoted", told_hwm.0),
+                EpochEndCause::Forgotten => ("forgotten", 0),
+            };
+            copies.push(LostCopyView {
+                topic: topic_name_of_partition(state, key),
+                partition: key.partition.0,
+                epoch: ended.epoch.0,
+                end: end.to_owned(),
+                from,
+            });
+        }
+    }
+    copies
+}
+
+/// Warnings for an operator who is about to forget a node.
+fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> Vec<String> {
+    let mut notes = Vec::new();
+    if state.is_alive(node) {
+        notes.push(format!(
+            "{node} is alive: decommission it instead, which loses nothing"
+        ));
+    }
+    let copied = lost.iter().filter(|one| !one.target.is_empty()).count();
+    if copied > 0 {
+        notes.push(format!(
+            "{} moving: where the copy is complete its target takes over by \
+             itself after a while (narad cluster moves shows it); giving the node up now gives those copies \
+             up too", count_with_noun(copied, "of its partitions was", "of its partitions were")));
+    }
+    if !lost.is_empty()
+        && !state
+            .members
+            .keys()
+            .any(|id| id != node && state.can_receive_partitions(id))
+    {
+        notes.push("no other member can take its partitions: start a node first".to_owned());
+    }
+    notes.extend(explain_unassignable_partitions(state, node));
+    notes
+}
+
+/// Explains why `node` cannot be forgotten when no member may inherit one of its partitions, and what to do about it.
+pub fn explain_unassignable_partitions(state: &MetaState, node: &NodeId) -> Option<String> {
+    let keys = state.partitions_without_next_owner(node);
+    let first = keys.first()?;
+    let more = match keys.len() {
+        1 => String::new(),
+        n => format!(" and {} more", n - 1),
+    };
+    Some(format!(
+        "every other member that takes partitions keeps an old copy of {}/{}{more}, which it can hand over to \
+         a new owner only: start one more node, or cancel a decommission, and give {node} up then",
+        topic_name_of_partition(state, *first),
+        first.partition
+    ))
+}

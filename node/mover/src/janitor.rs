@@ -1,0 +1,149 @@
+//! Deletes staging directories that no move needs.
+//!
+//! Invariants: staged bytes are deleted only after a read barrier, and only if the topic is gone, this node owns the
+//! partition, or the owner has confirmed that it serves (until then they may be the last copy); staging that a running
+//! move may adopt is kept.
+
+use crate::limits::ABANDONED_STAGING_RETENTION_MS;
+use crate::source::MoveSourceClient;
+use crate::{PartitionMover, report_file};
+use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
+use narad_core::meta::MetaState;
+use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};
+use narad_storage::layout;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+impl PartitionMover {
+    /// Starts a background task that deletes the staging directories that no partition move needs.
+    pub(super) fn delete_unused_staging(self: Rc<Self>) {
+        glommio::spawn_local(async move {
+            if let Err(why) = self.sweep_now().await {
+                tracing::debug!(why, "left-over staging is looked at again later");
+            }
+        })
+        .detach();
+    }
+
+    async fn sweep_now(&self) -> Result<(), String> {
+        let text = |error: &dyn std::fmt::Display| error.to_string();
+        let found = layout::scan_staged(&self.root)
+            .await
+            .map_err(|e| text(&e))?;
+        let idle = |key| !self.inbound.lock().running.contains_key(&key);
+        let left: Vec<_> = found
+            .stagings
+            .into_iter()
+            .filter(|staging| idle(staging.key))
+            .collect();
+        let asides: Vec<_> = found
+            .asides
+            .into_iter()
+            .filter_map(|path| Some((key_of(&path)?, path)))
+            .filter(|(key, _)| idle(*key))
+            .collect();
+        // Check for report files too: a move that crashed after installing its copy leaves them, but no staging.
+        let no_moves = self.inbound.lock().running.is_empty();
+        if left.is_empty()
+            && asides.is_empty()
+            && !(no_moves && report_file::any_move_has_report(&self.root).await)
+        {
+            return Ok(());
+        }
+        let barrier = self.ctx.raft_read_barrier().await.map_err(|e| text(&e))?;
+        let state = self.ctx.applied_metadata();
+        for staging in left {
+            let gone = self.may_delete(&state, staging.key, &staging.path).await;
+            // Check again before deleting: a move of this partition may have begun during the call to its owner.
+            if gone && idle(staging.key) {
+                barrier
+                    .delete_staged_copy(&self.root, staging.key, staging.move_id)
+                    .await
+                    .map_err(|e| text(&e))?;
+                self.inbound.lock().out_of_space.remove(&staging.key);
+                tracing::info!(key = %staging.key, move_id = %staging.move_id, "left-over staging deleted");
+            }
+        }
+        for (key, path) in asides {
+            if self.may_delete(&state, key, &path).await && idle(key) {
+                barrier
+                    .delete_set_aside_copies(&self.root, key)
+                    .await
+                    .map_err(|e| text(&e))?;
+                tracing::info!(%key, "bytes that were set aside are deleted: the partition is served");
+            }
+        }
+        // Read the metadata again, because moves may have begun meanwhile. Every move that runs
+        // here has been applied here, so this version names them all.
+        let recorded = self
+            .ctx
+            .applied_metadata()
+            .assignments()
+            .filter_map(|(key, a)| Some((key, a.target.as_ref()?.move_id)))
+            .collect();
+        report_file::delete_ended_moves_reports(&self.root, recorded).await;
+        Ok(())
+    }
+
+    async fn may_delete(&self, state: &MetaState, key: PartitionKey, path: &Path) -> bool {
+        match decide_staging_cleanup(&self.ctx.id, state, key) {
+            StagingCleanup::Keep => false,
+            StagingCleanup::Delete => true,
+            StagingCleanup::AskOwner { owner, epoch } => {
+                let out_of_space = self.inbound.lock().out_of_space.contains(&key);
+                (out_of_space || old_enough(path)) && self.serves(key, owner, epoch).await
+            }
+        }
+    }
+
+    async fn serves(&self, key: PartitionKey, owner: NodeId, epoch: Epoch) -> bool {
+        let source = MoveSourceClient {
+            ctx: self.ctx.clone(),
+            pool: self.pool.clone(),
+            key,
+            move_id: MoveId(0),
+            owner,
+        };
+        matches!(source.serves_epoch(epoch).await, Ok(true))
+    }
+}
+
+/// Parses the partition from a directory name of the form `tT-pP-…`.
+fn key_of(path: &Path) -> Option<PartitionKey> {
+    let mut parts = path.file_name()?.to_str()?.split('-');
+    let topic = parts.next()?.strip_prefix('t')?.parse().ok()?;
+    let partition = parts.next()?.strip_prefix('p')?.parse().ok()?;
+    Some(PartitionKey {
+        topic: TopicId(topic),
+        partition: PartitionIndex(partition),
+    })
+}
+
+/// Whether the directory has been unchanged for [`ABANDONED_STAGING_RETENTION_MS`]. An unreadable mtime counts as
+/// recent.
+fn old_enough(path: &Path) -> bool {
+    let modified = std::fs::metadata(path).and_then(|meta| meta.modified());
+    modified
+        .ok()
+        .and_then(|time| SystemTime::now().duration_since(time).ok())
+        .is_some_and(|age| age >= Duration::from_millis(ABANDONED_STAGING_RETENTION_MS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_tells_its_partition() {
+        let key = |name: &str| key_of(Path::new(name));
+        let expected = PartitionKey {
+            topic: TopicId(5),
+            partition: PartitionIndex(2),
+        };
+        assert_eq!(key("/x/aside/t5-p2-m9-0"), Some(expected));
+        for foreign in ["/x/lost+found", "/x/t5", "/x/5-2", "/"] {
+            assert_eq!(key(foreign), None, "{foreign}");
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Writes the bytes of a download into the staging.
+//!
+//! Invariants: bytes are staged in order and verified on arrival; bytes staged before a failure are
+//! kept; checkpoints make them durable without pausing the copy; memory is bounded by the writes in
+//! flight; only a copy outside the freeze waits for the rate limit.
+
+use crate::download::{Chunk, Download, DownloadSizes, LogPosition};
+use crate::history::micros_since;
+use crate::interrupt::{MoveCancelSignal, OperationCancelled};
+use crate::limits::{COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, FREEZE_RENEWAL_INTERVAL_MS};
+use crate::priority::MoverThreadPriority;
+use crate::source::{MoveSourceClient, SourceNotInCluster};
+use crate::throttle::InboundCopyThrottle;
+use narad_base::metrics::{DirectionLabel, Metrics, MoveDirection};
+use narad_core::ids::HandoffId;
+use narad_core::moves::attribution::{SourceTimes, TargetTimes, attribute};
+use narad_core::moves::bottleneck::CopyTimes;
+use narad_core::moves::tail::BufferedLogTail;
+use narad_storage::{StageBuf, StageError, Staging};
+use narad_wire::bulk::BulkError;
+use narad_wire::runtime::thread_busy_time;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+/// Why copying segments from a move's source stopped early.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SegmentCopyError {
+    /// The bulk stream failed.
+    #[error(transparent)]
+    Bulk(#[from] BulkError),
+    /// A staged file failed, or received bytes did not verify.
+    #[error(transparent)]
+    Stage(#[from] StageError),
+    /// The source's address is not known.
+    #[error(transparent)]
+    Source(#[from] SourceNotInCluster),
+    /// A completely copied segment does not match the source's manifest.
+    #[error("a segment is not as its source describes it; the source reads it again")]
+    Differs,
+    /// The move's state machine cancelled the copy.
+    #[error("the copy was stopped")]
+    Interrupted,
+}
+
+/// How the bytes of one pass, of the drain, or of the time between them are staged.
+pub(super) struct Receiver<'a> {
+    pub(super) throttle: Option<&'a InboundCopyThrottle>,
+    pub(super) priority: &'a MoverThreadPriority,
+    /// The frozen source, whose freeze is renewed as bytes arrive.
+    pub(super) renew: Option<(&'a MoveSourceClient, HandoffId)>,
+    /// Ends the copy between two writes. The download can go on later.
+    pub(super) stop: &'a MoveCancelSignal,
+    pub(super) live_bytes: &'a Cell<u64>,
+    pub(super) metrics: &'a Metrics,
+    /// Copied bytes are not checkpointed until the source's report is saved.
+    pub(super) may_checkpoint: &'a dyn Fn() -> bool,
+    /// Where the time goes; `None` while the source may have nothing to send.
+    pub(super) times: Option<&'a Cell<CopyTimes>>,
+    /// The bytes that are known to be missing.
+    pub(super) tail_bytes: u64,
+    pub(super) stripe_bytes: u64,
+    pub(super) follows_on_one_stream: bool,
+}
+
+/// The target's time since the end of the last piece.
+struct Stopwatch {
+    spent: TargetTimes,
+    lap_began: Instant,
+    busy_before: Duration,
+}
+
+impl Stopwatch {
+    fn start() -> Self {
+        Self {
+            spent: TargetTimes::default(),
+            lap_began: Instant::now(),
+            busy_before: thread_busy_time(),
+        }
+    }
+
+    fn lap_us(&mut self) -> u64 {
+        micros_since(std::mem::replace(&mut self.lap_began, Instant::now()))
+    }
+
+    fn add_to(&mut self, times: &Cell<CopyTimes>, source: Option<SourceTimes>) {
+        let ended = std::mem::replace(self, Self::start());
+        let busy = self.busy_before.saturating_sub(ended.busy_before);
+        let spent = TargetTimes {
+            busy_us: busy.as_micros() as u64,
+            ..ended.spent
+        };
+        let mut sum = times.get();
+        attribute(&mut sum, spent, source);
+        times.set(sum);
+    }
+}
+
+impl Receiver<'_> {
+    /// Stages the download up to the position `until`, or to its end. After a failure, the bytes received so far remain
+    /// staged.
+    pub(super) async fn run(
+        &self,
+        download: &mut Download,
+        staging: &mut Staging,
+        until: Option<LogPosition>,
+    ) -> Result<(), SegmentCopyError> {
+        let (mut renewed, mut saved) = (Instant::now(), Instant::now());
+        let mut watch = Stopwatch::start();
+        while !until.is_some_and(|until| download.has_reached(until)) {
+            self.priority.apply();
+            if let Some(throttle) = self.throttle {
+                // Each source node throttles its own output, so this inbound rate limit matters only with several
+                // sources.
+                self.stop
+                    .run_until_cancelled(throttle.wait_until_repaid())
+                    .await?;
+                watch.spent.throttle_us += watch.lap_us();
+            }
+            let sizes = DownloadSizes {
+                chunk_bytes: (self.throttle)
+                    .map_or(COPY_CHUNK_BYTES, InboundCopyThrottle::chunk_bytes),
+                stripe_bytes: self.stripe_bytes,
+                follows_on_one_stream: self.follows_on_one_stream,
+            };
+            let Some(chunk) = self
+                .stop
+                .run_until_cancelled(download.next(sizes))
+                .await??
+            else {
+                break;
+            };
+            watch.spent.socket_us += watch.lap_us();
+            let source_times = chunk.source_times;
+            self.write(staging, chunk).await?;
+            // Beside clients, the throttle lets only a few bytes at a time go to the disk.
+            match self
+                .throttle
+                .is_some_and(InboundCopyThrottle::yields_to_clients)
+            {
+                true => watch.spent.throttle_us += watch.lap_us(),
+                false => watch.spent.disk_us += watch.lap_us(),
+            }
+            if let Some(times) = self.times
+                && (source_times.is_some() || !download.sends_pieces)
+            {
+                watch.add_to(times, source_times);
+            }
+            self.renew_if_due(&mut renewed);
+            let due = saved.elapsed() >= Duration::from_millis(COPY_CHECKPOINT_INTERVAL_MS);
+            if due && (self.may_checkpoint)() {
+                staging.checkpoint();
+                saved = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&self, staging: &mut Staging, chunk: Chunk) -> Result<(), StageError> {
+        let len = chunk.bytes.len();
+        staging.set_gate(
+            self.throttle
+                .map(|throttle| throttle.disk_write_limiter().clone()),
+        );
+        staging.write(chunk.segment, chunk.at, chunk.bytes).await?;
+        if let Some(throttle) = self.throttle {
+            throttle.charge(len as u64, self.tail_bytes);
+        }
+        self.count(len);
+        Ok(())
+    }
+
+    /// Stages the log's last bytes, which came with the capture, but for those that were followed meanwhile.
+    pub(super) async fn write_tail_to_staging(
+        &self,
+        staging: &mut Staging,
+        tail: &BufferedLogTail,
+    ) -> Result<(), SegmentCopyError> {
+        let last = staging
+            .progress()
+            .pop()
+            .filter(|last| last.id == tail.segment);
+        let at = last.map_or(0, |last| last.durable_len).max(tail.from);
+        let rest = tail
+            .bytes
+            .get((at - tail.from) as usize..)
+            .unwrap_or_default();
+        if !rest.is_empty() {
+            let (segment, bytes) = (tail.segment, StageBuf::copy_of(rest));
+            self.write(
+                staging,
+                Chunk {
+                    segment,
+                    at,
+                    bytes,
+                    source_times: None,
+                },
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    fn count(&self, bytes: usize) {
+        self.live_bytes.update(|sum| sum + bytes as u64);
+        let direction = MoveDirection::In;
+        self.metrics
+            .copied_bytes
+            .get_or_create(&DirectionLabel { direction })
+            .inc_by(bytes as u64);
+    }
+
+    /// Renews the source's write freeze while the final copy makes progress, without waiting for the response.
+    fn renew_if_due(&self, renewed: &mut Instant) {
+        let Some((source, handoff_id)) = self.renew else {
+            return;
+        };
+        let ttl_ms = source.ctx.config.moves.freeze_ttl_ms;
+        if renewed.elapsed() < Duration::from_millis(FREEZE_RENEWAL_INTERVAL_MS.min(ttl_ms / 5)) {
+            return;
+        }
+        *renewed = Instant::now();
+        let source = source.clone();
+        glommio::spawn_local(async move {
+            if let Err(error) = source.renew_freeze(handoff_id).await {
+                tracing::debug!(key = %source.key, ?error, "freeze not renewed");
+            }
+        })
+        .detach();
+    }
+}
+
+#[cfg(test)]
+#[path = "receive_tests.rs"]
+mod tests;
+
+impl From<OperationCancelled> for SegmentCopyError {
+    fn from(_: OperationCancelled) -> Self {
+        Self::Interrupted
+    }
+}

@@ -1,0 +1,257 @@
+//! One open partition: its log, its lease table, and the parts that hold the rest of its state.
+//!
+//! Invariants: the source state machine sees the applied metadata before every check.
+
+mod append;
+mod counters;
+pub(crate) mod deadlines;
+pub(crate) mod dedup;
+mod delivery;
+pub(crate) mod feeders;
+mod memory;
+pub mod read_failures;
+pub(crate) mod readiness;
+mod saving;
+pub(crate) mod scheduling;
+pub(crate) mod source;
+pub mod stall;
+mod write_rate;
+
+use crate::reconcile_queue::ReconcileQueue;
+use append::Appends;
+use deadlines::{LeaseExpiryTimers, PartitionTimer};
+use dedup::DedupState;
+use delivery::Delivery;
+use feeders::ChildFeeders;
+use memory::TableMemory;
+use narad_base::boards::ReadinessMark;
+use narad_base::clock::mono_ms;
+use narad_base::context::NodeContext;
+use narad_base::faults;
+use narad_base::messages::{ReplayBatch, ReplayRange};
+use narad_base::names::PartitionLabel;
+use narad_core::ids::{CopyId, PartitionKey, RaftIndex, WallMs};
+use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, OffsetRange};
+use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
+use narad_core::retention::SizeLimit;
+use narad_storage::Log;
+use narad_wire::error::WireFault;
+use saving::TableSaving;
+use source::MoveSource;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::{Notify, Semaphore};
+
+/// The shard's signals and counters that an open partition uses.
+#[derive(Clone)]
+pub(crate) struct SharedShardHandles {
+    /// The topic's counters.
+    pub(crate) flow: Rc<narad_base::metrics::TopicEventCounts>,
+    pub(crate) topic: Rc<readiness::TopicSignals>,
+    pub(crate) reconcile_queue: Rc<ReconcileQueue>,
+    /// Wakes the task that saves the partitions' ack positions to disk.
+    pub(crate) flush: Rc<Notify>,
+    pub(crate) deadlines: Rc<LeaseExpiryTimers>,
+    pub(crate) opens: Rc<Semaphore>,
+    pub(crate) metadata: Rc<crate::metadata::ShardMetadataCache>,
+}
+
+/// An open partition of this shard. Each part keeps its own fields private.
+pub(crate) struct Partition {
+    pub(crate) copy: CopyId,
+    pub(crate) log: Log,
+    pub(crate) opened_at: Instant,
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) signals: SharedShardHandles,
+    /// After a move, the lease table outlives the partition until it has been handed over.
+    pub(crate) leases: Rc<RefCell<LeaseTable>>,
+    pub(crate) appends: Appends,
+    pub(crate) delivery: Delivery,
+    pub(crate) source: MoveSource,
+    pub(crate) saving: TableSaving,
+    pub(crate) feeders: ChildFeeders,
+    pub(crate) dedup: DedupState,
+    memory: TableMemory,
+    timer: PartitionTimer,
+    /// Tells the consumers of all shards what the partition has for them.
+    mark: ReadinessMark,
+    applied_index: Cell<RaftIndex>,
+}
+
+impl Partition {
+    /// Wraps an opened log, under the currently applied metadata.
+    pub(crate) fn new(
+        ctx: Arc<NodeContext>,
+        log: Log,
+        mut leases: LeaseTable,
+        signals: SharedShardHandles,
+        mark: ReadinessMark,
+        marked_opened: bool,
+    ) -> Rc<Self> {
+        let copy = log.copy();
+        let state = ctx.applied_metadata();
+        let source = MoveSourceMachine::open(
+            ctx.id.clone(),
+            copy,
+            state.applied,
+            state.assignment(copy.key),
+            mono_ms(),
+        )
+        .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
+        if let Some(topic) = state.topics.get(&copy.key.topic) {
+            leases.set_policy(topic.delivery_policy());
+            log.set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
+        }
+        let partition = Rc::new(Self {
+            copy,
+            log,
+            opened_at: Instant::now(),
+            signals,
+            saving: TableSaving::new(ctx.clone(), leases.awaits_handover()),
+            leases: Rc::new(RefCell::new(leases)),
+            appends: Appends::new(marked_opened),
+            delivery: Delivery::default(),
+            source: MoveSource::new(source),
+            feeders: ChildFeeders::default(),
+            dedup: DedupState::default(),
+            memory: TableMemory::new(ctx.clone()),
+            timer: PartitionTimer::new(mono_ms()),
+            mark,
+            applied_index: Cell::new(state.applied),
+            ctx,
+        });
+        // The log reports durability itself, because the appending call may be dropped before then.
+        let weak = Rc::downgrade(&partition);
+        partition.log.on_durable(move |bytes| {
+            if let Some(partition) = weak.upgrade() {
+                partition.source.count_written(bytes);
+                partition.publish_durable_group();
+                partition.publish_readiness();
+            }
+        });
+        partition
+    }
+
+    pub(crate) fn key(&self) -> PartitionKey {
+        self.copy.key
+    }
+
+    pub(crate) fn label(&self) -> PartitionLabel {
+        self.ctx.label(self.key())
+    }
+
+    /// Feeds the applied metadata to the lease table and the source state machine, if it has changed.
+    pub(crate) fn apply_latest_metadata(self: &Rc<Self>) {
+        let state = self.signals.metadata.get();
+        if state.applied == self.applied_index.get() {
+            return;
+        }
+        self.applied_index.set(state.applied);
+        let assignment = state.assignment(self.key()).cloned();
+        if assignment
+            .as_ref()
+            .is_some_and(|a| a.owner == self.ctx.id && a.epoch == self.copy.epoch && a.opened)
+        {
+            self.appends.mark_opened();
+        }
+        if let Some(topic) = state.topics.get(&self.key().topic) {
+            self.log
+                .set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
+            let policy = topic.delivery_policy();
+            if self.leases.borrow().policy() != policy {
+                self.leases.borrow_mut().set_policy(policy);
+                self.delivery.forget_ready_since();
+                self.start_lease_table_indexing();
+            }
+            self.on_lease_table_changed();
+        }
+        if assignment
+            .as_ref()
+            .is_some_and(|a| a.epoch == self.copy.epoch && a.target.is_none())
+        {
+            self.leases
+                .borrow_mut()
+                .stop_tracking_changes(LeaseUpdateReceiver::Target);
+        }
+        self.step_move_source(MoveSourceInput::AssignmentApplied {
+            index: state.applied,
+            assignment,
+        });
+    }
+
+    /// Whether this node may deliver the partition's records to consumers now.
+    pub(crate) fn may_consume(self: &Rc<Self>) -> bool {
+        self.apply_latest_metadata();
+        self.source.machine().may_consume() && !self.leases.borrow().is_closed()
+    }
+
+    /// Reads stored records for a replay, without leasing them.
+    pub(crate) async fn replay(
+        self: &Rc<Self>,
+        range: ReplayRange,
+    ) -> Result<ReplayBatch, WireFault> {
+        if !self.may_consume() {
+            return Err(faults::not_owner(&self.ctx.applied_metadata(), self.key()));
+        }
+        let mut from = range.from.max(self.log.start());
+        if range.from_time > WallMs(0) {
+            let found = self.log.offset_at(range.from_time).await;
+            from = from.max(found.map_err(|error| faults::read_failed(&self.label(), &error))?);
+        }
+        let hwm = self.log.hwm();
+        let mut upper = range.to.min(hwm);
+        if range.waiting_only {
+            let waiting = self
+                .leases
+                .borrow()
+                .first_unleased_unfinished_range(OffsetRange { from, to: upper }, mono_ms());
+            (from, upper) = (waiting.from, waiting.to);
+        }
+        let mut batch = ReplayBatch {
+            next: from,
+            start: self.log.start(),
+            hwm,
+            ..ReplayBatch::default()
+        };
+        if from >= upper {
+            return Ok(batch);
+        }
+        let wanted = usize::try_from(upper.0 - from.0).unwrap_or(usize::MAX);
+        let read = self
+            .log
+            .read(from, range.max_records.min(wanted), range.max_bytes)
+            .await
+            .map_err(|error| faults::read_failed(&self.label(), &error))?;
+        batch.next = read.next.min(upper);
+        // A read that passes gaps can find damage beyond the range.
+        let expected = read.stored_within(OffsetRange {
+            from,
+            to: batch.next,
+        });
+        batch.records = read.records;
+        batch.records.retain(|(offset, _)| *offset < upper);
+        batch.skipped = expected.saturating_sub(batch.records.len() as u64);
+        Ok(batch)
+    }
+
+    /// Removes deleted records from the lease table, and counts the unacked ones as expired.
+    pub(crate) fn trim_leases_to_log_start(&self) {
+        let start = self.log.start();
+        if start <= self.leases.borrow().ack_frontier() {
+            return;
+        }
+        let not_due = self.leases.borrow().not_due_count_below(start, mono_ms());
+        if not_due > 0 {
+            self.ctx.metrics.expired_delayed_records.inc_by(not_due);
+            tracing::warn!(copy = %self.copy, records = not_due, "the topic's retention_bytes has deleted delayed records before they were due");
+        }
+        let unacked = self.leases.borrow_mut().mark_done_below(start);
+        if unacked > 0 {
+            self.ctx.metrics.expired_records.inc_by(unacked);
+            self.signals.flow.expired.update(|sum| sum + unacked);
+            self.on_lease_table_changed();
+        }
+    }
+}
