@@ -303,7 +303,7 @@ async function readRecords() {
 
 function choose(list, place) {
   Object.assign(view, { list, place, tokens: [""], next: "" });
-  readRecords();
+  return readRecords();
 }
 
 function turnTo(tokens) {
@@ -348,7 +348,7 @@ $("topic").onclick = ({ target: { dataset } }) => {
   if (dataset.order === "stop-redrive") stopRedrive(view.name);
   if (!["find", "why-delayed"].includes(dataset.order)) return;
   $("partition").value = "";
-  choose(dataset.order === "find" ? "one" : "delayed", { ...dataset });
+  choose(dataset.order === "find" ? "one" : "delayed", { ...dataset }).then(() => $("lists").scrollIntoView());
   $("reread").focus();
 };
 for (const button of $("lists").children) button.onclick = () => choose(button.id.replace("list-", ""));
