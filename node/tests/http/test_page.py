@@ -255,7 +255,7 @@ def test_a_retry_shows_why_it_failed(browser: Browser, node: Node, name: str) ->
         expect(page.locator("#records")).to_have_text("No record is ready, blocked, or spent.")
         page.get_by_role("button", name="Show why").click()
         expect(page.locator("article", has_text="was not kept").locator("pre")).to_have_text("silent")
-        expect(page.locator("#records .reason")).to_be_in_viewport()
+        expect(page.locator("article").last).to_be_in_viewport()
 
 
 def test_a_rate_is_named_as_what_blocks_records(browser: Browser, node: Node, name: str) -> None:

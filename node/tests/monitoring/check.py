@@ -101,7 +101,8 @@ def healthy_cluster_is_quiet() -> None:
 
 
 def queue_is_held_up() -> None:
-    n1.ask("produce pinned --count 1 --size 10 --delay 1h")
+    # The id's window keeps compaction from freeing the space before Prometheus has seen it.
+    n1.ask("produce pinned --count 1 --size 10 --delay 1h --dedup-id first")
     prometheus.sees('sum(narad_topic_scheduled_records{topic="pinned"}) == 1')
     n1.ask("produce pinned --count 132 --size 512KiB")
     narad(f"work pinned --count 132 --concurrency 4 --server {n1.listen} -- true")

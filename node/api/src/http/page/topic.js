@@ -176,11 +176,11 @@ async function readRedrive() {
 const cut = (text, most = TEXT_MAX_CHARS) => (text.length > most ? `${text.slice(0, most)}…` : text);
 const headerText = (value) => cut(value.base64 == null ? value : `${value.base64} (binary, in base64)`, HEADER_MAX_CHARS);
 
-function standing({ state, headers, deliveries, consumer, user, address, held_ms: heldMs, due_in_ms: dueInMs }) {
+function standing({ state, headers, deliveries, consumer, user, address, at_ms: atMs, held_ms: heldMs, due_in_ms: dueInMs }) {
   const holder = [consumer ? element("bdi", {}, consumer) : "a consumer without a name", (user || address) && ` (${present([user, address]).join(" at ")})`];
   return note([
     state === "in_flight" && ["Held by ", holder, ` for ${duration(heldMs)}; its lease ends in ${duration(dueInMs)}. `],
-    state === "delayed" && `Delayed (${deliveries ? "retry" : "scheduled"}), due in ${duration(dueInMs)}. `,
+    state === "delayed" && `Delayed (${!deliveries && atMs ? "scheduled" : "retry"}), due in ${duration(dueInMs)}. `,
     deliveries ? `${counted(deliveries, "delivery", "deliveries")} so far.` : !headers?.["narad.topic"] && "Not delivered yet.",
   ], "");
 }
