@@ -1,15 +1,21 @@
-"""The JavaScript SDK with sqs-consumer, signing its calls. The cases are in javascript/consumer.js."""
+"""The JavaScript SDK with sqs-consumer, signing its calls (javascript/consumer.js), and the manual's JavaScript."""
 
 import os
+import re
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from manual import blocks, environment, started
-from nodes import PATIENCE_S, Node, until
+from nodes import PATIENCE_S, STEADY, Node, until
 from queues import Key, add_user, connect
+
+# Shorter than the slow job of javascript/mail.js.
+LEASE_S = 3
 
 
 @pytest.fixture(scope="module")
@@ -32,11 +38,50 @@ def test_sqs_consumer(secure: Node, project: Path, key: Key, name: str, case: st
     subprocess.run(["node", "consumer.js", case, name], cwd=project, env=env, check=True, timeout=3 * PATIENCE_S)
 
 
-def test_the_lines_of_the_manual(secure: Node, project: Path, key: Key) -> None:
-    env, said = environment(secure, project, key), project / "said"
+def hurried(example: str) -> str:
+    """With a tenth of its lease and of the time between extensions."""
+    for slow, quick in (": 30,", f": {LEASE_S},"), ('"30s"', f'"{LEASE_S}s"'), (": 5,", ": 0.5,"), (" 5_000", " 500"):
+        example = example.replace(slow, quick)
+    return example
+
+
+@contextmanager
+def two_workers(example: str, project: Path, env: dict[str, str], name: str) -> Iterator[Path]:
+    """Yields the file in which they note each job that they start. The idle one would get a lease that ran out."""
+    program, said = project / f"{name}.js", project / name
+    program.write_text(hurried(example))
+    with said.open("a") as output, ExitStack() as stack:
+        for _ in range(2):
+            stack.enter_context(started("node", str(program), cwd=project, env=env, stdout=output))
+        yield said
+
+
+def is_acked(node: Node, count: int) -> bool:
+    return sum(one["frontier"] for one in node.get("/v1/topics/mails")["partitions"]) == count
+
+
+def test_the_manuals_consumer_runs_a_long_job_once(secure: Node, project: Path, key: Key, name: str) -> None:
+    env = environment(secure, project, key)
     sqs = connect(env["AWS_ENDPOINT_URL"], key)
-    sqs.send_message(QueueUrl=sqs.create_queue(QueueName="mails")["QueueUrl"], MessageBody="ann@example.org")
-    (project / "manual.js").write_text(*blocks("Clients", "js", secure))
-    with said.open("w") as output, started("node", "manual.js", cwd=project, env=env, stdout=output):
-        until(lambda: any(one["frontier"] for one in secure.get("/v1/topics/mails")["partitions"]))
-    assert said.read_text() == "ann@example.org\n"
+    url = sqs.create_queue(QueueName="mails", Attributes={"VisibilityTimeout": str(LEASE_S)})["QueueUrl"]
+    sqs.send_message(QueueUrl=url, MessageBody="slow")
+    with two_workers(*blocks("Clients", "js", secure), project, env, name) as said:
+        until(lambda: is_acked(secure, 1) or said.read_text().count("slow") > 1)
+    assert said.read_text() == "slow\n"
+
+
+def test_the_manuals_http_worker_outlives_its_node(project: Path, tmp_path: Path, name: str) -> None:
+    owner, other = Node(tmp_path), Node(tmp_path, "n2")
+    [example] = blocks("A worker over HTTP", "js", owner, "other-queues.md")
+    example, lists = re.subn(r"const nodes = .*", f"const nodes = {[other.url, owner.url]};", example)
+    assert lists == 1
+    with owner.running(*STEADY):
+        topic = owner.create("mails", retry_backoff="10m", visibility_ms=LEASE_S * 1_000)
+        with other.running(*STEADY, "--join", owner.address), two_workers(example, project, owner.env, name) as said:
+            owner.fill(topic, [{"payload": "slow"}])
+            until(said.read_text)
+            other.process.kill()
+            until(lambda: is_acked(owner, 1) or said.read_text().count("slow") > 1)
+            owner.fill(topic, [{"payload": "wrong"}])
+            [job] = until(lambda: owner.get(f"{topic}/jobs", state="delayed")["jobs"])
+    assert (said.read_text(), job.get("reason")) == ("slow\nwrong\n", "Error: no such address")

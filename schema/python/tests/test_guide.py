@@ -73,6 +73,26 @@ def script_of(page: str, python: str = "") -> str:
     return "\n".join(steps)
 
 
+def blocks_of(page: Path, language: str) -> list[str]:
+    return [block for found, block, _ in PARTS.findall(page.read_text()) if found == language]
+
+
+def recipes() -> str:
+    """The examples that are no steps of a guide. Those in JavaScript run in node/tests/sqs."""
+    page = DOCS / "guides/other-queues.md"
+    [periodic] = blocks_of(page, "sh")
+    test = "\n".join([*blocks_of(page, "python"), "test_enqueue()"])
+    [bare] = blocks_of(ROOT / "schema/README.md", "python")
+    bare = "import sys\n" + bare.replace("7420", "int(sys.argv[1])")
+    return f"""
+{periodic}{periodic.splitlines()[1]}
+comes_true 'has reports duplicates 1 && has reports ready 1'
+"$PYTHON" -Bc {shlex.quote(test)}
+"$PYTHON" -Bc {shlex.quote(bare)} "${{NARAD_SERVER#*:}}"
+comes_true 'has tea ready 1'
+"""
+
+
 class Guide(Case):
     async def follow(self, script: str) -> None:
         home = Path(tempfile.mkdtemp(dir=Path(os.environ["NARAD_CLUSTER"]).parent))
@@ -109,7 +129,8 @@ class Guide(Case):
         steps, node = GUIDE[imports.end() :], "narad dev &>block &\ncomes_true 'narad ping'\n"
         # An empty block for each of the package's examples to take the place of.
         package = (ROOT / "schema/python/README.md").read_text().replace("```python", "```sh\n```\n```python")
-        scripts = save + script_of(readme), node + script_of(steps), node + script_of(steps + package, imports[2])
+        in_shell, in_python = script_of(steps) + recipes(), script_of(steps + package, imports[2])
+        scripts = save + script_of(readme), node + in_shell, node + in_python
         # Side by side, since they mostly wait for retries.
         for error in await asyncio.gather(*map(self.follow, scripts), return_exceptions=True):
             if error:
@@ -118,8 +139,9 @@ class Guide(Case):
     async def test_the_table_has_every_setting_with_its_flag_and_default(self):
         rows = re.findall(r"^\| `(\w+)` \| `(.*?)`", (DOCS / "reference/topics.md").read_text(), re.MULTILINE)
         described = json.loads(await run(NARAD, "topic", "describe", self.topic, "--json"))
+        self.assertEqual(len(described["settings"]), len(narad.schema.TopicSettings.schema.fieldnames))
+        del described["settings"]["max_acked_ahead"]  # It has no effect, as its flag's help says.
         self.assertEqual({name: json.loads(default) for name, default in rows}, described["settings"])
-        self.assertEqual(len(rows), len(narad.schema.TopicSettings.schema.fieldnames))
         usage = await run(NARAD, "topic", "create", "--help")
         for name, _ in rows:
             if name != "paused":
