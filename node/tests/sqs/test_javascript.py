@@ -78,10 +78,13 @@ def test_the_manuals_http_worker_outlives_its_node(project: Path, tmp_path: Path
     with owner.running(*STEADY):
         topic = owner.create("mails", retry_backoff="10m", visibility_ms=LEASE_S * 1_000)
         with other.running(*STEADY, "--join", owner.address), two_workers(example, project, owner.env, name) as said:
-            owner.fill(topic, [{"payload": "slow"}])
-            until(said.read_text)
-            other.process.kill()
-            until(lambda: is_acked(owner, 1) or said.read_text().count("slow") > 1)
             owner.fill(topic, [{"payload": "wrong"}])
-            [job] = until(lambda: owner.get(f"{topic}/jobs", state="delayed")["jobs"])
-    assert (said.read_text(), job.get("reason")) == ("slow\nwrong\n", "Error: no such address")
+            [failed] = until(lambda: owner.get(f"{topic}/jobs", state="delayed")["jobs"])
+            owner.narad("topic", "purge", "mails", "--yes")
+            # A backoff would hide a lease that has run out.
+            owner.narad("topic", "alter", "mails", "--retry-backoff", "")
+            owner.fill(topic, [{"payload": "slow"}])
+            until(lambda: "slow" in said.read_text())
+            other.process.kill()
+            until(lambda: is_acked(owner, 2) or said.read_text().count("slow") > 1)
+    assert (said.read_text(), failed.get("reason")) == ("wrong\nslow\n", "Error: no such address")
