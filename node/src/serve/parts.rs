@@ -3,23 +3,25 @@
 //! Invariants: the main thread gets an event when any executor ends; every wait has a timeout.
 
 use super::ServeError;
-use crate::api::relocation::Hosts;
-use crate::config::Config;
-use crate::context::{
+use narad_base::config::Config;
+use narad_base::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
 };
-use crate::control::{self, ControlCoreChannels};
-use crate::data_dir::{BoundTcpListeners, DataDir};
-use crate::limits;
-use crate::messages::{ControlPlaneRequest, MoverStatusRequest, ShardAdminRequest, ShardRequest};
-use crate::metrics::Metrics;
-use crate::pace::SharedCopyThrottleState;
-use crate::process::cpus::CpuAssignments;
-use crate::process::executors::{self, ExecutorWorkload};
-use crate::process::memlock::MemlockBudget;
-use crate::process::notify;
-use crate::security::TlsAndLoginState;
-use narad_core::ids::{NodeIncarnation, ShardIndex};
+use narad_base::data_dir::{BoundTcpListeners, DataDir};
+use narad_base::limits;
+use narad_base::messages::{
+    ControlPlaneRequest, MoverStatusRequest, ShardAdminRequest, ShardRequest,
+};
+use narad_base::metrics::Metrics;
+use narad_base::pace::SharedCopyThrottleState;
+use narad_base::process::cpus::CpuAssignments;
+use narad_base::process::executors::{self, ExecutorWorkload};
+use narad_base::process::memlock::MemlockBudget;
+use narad_base::process::notify;
+use narad_base::security::TlsAndLoginState;
+use narad_control as control;
+use narad_control::ControlCoreChannels;
+use narad_core::ids::NodeIncarnation;
 use narad_core::meta::MetaState;
 use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};
 use nix::sys::signal::Signal;
@@ -83,6 +85,7 @@ impl NodeExecutors {
         dir: &DataDir,
         listeners: BoundTcpListeners,
         memory: MemlockBudget,
+        meta: watch::Sender<Arc<MetaState>>,
         events: &Sender<MainThreadEvent>,
     ) -> Result<Self, ServeError> {
         narad_wire::runtime::barrier::before_sleep(narad_storage::wake_copies);
@@ -93,7 +96,6 @@ impl NodeExecutors {
             CpuAssignments::choose_and_claim(&config.cpus, config.node_id.as_str(), config.shards);
         let (stop, stopping) = watch::channel(false);
         let (stop_control, control_stopping) = watch::channel(false);
-        let (meta, meta_applied) = watch::channel(Arc::new(MetaState::default()));
         let (confirmed, confirmed_seen) = watch::channel(false);
         let (control_handle, requests) =
             ExecutorRequestSender::channel(limits::CONTROL_CHANNEL_CAPACITY);
@@ -120,7 +122,7 @@ impl NodeExecutors {
             restored: dir.is_restored_copy(),
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
-            meta: meta_applied,
+            meta: meta.subscribe(),
             confirmed: confirmed_seen,
             lease: MoveLeaseExpiry::default(),
             steered: Default::default(),
@@ -316,7 +318,7 @@ fn start_bulk(
     };
     let metrics = ctx.metrics.access.clone();
     let unproven: narad_wire::bulk::OnUnauthenticated = Arc::new(move |from, why| {
-        crate::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
+        narad_base::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
     });
     let bulk = BulkServer::start_secure(
         listener,
@@ -338,27 +340,25 @@ fn start_data(
     memory: MemlockBudget,
     shards: Vec<mpsc::Receiver<ShardRequest>>,
     mover: mpsc::Receiver<MoverStatusRequest>,
-    mut http: Vec<std::net::TcpListener>,
+    http: Vec<std::net::TcpListener>,
     events: &Sender<MainThreadEvent>,
 ) -> Result<Vec<ExecutorRole>, ServeError> {
     let mut parts = Vec::new();
-    let (hosts, arrivals) = Hosts::new(ctx.config.shards);
-    for (index, (requests, arrivals)) in shards.into_iter().zip(arrivals).enumerate() {
-        let hosting = (hosts.clone(), arrivals);
+    for (index, shard) in narad_api::executor::create_shards(ctx, shards, http)
+        .into_iter()
+        .enumerate()
+    {
         let part = ExecutorRole::Shard(index);
-        let ctx = ctx.clone();
-        let http = http.pop();
-        let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
         spawn(
             events,
             part,
             placements.shard_cpu(index),
             memory,
-            move || super::shard::run_shard_executor(ctx, shard, requests, http, hosting),
+            move || shard.run(),
         )?;
         parts.push(part);
     }
-    for (index, mover) in crate::mover::create_movers(ctx, mover)
+    for (index, mover) in narad_mover::create_movers(ctx, mover)
         .into_iter()
         .enumerate()
     {
@@ -430,10 +430,12 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
         .spawn(move || {
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
-                if block_on(crate::ready::check_startup_finished(&ctx)).is_ok() {
+                if block_on(narad_api::ready::check_startup_finished(&ctx)).is_ok() {
                     if ctx.restored
-                        && let Err(error) =
-                            crate::data_dir::restored::set_restored(&ctx.config.data_dir, false)
+                        && let Err(error) = narad_base::data_dir::restored::set_restored(
+                            &ctx.config.data_dir,
+                            false,
+                        )
                     {
                         tracing::warn!(%error, "the next start counts as a restore again");
                     }

@@ -98,17 +98,18 @@ fn what_was_not_reached_is_printed() {
 fn every_failpoint_has_its_row() {
     let quoted = |source: &'static str| source.split('"').skip(1).step_by(2);
     let shard = [
-        include_str!("../../src/shard/moves/requests.rs"),
-        include_str!("../../src/shard/moves/retire.rs"),
+        include_str!("../../shard/src/moves/requests.rs"),
+        include_str!("../../shard/src/moves/retire.rs"),
     ];
-    let names: std::collections::BTreeSet<_> = quoted(include_str!("../../src/failpoint/steps.rs"))
-        .filter(|text| text.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
-        .chain(
-            shard
-                .into_iter()
-                .flat_map(quoted)
-                .filter(|text| text.starts_with("source_")),
-        )
-        .collect();
+    let names: std::collections::BTreeSet<_> =
+        quoted(include_str!("../../base/src/failpoint/steps.rs"))
+            .filter(|text| text.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
+            .chain(
+                shard
+                    .into_iter()
+                    .flat_map(quoted)
+                    .filter(|text| text.starts_with("source_")),
+            )
+            .collect();
     assert_eq!(names, STEPS.into());
 }

@@ -1,0 +1,71 @@
+//! Access keys, with which calls to SQS are signed.
+
+use super::Api;
+use narad_base::security::secrets;
+use narad_core::access::{AccessChange, Grant, Operation, Principal, Secret};
+use narad_core::features::Feature;
+use narad_wire::client::AccessKey;
+use narad_wire::error::WireFault;
+use narad_wire::view::UserView;
+use std::collections::BTreeSet;
+
+/// The user of an access key.
+pub(crate) struct AccessKeyUser {
+    /// The user's session. Use it only for calls whose signatures were verified with `secret`.
+    pub(crate) session: Api,
+    pub(crate) secret: Secret,
+}
+
+impl Api {
+    /// Gives a user a new key in place of any other secret. With `grants`, the user is added.
+    pub(crate) async fn set_access_key(
+        &self,
+        name: &str,
+        grants: Option<BTreeSet<Grant>>,
+    ) -> Result<(UserView, AccessKey), WireFault> {
+        let (key, stored) = secrets::new_access_key();
+        let (operation, change) = match (grants, Some(stored)) {
+            (Some(grants), hash) => (Operation::ManageUsers, AccessChange::Add { hash, grants }),
+            (None, hash) => (Operation::Account, AccessChange::Secret { hash }),
+        };
+        let _permit = self.enter(operation, name).await?;
+        self.require(Feature::Sqs).await?;
+        self.propose_user_change(name, change).await?;
+        Ok((self.local_user_view(name)?, key))
+    }
+
+    /// Finds the user of a key, and charges the connection to that user. A signature covers the body, so the key's id,
+    /// which has 85 random bits, is the only credential available before the body is read. With `ask_leader`, a key
+    /// that was just made through another node is found too.
+    pub(crate) async fn find_access_key_user(
+        &self,
+        id: &str,
+        ask_leader: bool,
+    ) -> Result<Option<AccessKeyUser>, WireFault> {
+        let _permit = self.enter(Operation::Greet, "").await?;
+        let find = || {
+            self.ctx()
+                .applied_metadata()
+                .access
+                .users
+                .iter()
+                .find_map(|(name, user)| {
+                    let secret =
+                        Secret(secrets::secret_of_access_key(user.hash.as_ref()?, id)?.into());
+                    let who = Principal::User {
+                        name: name.clone(),
+                        secret: Some(user.secret_changed),
+                    };
+                    Some((who, secret))
+                })
+        };
+        if ask_leader && find().is_none() {
+            self.catch_up().await?;
+        }
+        let holder = find().map(|(who, secret)| {
+            self.new_session_for(who)
+                .map(|session| AccessKeyUser { session, secret })
+        });
+        holder.transpose()
+    }
+}

@@ -1,0 +1,375 @@
+//! Topics: create, list, describe, alter, delete and locate.
+
+use super::Api;
+use super::move_retry::retry_during_moves;
+use futures::StreamExt;
+use narad_base::faults;
+use narad_base::lookup::resolve_topic;
+use narad_base::messages::ReplayRange;
+use narad_core::access::{AccessChange, Operation};
+use narad_core::features::Feature;
+use narad_core::ids::{
+    ClusterId, NodeId, Offset, PartitionIndex, PartitionKey, RecoveryId, TopicId, TopicName, WallMs,
+};
+use narad_core::meta::{Command, NodePartitionCounts, Refusal, Reply};
+use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
+use narad_core::retention::Retention;
+use narad_shard::limits::LIST_RESPONSE_ITEM_BYTES;
+use narad_shard::upkeep::describe::{
+    TopicViewBuilder, topic_view_from_metadata, topics_sorted_by_name,
+    view_without_dead_letter_sources,
+};
+use narad_wire::client::MemberView;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::rpc::{MemoryReservation, MemoryShare};
+use narad_wire::view::{FarewellView, LocationView, TopicView};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Partitions that one call reads at once. Each may bring a frame of some MiB.
+const READS_AT_ONCE: usize = 8;
+
+/// The level of detail for each topic in a listing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListDetail {
+    /// List topics without their partitions.
+    Settings,
+    /// List topics with the owner of each partition.
+    Placement,
+    /// Placement, plus the statistics that the partition owners report.
+    Statistics,
+}
+
+impl Api {
+    /// The topics in the local metadata, sorted by name. Some may be missing while the node starts. See
+    /// [`Self::node_removal_and_topic_list`] for a confirmed list.
+    pub(crate) async fn list_topics(
+        &self,
+        detail: ListDetail,
+    ) -> Result<Vec<TopicView>, WireFault> {
+        let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
+        topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        Ok(topics)
+    }
+
+    /// At most `limit` topics in the order of their ids, from `from` on, and where the next page begins.
+    pub(crate) async fn page_of_topics(
+        &self,
+        detail: ListDetail,
+        from: TopicId,
+        limit: usize,
+    ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        let state = self.ctx().applied_metadata();
+        // An empty list during startup would look like data loss.
+        if !*self.ctx().confirmed.borrow() && state.names.is_empty() {
+            return Err(faults::node_starting("the topics"));
+        }
+        let mut shown = state
+            .topics
+            .values()
+            .filter(|topic| topic.id >= from && self.may_see_topic(topic.name.as_str()));
+        let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
+        let views = if detail == ListDetail::Statistics {
+            self.describe_topics(&ids, Retention::default()).await
+        } else {
+            let placed = detail == ListDetail::Placement;
+            let _charge = self.room_for(&ids, placed).await;
+            let sources = TopicViewBuilder::from_metadata(&state);
+            let topics = ids.iter().filter_map(|id| state.topics.get(id));
+            topics
+                .map(|topic| sources.build_with_optional_partitions(topic, placed))
+                .collect()
+        };
+        let views = views.into_iter().map(|view| self.redact_topic(view));
+        Ok((views.collect(), shown.next().map(|topic| topic.id)))
+    }
+
+    /// Waits until the memory budget has room for the descriptions of these topics.
+    async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> MemoryReservation {
+        let state = self.ctx().applied_metadata();
+        let topics = ids.iter().filter_map(|id| state.topics.get(id));
+        let items: usize = topics
+            .map(|topic| {
+                1 + topic.children.len() + usize::from(with_partitions) * topic.partitions.len()
+            })
+            .sum();
+        self.connection
+            .reserve_memory(
+                MemoryShare::Answers,
+                items as u64 * LIST_RESPONSE_ITEM_BYTES,
+            )
+            .await
+    }
+
+    /// Describes these topics with their partition statistics.
+    pub(super) async fn describe_topics(
+        &self,
+        ids: &[TopicId],
+        retention: Retention,
+    ) -> Vec<TopicView> {
+        let _charge = self.room_for(ids, true).await;
+        let unknown = |views: &Vec<TopicView>| {
+            let all = views
+                .iter()
+                .flat_map(|view| view.partitions.iter().map(|one| (view.id, one)));
+            let silent = all.filter(|(_, one)| !one.known && one.failure.is_empty());
+            Vec::from_iter(silent.map(|(id, one)| PartitionKey {
+                topic: TopicId(id),
+                partition: PartitionIndex(one.index),
+            }))
+        };
+        let describe = async || self.shard().describe_topics(ids, retention).await;
+        retry_during_moves(self.ctx(), describe, unknown).await
+    }
+
+    /// Returns whether a node was removed, and all topics. Reads after a Raft barrier, because the caller discards
+    /// records of unlisted topics.
+    pub(crate) async fn node_removal_and_topic_list(
+        &self,
+        node: &NodeId,
+        cluster: Option<ClusterId>,
+        recovery: Option<RecoveryId>,
+    ) -> Result<FarewellView, WireFault> {
+        // The list must be complete, or the caller would discard the records of hidden topics.
+        let operation = if self.may_see_topic("*") {
+            Operation::Locate
+        } else {
+            Operation::Order
+        };
+        let _permit = self.enter(operation, "").await?;
+        self.ctx().raft_read_barrier().await?;
+        let state = self.ctx().applied_metadata();
+        Ok(FarewellView {
+            removed: state.removed.contains_key(node),
+            lost: state.was_join_lost_in_recovery(node, cluster, recovery),
+            cluster: state.cluster.map_or(0, |cluster| cluster.0),
+            topics: all(&state),
+        })
+    }
+
+    pub(crate) async fn create_topic(
+        &self,
+        name: TopicName,
+        partitions: u32,
+        parent: Option<TopicName>,
+        settings: TopicSettings,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
+        self.check_topic_settings(name.as_str(), &settings).await?;
+        let command = Command::CreateTopic {
+            name,
+            partitions,
+            parent,
+            settings,
+        };
+        self.propose_topic_creation(command).await
+    }
+
+    /// Proposes an already authorised topic creation to Raft.
+    pub(super) async fn propose_topic_creation(
+        &self,
+        command: Command,
+    ) -> Result<TopicView, WireFault> {
+        let ctx = self.ctx();
+        let starting = !*ctx.confirmed.borrow();
+        let index = match self.propose(command).await? {
+            // A cluster has a leader a moment before its members have registered.
+            Reply::Refused {
+                refusal: Refusal::NoReceiver,
+            } if starting => return Err(faults::node_starting("the members")),
+            reply => self.done(reply)?,
+        };
+        let id = ctx.applied_metadata().topic_id_for_raft_index(index);
+        if self.caller.who.user().is_some() {
+            self.record_topic_creation(id).await?;
+        }
+        let state = ctx.applied_metadata();
+        let topic = state.topics.get(&id);
+        topic
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)))
+            .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
+    }
+
+    /// Notes when a new topic was made, and by which user.
+    pub(crate) async fn record_topic_creation(&self, topic: TopicId) -> Result<(), WireFault> {
+        let user = self.caller.who.user().unwrap_or_default();
+        self.propose_user_change(user, AccessChange::Created { topic })
+            .await
+            .map_err(|fault| {
+                let message =
+                    format!("the topic is made, but its creator may not be noted: {fault}");
+                WireFault::new(ErrorCode::UnknownOutcome, message)
+                    .hint("an administrator can alter and delete it")
+            })
+    }
+
+    /// Checks that every member's release supports these settings, and that only an administrator sets a quota.
+    async fn may_name(&self, settings: impl Iterator<Item = Setting>) -> Result<(), WireFault> {
+        for setting in settings {
+            if setting == Setting::QuotaBytes {
+                self.authorize(Operation::Order, "").await?;
+            }
+            if let Some(feature) = setting.feature() {
+                self.require(feature).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every member's release supports the topic settings. A dead-letter topic carries records from one
+    /// topic into another, so it takes the grants for that.
+    pub(super) async fn check_topic_settings(
+        &self,
+        name: &str,
+        settings: &TopicSettings,
+    ) -> Result<(), WireFault> {
+        self.may_name(settings.chosen()).await?;
+        let Some(target) = &settings.dead_letter else {
+            return Ok(());
+        };
+        self.authorize(Operation::Consume, name).await?;
+        self.authorize(Operation::Produce, target.as_str()).await
+    }
+
+    /// The time of the first record of each partition that has one and answers.
+    pub(crate) async fn oldest_record_times(
+        &self,
+        topic: &TopicView,
+    ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
+        let _permit = self.enter(Operation::Look, &topic.name).await?;
+        let filled = topic.partitions.iter().filter(|one| one.hwm > one.start);
+        let reads = filled.map(async |one| {
+            let range = ReplayRange {
+                partition: PartitionIndex(one.index),
+                from: Offset(0),
+                from_time: WallMs(0),
+                to: Offset(u64::MAX),
+                max_records: 1,
+                max_bytes: 1,
+                waiting_only: false,
+            };
+            let batch = narad_shard::consumers::owners::replay_from_owner(
+                self.shard(),
+                &topic.name,
+                range,
+                false,
+            )
+            .await
+            .ok()?;
+            Some((one.index, batch.records.first()?.1.get().time))
+        });
+        Ok(futures::stream::iter(reads)
+            .buffer_unordered(READS_AT_ONCE)
+            .filter_map(std::future::ready)
+            .collect()
+            .await)
+    }
+
+    /// Changes the topic settings listed in `change` to their values in `settings`.
+    pub(crate) async fn alter_topic(
+        &self,
+        name: &str,
+        settings: TopicSettings,
+        change: Vec<Setting>,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        self.check_topic_settings(name, &settings).await?;
+        self.may_name(change.iter().copied()).await?;
+        let found = resolve_topic(self.ctx(), name).await?;
+        let (topic, state) = (found.id, self.ctx().applied_metadata());
+        let stays_missing =
+            state.is_dead_letter_topic_missing(&found) && !change.contains(&Setting::DeadLetter);
+        let held_back =
+            stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
+        let command = if stays_missing && !held_back {
+            Command::AlterWithoutDeadLetter {
+                topic,
+                settings,
+                change,
+            }
+        } else {
+            Command::SetTopicSettings {
+                topic,
+                settings,
+                change,
+            }
+        };
+        self.change(command).await.map_err(|fault| {
+            if held_back && fault.code == ErrorCode::Invalid {
+                return fault.hint(
+                    "create the dead-letter topic again, or in the same change name another or none: \
+                     --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
+                );
+            }
+            fault
+        })?;
+        let state = self.ctx().applied_metadata();
+        let altered = state
+            .topics
+            .get(&topic)
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)));
+        altered.ok_or_else(|| faults::unknown_topic(name))
+    }
+
+    pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?.id;
+        self.change(Command::DeleteTopic { topic }).await.map(drop)
+    }
+
+    /// A topic with the statistics of its partitions, and what `retention` would delete.
+    pub(crate) async fn describe_topic(
+        &self,
+        name: &str,
+        retention: Retention,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.enter(Operation::Look, name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?;
+        let described = self.describe_topics(&[topic.id], retention).await.pop();
+        described
+            .map(|view| self.redact_topic(view))
+            .ok_or_else(|| faults::unknown_topic(name))
+    }
+
+    /// Where a topic's partitions are.
+    pub(crate) async fn locate_partition_owners(
+        &self,
+        name: &str,
+    ) -> Result<LocationView, WireFault> {
+        let _permit = self.enter(Operation::Locate, name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?;
+        let _charge = self.room_for(&[topic.id], true).await;
+        let state = self.ctx().applied_metadata();
+        let ids: BTreeSet<&NodeId> = topic
+            .partitions
+            .iter()
+            .flat_map(|a| std::iter::once(&a.owner).chain(a.target.iter().map(|t| &t.node)))
+            .collect();
+        let members = ids.into_iter().filter_map(|id| state.members.get(id));
+        let holdings = state.partition_counts_by_node();
+        Ok(LocationView {
+            topic: self.redact_topic(view_without_dead_letter_sources(&state, &topic, true)),
+            nodes: members
+                .map(|member| member_view(holdings[&member.id], member))
+                .collect(),
+        })
+    }
+}
+
+fn all(state: &MetaState) -> Vec<TopicView> {
+    let sources = TopicViewBuilder::from_metadata(state);
+    topics_sorted_by_name(state)
+        .map(|topic| sources.build(topic))
+        .collect()
+}
+
+/// Describes a cluster member from the metadata alone, without contacting it.
+fn member_view(holdings: NodePartitionCounts, member: &Member) -> MemberView {
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    MemberView {
+        owned: count(holdings.owned),
+        inbound: count(holdings.inbound),
+        outbound: count(holdings.outbound),
+        ..narad_control::views::member_from_metadata(member)
+    }
+}

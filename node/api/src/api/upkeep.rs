@@ -1,0 +1,137 @@
+//! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug report.
+
+use super::Api;
+use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
+use narad_base::messages::ShardAdminRequest;
+use narad_core::access::Operation;
+use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_shard::upkeep::describe::local_partition_stats;
+use narad_wire::error::{ErrorCode, WireFault};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// How many of the largest topics a disk-full error lists.
+const LARGEST_NAMED: usize = 3;
+
+impl Api {
+    /// Deletes the topic's acknowledged records on this node. Returns their number and bytes.
+    pub(crate) async fn delete_acked_records(&self, name: &str) -> Result<(u64, u64), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        // The name may belong to a newer topic by now.
+        read_barrier_before_delete(self.ctx()).await?;
+        let topic = resolve_topic(self.ctx(), name).await?.id;
+        self.may_still_change(name)?;
+        self.audit(json!({ "command": "trim_topic", "name": name }));
+        let mut sum = (0, 0);
+        for shard in &self.ctx().shards {
+            let (records, bytes) = shard
+                .send_and_await_reply(|answer| ShardAdminRequest::Trim { topic, answer })
+                .await??;
+            sum = (sum.0 + records, sum.1 + bytes);
+        }
+        Ok(sum)
+    }
+
+    /// Adds a hint on how to free space to disk-full errors.
+    pub(super) async fn add_disk_full_hints(&self, placed: &mut [ProducedRecordOutcome]) {
+        let mut full = placed
+            .iter_mut()
+            .filter_map(|one| match one {
+                ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => {
+                    Some(fault)
+                }
+                _ => None,
+            })
+            .peekable();
+        if full.peek().is_none() {
+            return;
+        }
+        let (state, mut sizes) = (
+            self.ctx().applied_metadata(),
+            BTreeMap::<String, u64>::new(),
+        );
+        let mut worst = (0, String::new(), 0, 0);
+        for stat in Box::pin(local_partition_stats(
+            self.ctx(),
+            None,
+            Retention::default(),
+        ))
+        .await
+        {
+            let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
+            let name = narad_control::plans::topic_name_of_partition(&state, key);
+            if figures.backlog.pinned_bytes > worst.0 && self.may_see_topic(&name) {
+                worst = (
+                    figures.backlog.pinned_bytes,
+                    name.clone(),
+                    key.partition.0,
+                    figures.frontier.0,
+                );
+            }
+            *sizes.entry(name).or_default() += figures.bytes;
+        }
+        // On a small disk, even a few acked bytes that an unacked record keeps from deletion matter.
+        let is_much = worst.0
+            >= UNDELETABLE_ACKED_WARN_BYTES
+                .min(sizes.values().sum::<u64>() / 4)
+                .max(1);
+        let mut sizes: Vec<_> = sizes
+            .into_iter()
+            .filter(|(name, _)| self.may_see_topic(name))
+            .collect();
+        sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+        let largest: Vec<_> = sizes
+            .iter()
+            .take(LARGEST_NAMED)
+            .map(|(name, bytes)| format!("{name} {}", narad_text::units::format_size(*bytes)))
+            .collect();
+        let mut advice = format!(
+            "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
+            self.ctx().id,
+            if largest.is_empty() {
+                "none".into()
+            } else {
+                largest.join(", ")
+            }
+        );
+        if is_much {
+            let (bytes, name, partition, offset) = worst;
+            advice += &format!(
+                "; the unfinished record {offset} of {name}/{partition} keeps {} of acked records, see narad topic describe {name}",
+                narad_text::units::format_size(bytes)
+            );
+        }
+        full.for_each(|fault| fault.hint.push_str(&advice));
+    }
+
+    /// This node's diagnostics for a bug report. They contain no records or secrets.
+    pub(crate) async fn collect_node_diagnostics(&self) -> Result<Value, WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        let ctx = self.ctx();
+        let lines = |text: String| text.lines().map(Value::from).collect::<Value>();
+        let machine: BTreeMap<_, _> = [
+            "/etc/os-release",
+            "/proc/version",
+            "/proc/loadavg",
+            "/proc/meminfo",
+            "/proc/diskstats",
+            "/proc/self/limits",
+            "/proc/self/status",
+        ]
+        .map(|path| {
+            (
+                path,
+                lines(std::fs::read_to_string(path).unwrap_or_default()),
+            )
+        })
+        .into();
+        let (settings, metrics) = (
+            lines(format!("{:#?}", ctx.config)),
+            lines(ctx.render_metrics().await),
+        );
+        Ok(
+            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": narad_base::process::log::recent_lines() }),
+        )
+    }
+}

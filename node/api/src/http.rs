@@ -1,0 +1,30 @@
+//! The HTTP server of a shard, on hyper. Routes only translate to [`crate::api`].
+
+mod batches;
+mod bodies;
+mod call;
+mod children;
+mod cluster;
+mod connection;
+mod exposition;
+mod go;
+mod io;
+mod leases;
+mod limits;
+mod openapi;
+mod outcomes;
+mod page;
+mod query;
+mod queues;
+mod records;
+mod redrive;
+mod reply;
+mod routes;
+mod server;
+mod sqs;
+mod text_repair;
+mod topics;
+mod users;
+
+pub use routes::LINE_NAMES;
+pub(crate) use server::accept_http_connections;

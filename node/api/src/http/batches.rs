@@ -1,0 +1,114 @@
+//! Batch routes that produce, lease or replay many records per request, as JSON lines.
+
+use super::bodies::{BatchRequestBody, JsonLinesResponse};
+use super::call::HttpCall;
+use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
+use super::records::{self, Destination, LeaseParams, Message};
+use super::reply::HandlerResult;
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_text::json::line::{DecodedJsonRecord, NewRecord};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+pub(super) async fn produce(
+    call: &HttpCall<'_>,
+    to: Destination,
+    body: BatchRequestBody<NewRecord<'static>>,
+) -> HandlerResult<BatchOutcomesResponse> {
+    let decoded = (1..)
+        .zip(body.parse_items::<NewRecord<'_>>(&call.ignored)?)
+        .map(|(number, line)| {
+            line.decode_json_fields(to.partition)
+                .map_err(|why| why.with_location(format_args!("object {number}")))
+        });
+    let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
+    let request = to.build_produce_request(
+        call,
+        decoded.iter().map(DecodedJsonRecord::as_ref).collect(),
+    )?;
+    drop(decoded);
+    drop(body);
+    let placed = call.count_in_metrics(
+        narad_base::metrics::Call::Produce,
+        call.caller_api_session().await?.produce(request).await,
+    )?;
+    let outcomes = placed.into_iter().map(|one| match one {
+        ProducedRecordOutcome::Committed {
+            partition,
+            offset,
+            is_duplicate,
+        } => Outcome::Stored {
+            partition: partition.0,
+            offset: offset.0,
+            duplicate: is_duplicate.then_some(true),
+        },
+        ProducedRecordOutcome::Accepted => Outcome::Done { ok: true },
+        ProducedRecordOutcome::Refused(fault) => Outcome::Refused {
+            error: (*fault).into(),
+        },
+    });
+    build_batch_response(outcomes.collect())
+}
+
+const fn default_max() -> usize {
+    100
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct LeasesQuery {
+    #[serde(flatten)]
+    params: LeaseParams,
+    /// Most records to lease; capped at 10,000.
+    #[serde(default = "default_max")]
+    max: usize,
+}
+
+pub(super) async fn consume(
+    call: &HttpCall<'_>,
+    query: LeasesQuery,
+    (): (),
+) -> HandlerResult<JsonLinesResponse<Message>> {
+    let leased = query.params.lease_records(call, query.max).await?;
+    Ok(JsonLinesResponse::serialize_items(
+        leased
+            .iter()
+            .map(|one| Message::from_leased_record(call.args[0], one)),
+    ))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ReplayQuery {
+    partition: u32,
+    /// The first offset. The response is empty only at the end of the partition.
+    #[serde(default)]
+    offset: u64,
+    /// Most records to read; capped at 10,000.
+    #[serde(default = "default_max")]
+    max: usize,
+}
+
+pub(super) async fn replay(
+    call: &HttpCall<'_>,
+    mut query: ReplayQuery,
+    (): (),
+) -> HandlerResult<JsonLinesResponse<Message>> {
+    loop {
+        let batch =
+            records::replay_offset_range(call, query.partition, query.offset..u64::MAX, query.max)
+                .await?;
+        // Read on past damaged records, since an empty response means the end of the partition.
+        if !batch.records.is_empty() || batch.next.0 <= query.offset {
+            return Ok(JsonLinesResponse::serialize_items(
+                batch.records.iter().map(|(offset, record)| {
+                    Message::from_stored_record(
+                        call.args[0],
+                        query.partition,
+                        *offset,
+                        record.get(),
+                    )
+                }),
+            ));
+        }
+        query.offset = batch.next.0;
+    }
+}

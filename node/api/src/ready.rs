@@ -1,0 +1,67 @@
+//! The node's readiness check.
+//!
+//! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every shard responds and
+//! no partition has failed; otherwise the reason is reported.
+
+use narad_base::context::NodeContext;
+use narad_base::messages::ShardAdminRequest;
+use narad_control::plans::topic_name_of_partition;
+use narad_core::ids::PartitionKey;
+
+/// Most failed partitions listed in the response; a bad disk can cause thousands.
+const NAMED_MAX: usize = 10;
+
+/// Returns `Ok` if the node is ready, or else the reason why not.
+pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String> {
+    let mut failures = check_startup_finished(ctx).await?;
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let failed = format!(
+        "{} of this node's partitions failed, the others are served",
+        failures.len()
+    );
+    // Unauthenticated clients can call the readiness check, so private topic names are left out.
+    if ctx.config.security.private_topics {
+        return Err(format!("{failed}. The log names them"));
+    }
+    failures.sort_unstable();
+    let state = ctx.applied_metadata();
+    let name = |(key, why): &(PartitionKey, String)| {
+        format!(
+            "{}/{}: {why}",
+            topic_name_of_partition(&state, *key),
+            key.partition
+        )
+    };
+    let named: Vec<String> = failures.iter().take(NAMED_MAX).map(name).collect();
+    Err(format!("{failed}. {}", named.join("; ")))
+}
+
+/// Returns the failed partitions once startup has finished, or else what startup is waiting for.
+pub async fn check_startup_finished(
+    ctx: &NodeContext,
+) -> Result<Vec<(PartitionKey, String)>, String> {
+    if *ctx.stop.borrow() {
+        return Err("the node is stopping".into());
+    }
+    if !*ctx.confirmed.borrow() {
+        return Err(
+            "the node is not a confirmed member yet: it waits for the cluster's leader".into(),
+        );
+    }
+    let mut failures = Vec::new();
+    for (index, shard) in ctx.shards.iter().enumerate() {
+        let summary = shard
+            .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer })
+            .await
+            .map_err(|_| format!("shard {index} does not answer"))?;
+        if !summary.started {
+            return Err(format!(
+                "shard {index} is opening its partitions, or reading their keys"
+            ));
+        }
+        failures.extend(summary.failures);
+    }
+    Ok(failures)
+}

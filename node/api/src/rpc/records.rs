@@ -1,0 +1,334 @@
+//! RPC handlers for produce, consume, settle and replay.
+//!
+//! A handler drops its message before it waits, so that only counted memory is held.
+
+use crate::api::Api;
+use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
+use narad_base::faults;
+use narad_base::messages::{
+    LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
+};
+use narad_base::methods::RpcResult;
+use narad_core::consumers::LeaseHolderHash;
+use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
+use narad_schema::client_capnp::{lease, lease_result, node};
+use narad_shard::consumers::LeasedRecords;
+use narad_shard::consumers::owners::SettleResults;
+use narad_shard::placed::ProducedRecordOutcome;
+use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
+use narad_wire::error::WireFault;
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use narad_wire::rpc::results_message_bytes;
+use narad_wire::rpc::{deliveries_message_bytes, with_message_capacity};
+
+pub(super) async fn produce(
+    api: &Api,
+    params: node::ProduceParams,
+    results: &mut node::ProduceResults,
+) -> RpcResult {
+    let request = read_produce(params)?;
+    let placed = api.produce(request).await?;
+    fill_placed(
+        with_message_capacity(results_message_bytes(placed.len()), || results.get()),
+        &placed,
+    );
+    Ok(())
+}
+
+/// Handles the `produceFull` RPC, whose parameters and results are those of `produce`.
+pub(super) async fn produce_full(
+    api: &Api,
+    params: node::ProduceFullParams,
+    results: &mut node::ProduceFullResults,
+) -> RpcResult {
+    let request = read_produce(node::ProduceParams::new(params.hook))?;
+    let placed = api.produce(request).await?;
+    let answer = with_message_capacity(results_message_bytes(placed.len()), || results.hook.get());
+    fill_placed(answer?.get_as()?, &placed);
+    Ok(())
+}
+
+pub(super) fn parse_optional_partition(index: i32) -> Result<Option<PartitionIndex>, WireFault> {
+    Ok(match index {
+        -1 => None,
+        index => Some(PartitionIndex(u32::try_from(index).map_err(|_| {
+            faults::invalid(
+                format!("partition {index} is negative"),
+                "name an index from 0, or -1 to let the node choose",
+            )
+        })?)),
+    })
+}
+
+fn read_produce(params: node::ProduceParams) -> Result<ParsedProduceRequest, WireFault> {
+    let params = params.get()?;
+    let partition = parse_optional_partition(params.get_partition())?;
+    let (list, mut extras) = (params.get_records()?, Vec::new());
+    faults::check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    ParsedProduceRequest::new(
+        params.get_topic()?.to_string()?,
+        records,
+        partition,
+        params.get_hops(),
+    )
+}
+
+pub(super) async fn consume(
+    api: &Api,
+    message: node::ConsumeParams,
+    results: &mut node::ConsumeResults,
+) -> RpcResult {
+    let params = message.get()?;
+    let visibility_ms = params.get_visibility_ms();
+    let request = ConsumeCallParams {
+        topic: params.get_topic()?.to_string()?,
+        wait_ms: params.get_wait_ms(),
+        consumer: params.get_consumer()?.to_string()?,
+        options: LeaseRequest {
+            max_records: params.get_max_records() as usize,
+            max_bytes: params.get_max_bytes() as usize,
+            visibility_ms,
+            partition: parse_optional_partition(params.get_partition())?,
+            local_only: params.get_local_only(),
+            holder: LeaseHolderHash(params.get_holder()),
+            runs: params.get_runs(),
+            redrive: params.get_redrive(),
+            below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
+            ..LeaseRequest::default()
+        },
+    };
+    let acks = read_leases(params.get_acks()?)?;
+    drop(message);
+    let mut acked = Vec::new();
+    if !acks.is_empty() {
+        acked = api
+            .settle_or_extend_leases(&request.topic, Settle::Ack.into(), acks, true, "")
+            .await?;
+    }
+    let leased = match api.consume(request).await {
+        // An error would hide that the acks succeeded. The client's next consume gets the error.
+        Err(_) if !acked.is_empty() => None,
+        leased => Some(leased?),
+    };
+    let room = leased.as_ref().map_or(0, LeasedRecords::rpc_response_bytes)
+        + results_message_bytes(acked.len());
+    let mut answer = with_message_capacity(room, || results.get());
+    if !acked.is_empty() {
+        fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
+    }
+    if let Some(leased) = leased {
+        fill_leased(answer, leased, api, visibility_ms);
+    }
+    Ok(())
+}
+
+/// Shared code of the ack, nack and similar RPCs, whose generated types differ but have the same fields.
+macro_rules! settle {
+    ($api:ident, $message:ident, $results:ident, $verdict:expr, $consumer:expr) => {{
+        let params = $message.get()?;
+        let topic = params.get_topic()?.to_string()?;
+        let leases = read_leases(params.get_leases()?)?;
+        let local_only = params.get_local_only();
+        drop($message);
+        let settled = $api
+            .settle_or_extend_leases(&topic, $verdict, leases, local_only, $consumer)
+            .await?;
+        let list = $results.get().init_results(list_len(settled.len()));
+        fill_settled(list, &settled);
+        Ok(())
+    }};
+}
+
+pub(super) async fn ack(
+    api: &Api,
+    params: node::AckParams,
+    results: &mut node::AckResults,
+) -> RpcResult {
+    let how = match params.get()?.get_in_time() {
+        true => Settle::AckInTime,
+        false => Settle::Ack,
+    };
+    settle!(api, params, results, how.into(), "")
+}
+
+pub(super) async fn nack(
+    api: &Api,
+    params: node::NackParams,
+    results: &mut node::NackResults,
+) -> RpcResult {
+    let how = match (
+        params.get()?.get_unread(),
+        params.get()?.get_delay_ms().into(),
+    ) {
+        (false, _) if params.get()?.get_unconfirmed() => {
+            return Err(faults::invalid(
+                "unconfirmed goes only with unread",
+                "set both or neither",
+            ));
+        }
+        (false, delay_ms) => Settle::Nack { delay_ms },
+        (true, 0) if params.get()?.get_unconfirmed() => Settle::Abandon,
+        (true, 0) => Settle::Undeliver,
+        (true, _) => {
+            return Err(faults::invalid(
+                "unread records take no delay",
+                "set delayMs to 0",
+            ));
+        }
+    };
+    let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
+    let verdict = SettleAction::new(how, &reason)?;
+    settle!(api, params, results, verdict, "")
+}
+
+pub(super) async fn postpone(
+    api: &Api,
+    params: node::PostponeParams,
+    results: &mut node::PostponeResults,
+) -> RpcResult {
+    let delay_ms = params.get()?.get_delay_ms().into();
+    let verdict = Settle::Postpone { delay_ms }.into();
+    settle!(api, params, results, verdict, "")
+}
+
+pub(super) async fn reject(
+    api: &Api,
+    params: node::RejectParams,
+    results: &mut node::RejectResults,
+) -> RpcResult {
+    let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
+    let verdict = SettleAction::new(Settle::Reject, &reason)?;
+    settle!(api, params, results, verdict, "")
+}
+
+pub(super) async fn extend(
+    api: &Api,
+    params: node::ExtendParams,
+    results: &mut node::ExtendResults,
+) -> RpcResult {
+    let visibility_ms = params.get()?.get_visibility_ms().into();
+    let consumer = params.get()?.get_consumer()?.to_string()?;
+    let verdict = Settle::Extend { visibility_ms }.into();
+    settle!(api, params, results, verdict, &consumer)
+}
+
+pub(super) async fn replay(
+    api: &Api,
+    message: node::ReplayParams,
+    results: &mut node::ReplayResults,
+) -> RpcResult {
+    let params = message.get()?;
+    let range = ReplayRange {
+        partition: PartitionIndex(params.get_partition()),
+        from: Offset(params.get_from()),
+        from_time: WallMs(params.get_from_time_ms()),
+        to: Offset(params.get_to()),
+        waiting_only: params.get_waiting_only(),
+        max_records: params.get_max_records() as usize,
+        max_bytes: params.get_max_bytes() as usize,
+    };
+    let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
+    drop(message);
+    let batch = api.replay(&topic, range, local_only).await?;
+    let room = deliveries_message_bytes(batch.records.len(), batch.bytes());
+    fill_replay(with_message_capacity(room, || results.get()), &batch);
+    Ok(())
+}
+
+/// Writes each produced record's outcome into the RPC response.
+fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[ProducedRecordOutcome]) {
+    let mut results = builder.init_results(list_len(placed.len()));
+    for (index, one) in (0u32..).zip(placed) {
+        let mut result = results.reborrow().get(index);
+        match one {
+            ProducedRecordOutcome::Committed {
+                partition,
+                offset,
+                is_duplicate,
+            } => {
+                let mut committed = result.init_committed();
+                committed.set_partition(partition.0);
+                committed.set_offset(offset.0);
+                committed.set_duplicate(*is_duplicate);
+            }
+            ProducedRecordOutcome::Accepted => result.set_accepted(()),
+            ProducedRecordOutcome::Refused(fault) => write_fault(result.init_error(), fault),
+        }
+    }
+}
+
+/// Writes the leased records into the response. Until the client releases the receipt or the response, a disconnect
+/// returns the leases.
+fn fill_leased(
+    mut builder: node::consume_results::Builder<'_>,
+    got: LeasedRecords,
+    api: &Api,
+    visibility_ms: u32,
+) {
+    if !got.guard.is_empty() {
+        builder.set_receipt(api.receipts.issue(got.guard, visibility_ms));
+    }
+    let mut list = builder.init_records(list_len(got.records.len()));
+    for (index, one) in (0u32..).zip(&got.records) {
+        let mut delivery = list.reborrow().get(index);
+        delivery.set_deliveries(one.deliveries);
+        delivery.set_alone(one.alone);
+        delivery.set_first_ms(one.first.unwrap_or_default().0);
+        delivery.set_topic_id(got.topic.0);
+        let mut lease = delivery.reborrow().init_lease();
+        lease.set_partition(one.lease.partition.0);
+        lease.set_offset(one.lease.offset.0);
+        lease.set_nonce(one.lease.nonce.0);
+        write_record(delivery.init_record(), one.record.get());
+    }
+}
+
+fn read_leases(
+    list: capnp::struct_list::Reader<'_, lease::Owned>,
+) -> Result<Vec<LeaseRef>, WireFault> {
+    let count = list.len() as usize;
+    if count > BATCH_MAX_RECORDS {
+        return Err(faults::too_large(
+            "leases in a call",
+            count,
+            BATCH_MAX_RECORDS,
+        ));
+    }
+    Ok(list
+        .iter()
+        .map(|lease| LeaseRef {
+            partition: PartitionIndex(lease.get_partition()),
+            offset: Offset(lease.get_offset()),
+            nonce: Nonce(lease.get_nonce()),
+        })
+        .collect())
+}
+
+/// Writes the result of settling each lease into the RPC response.
+fn fill_settled(
+    mut builder: capnp::struct_list::Builder<'_, lease_result::Owned>,
+    settled: &SettleResults,
+) {
+    for (index, result) in (0u32..).zip(settled) {
+        let mut one = builder.reborrow().get(index);
+        match result {
+            Ok(()) => one.set_ok(()),
+            Err(fault) => write_fault(one.init_error(), fault),
+        }
+    }
+}
+
+/// Writes a batch of replayed records into the RPC response.
+fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBatch) {
+    builder.set_next(batch.next.0);
+    builder.set_start(batch.start.0);
+    builder.set_hwm(batch.hwm.0);
+    builder.set_skipped(batch.skipped);
+    let mut list = builder.init_records(list_len(batch.records.len()));
+    for (index, (offset, record)) in (0u32..).zip(&batch.records) {
+        let mut one = list.reborrow().get(index);
+        one.set_offset(offset.0);
+        write_record(one.init_record(), record.get());
+    }
+}

@@ -1,0 +1,410 @@
+//! Validates the operator's settings, and returns a [`Config`] or all of the errors.
+//!
+//! Invariants: no default hides a mistake (unknown keys, a node that is missing from its own list of founders, ports
+//! that collide are reported), and each problem says what to do.
+
+use super::advertise::advertised_addresses;
+use super::place::{parse_bootstrap_mode, resolve_listen_addresses, resolve_shards_cpus_memory};
+use super::problems::{ConfigErrors, ConfigProblemCollector};
+use super::{ClusterTimings, Config, PartitionMoveSettings, ServeArgs, StorageSettings};
+use crate::limits;
+use narad_core::defaults;
+use narad_core::ids::NodeId;
+use narad_text::{units, user_input};
+use narad_wire::bulk::CopyPath;
+use std::io::{self, Read};
+use std::path::Path;
+
+pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigErrors> {
+    let mut problems = ConfigProblemCollector::default();
+    let args = match &args.config {
+        None => args,
+        Some(path) => match read_file(path, &mut problems) {
+            Some(file) => args.or(file),
+            // Stop here: with an unreadable file, errors about missing settings would mislead.
+            None => return Err(ConfigErrors(problems.0)),
+        },
+    };
+    let timings = timings(&args, &mut problems);
+    let moves = moves(&args, &timings, &mut problems);
+    let movers = movers(&args, moves.max_in, &mut problems);
+    let storage = storage(&args, &mut problems);
+    let (min_voters, max_voters) = voters(&args, &mut problems);
+    let node_id = node_id(&args, &mut problems);
+    // Make the path absolute, because the runtime does not open relative paths.
+    let data_dir = args.data_dir.as_ref().map(|dir| {
+        let absolute = |dir| std::path::absolute(dir).map_err(|error| error.to_string());
+        user_input::expand_tilde(dir.clone())
+            .and_then(absolute)
+            .unwrap_or_else(|error| {
+                problems.add("--data-dir", format!("is not a usable path: {error}"));
+                dir.clone()
+            })
+    });
+    if data_dir.is_none() {
+        problems.add(
+            "--data-dir",
+            "is missing: say where this node keeps its data",
+        );
+    }
+    let start = parse_bootstrap_mode(&args, &node_id, &mut problems);
+    let security = super::SecuritySettings::from_args(&args, &mut problems);
+    let binds = resolve_listen_addresses(&args, security.requires_tls_and_login(), &mut problems);
+    let (shards, cpus, memory_bytes) = resolve_shards_cpus_memory(&args, &mut problems);
+    let addrs = binds.as_ref().and_then(|binds| {
+        advertised_addresses(&args, binds, &start, node_id.as_ref(), &mut problems)
+    });
+    if let (Some(node_id), Some(data_dir), Some(binds), Some(addrs), Some(start), true) = (
+        node_id,
+        data_dir,
+        binds,
+        addrs,
+        start,
+        problems.0.is_empty(),
+    ) {
+        let (addr, bulk_addr, http_addr) = addrs;
+        return Ok(Config {
+            node_id,
+            data_dir,
+            listen: binds.listen,
+            bulk: binds.bulk,
+            http: binds.http,
+            addr,
+            bulk_addr,
+            http_addr,
+            start,
+            restored: args.restored,
+            metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
+                0
+            } else {
+                limits::DEFAULT_TOPICS_WITH_METRICS
+            }),
+            security,
+            shards,
+            move_connections: shards > 1 && args.move_connections.unwrap_or(true),
+            movers,
+            memory_bytes,
+            cpus,
+            timings,
+            moves,
+            storage,
+            min_voters,
+            max_voters,
+        });
+    }
+    Err(ConfigErrors(problems.0))
+}
+
+/// Reads the configuration file. Invalid keys are reported and valid ones are used. `None` if the file is unreadable.
+fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<ServeArgs> {
+    let name = path.display();
+    let text = std::fs::File::open(path).and_then(|file| {
+        let (mut bytes, most) = (Vec::new(), limits::CONFIG_FILE_MAX_BYTES);
+        if file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
+            return Err(io::Error::other(format!(
+                "it is larger than {}",
+                units::format_size(most)
+            )));
+        }
+        narad_wire::text::utf8(&bytes)
+            .map(str::to_owned)
+            .map_err(io::Error::other)
+    });
+    let text = match text {
+        Ok(text) => text,
+        Err(error) => {
+            let why = narad_storage::access::explain(path, &error);
+            problems.add("--config", format!("cannot read {name}: {error}{why}"));
+            return None;
+        }
+    };
+    let table = match user_input::parse_toml(&text) {
+        Ok(table) => table,
+        Err(why) => {
+            problems.add("--config", format!("{name}: {why}"));
+            return None;
+        }
+    };
+    let mut all = ServeArgs::default();
+    for (key, value) in table {
+        match setting(&key, value) {
+            Ok(one) => all = all.or(one),
+            Err(why) => problems.add("--config", format!("{name}: {key}: {why}")),
+        }
+    }
+    Some(all)
+}
+
+/// Parses one key of the file. It accepts the same values as its flag, quoted or not.
+fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
+    let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
+    let Some(flag) = flags.get_arguments().find(|flag| flag.get_id() == key) else {
+        let keys = flags.get_arguments().map(|flag| flag.get_id().as_str());
+        let meant = user_input::spelling::did_you_mean_hint(key, keys);
+        return Err(format!(
+            "there is no such setting (narad serve --help lists them){meant}"
+        ));
+    };
+    let text = match &value {
+        toml::Value::String(text) => Some(text.clone()),
+        toml::Value::Integer(number) => Some(number.to_string()),
+        toml::Value::Float(number) => Some(number.to_string()),
+        _ => None,
+    };
+    let kind = flag.get_value_names().and_then(<[_]>::first);
+    let value = match (kind.map(clap::builder::Str::as_str), text) {
+        (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
+            let number = units::parse_in_unit_of_setting(key, &text)?;
+            i64::try_from(number)
+                .map_err(|_| format!("{number} is too large"))?
+                .into()
+        }
+        (Some("BOOL"), Some(text)) => user_input::parse_boolean(&text)
+            .ok_or_else(|| format!("{text:?} is neither true nor false"))?
+            .into(),
+        (_, Some(text)) if flag.get_value_delimiter().is_some() => vec![text].into(),
+        (_, Some(text)) if value.is_integer() => text.into(),
+        _ => value,
+    };
+    let one = toml::Table::from_iter([(key.to_owned(), value)]);
+    one.try_into()
+        .map_err(|error: toml::de::Error| error.message().to_owned())
+}
+
+fn node_id(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<NodeId> {
+    let Some(text) = &args.node_id else {
+        problems.add(
+            "--node-id",
+            "is missing: give this node a name that it keeps for ever (for one node on loopback, narad dev needs no settings)",
+        );
+        return None;
+    };
+    NodeId::parse(text)
+        .map_err(|error| problems.add("--node-id", format!("{text:?} {error}")))
+        .ok()
+}
+
+fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTimings {
+    let election_min_ms = args.election_min_ms.unwrap_or(defaults::ELECTION_MIN_MS);
+    // A wide link needs only `election_min_ms`: the longest timeout follows it.
+    let election_max_ms = match election_min_ms < defaults::ELECTION_MAX_MS {
+        true => defaults::ELECTION_MAX_MS,
+        false => election_min_ms.saturating_add(election_min_ms / 2),
+    };
+    let t = ClusterTimings {
+        heartbeat_ms: args.heartbeat_ms.unwrap_or(defaults::HEARTBEAT_MS),
+        election_min_ms,
+        election_max_ms: args.election_max_ms.unwrap_or(election_max_ms),
+        move_lease_ms: args.move_lease_ms.unwrap_or(defaults::MOVE_WRITE_LEASE_MS),
+        clock_drift_ms: args.clock_drift_ms.unwrap_or(defaults::CLOCK_DRIFT_MS),
+        dead_after_ms: args.dead_after_ms.unwrap_or(defaults::DEAD_AFTER_MS),
+        force_promote_after_ms: args
+            .force_promote_after_ms
+            .unwrap_or(defaults::FORCE_PROMOTE_AFTER_MS),
+        planner_tick_ms: args.planner_tick_ms.unwrap_or(5_000),
+        stop_timeout_ms: args.stop_timeout_ms.unwrap_or(30_000),
+    };
+    problems.add_unless(t.heartbeat_ms >= 10, "--heartbeat-ms", || {
+        "must be 10 or more".into()
+    });
+    problems.add_unless(t.election_min_ms >= 100, "--election-min-ms", || {
+        "must be 100 or more".into()
+    });
+    problems.add_unless(
+        t.election_max_ms > t.election_min_ms,
+        "--election-max-ms",
+        || format!("must be above --election-min-ms ({})", t.election_min_ms),
+    );
+    problems.add_unless(
+        t.move_lease_ms > t.heartbeat_ms.saturating_mul(2),
+        "--move-lease-ms",
+        || {
+            format!(
+                "must be above twice --heartbeat-ms ({}), or one late heartbeat fences an owner",
+                t.heartbeat_ms
+            )
+        },
+    );
+    problems.add_unless(
+        t.move_lease_ms > t.election_max_ms,
+        "--move-lease-ms",
+        || {
+            format!(
+                "must be above --election-max-ms ({}), or every election fences owners",
+                t.election_max_ms
+            )
+        },
+    );
+    problems.add_unless(
+        t.clock_drift_ms >= t.move_lease_ms / 100,
+        "--clock-drift-ms",
+        || "must be at least 1 % of --move-lease-ms: two machines' clocks differ that much".into(),
+    );
+    problems.add_unless(
+        t.dead_after_ms > t.move_lease_ms.saturating_add(t.clock_drift_ms),
+        "--dead-after-ms",
+        || {
+            format!(
+                "must be above --move-lease-ms + --clock-drift-ms ({}): an owner has to have \
+                 fenced itself before it counts as dead",
+                t.move_lease_ms.saturating_add(t.clock_drift_ms)
+            )
+        },
+    );
+    problems.add_unless(
+        t.force_promote_after_ms > t.dead_after_ms,
+        "--force-promote-after-ms",
+        || format!("must be above --dead-after-ms ({})", t.dead_after_ms),
+    );
+    problems.add_unless(t.planner_tick_ms >= 100, "--planner-tick-ms", || {
+        "must be 100 or more".into()
+    });
+    problems.add_unless(t.stop_timeout_ms >= 100, "--stop-timeout-ms", || {
+        "must be 100 or more".into()
+    });
+    for (flag, value) in [
+        ("--force-promote-after-ms", t.force_promote_after_ms),
+        ("--planner-tick-ms", t.planner_tick_ms),
+        ("--stop-timeout-ms", t.stop_timeout_ms),
+    ] {
+        problems.add_unless(value <= 7 * 86_400_000, flag, || {
+            "must be a week or less".into()
+        });
+    }
+    t
+}
+
+fn copy_path(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<CopyPath> {
+    let way = args.copy_path.as_deref().unwrap_or("auto");
+    let known = [CopyPath::Splice, CopyPath::PreadSend];
+    let chosen = known.into_iter().find(|path| path.as_str() == way);
+    problems.add_unless(chosen.is_some() || way == "auto", "--copy-path", || {
+        format!("is {way:?}; it can be auto, splice or read-send")
+    });
+    chosen
+}
+
+fn moves(
+    args: &ServeArgs,
+    timings: &ClusterTimings,
+    problems: &mut ConfigProblemCollector,
+) -> PartitionMoveSettings {
+    let m = PartitionMoveSettings {
+        freeze_ttl_ms: args
+            .freeze_ttl_ms
+            .unwrap_or(defaults::MOVE_FREEZE_TIMEOUT_MS),
+        freeze_budget_ms: args
+            .freeze_budget_ms
+            .unwrap_or(defaults::MOVE_FREEZE_GOAL_MS),
+        lag_bound_max_bytes: args
+            .lag_bound_max_bytes
+            .unwrap_or(defaults::LAG_AT_FREEZE_MAX_BYTES),
+        passes_max: args.passes_max.unwrap_or(defaults::STALLED_COPY_PASSES_MAX),
+        max_in_flight: args
+            .max_in_flight_moves
+            .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),
+        max_in: args.max_moves_in.unwrap_or(defaults::MAX_MOVES_IN),
+        max_out: args.max_moves_out.unwrap_or(defaults::MAX_MOVES_OUT),
+        small_per_slot: match (args.max_in_flight_moves.or(args.max_moves_in))
+            .or(args.max_moves_out)
+        {
+            Some(_) => 1,
+            None => defaults::SMALL_MOVES_PER_SLOT,
+        },
+        copy_path: copy_path(args, problems),
+    };
+    problems.add_unless(
+        m.freeze_budget_ms >= 1 && m.freeze_budget_ms < m.freeze_ttl_ms,
+        "--freeze-budget-ms",
+        || {
+            format!(
+                "must be 1 or more and below --freeze-ttl-ms ({})",
+                m.freeze_ttl_ms
+            )
+        },
+    );
+    problems.add_unless(
+        m.freeze_ttl_ms >= 100 && m.freeze_ttl_ms < timings.force_promote_after_ms,
+        "--freeze-ttl-ms",
+        || {
+            format!(
+                "must be 100 or more and below --force-promote-after-ms ({})",
+                timings.force_promote_after_ms
+            )
+        },
+    );
+    problems.add_unless(
+        (4_096..=1 << 30).contains(&m.lag_bound_max_bytes),
+        "--lag-bound-max-bytes",
+        || "must be 4096 to 1073741824".into(),
+    );
+    problems.add_unless((1..=1_000).contains(&m.passes_max), "--passes-max", || {
+        "must be 1 to 1000".into()
+    });
+    problems.add_unless(
+        (1..=256).contains(&m.max_in_flight),
+        "--max-in-flight-moves",
+        || "must be 1 to 256".into(),
+    );
+    for (flag, value) in [("--max-moves-in", m.max_in), ("--max-moves-out", m.max_out)] {
+        problems.add_unless((1..=m.max_in_flight).contains(&value), flag, || {
+            format!("must be 1 to --max-in-flight-moves ({})", m.max_in_flight)
+        });
+    }
+    m
+}
+
+/// The number of mover threads. More than the limit on inbound moves would only idle.
+fn movers(args: &ServeArgs, max_in: usize, problems: &mut ConfigProblemCollector) -> usize {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let movers = args.movers.unwrap_or((cpus / 2).min(max_in).max(1));
+    problems.add_unless((1..=max_in.max(1)).contains(&movers), "--movers", || {
+        format!("must be 1 to --max-moves-in ({max_in})")
+    });
+    movers
+}
+
+fn storage(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> StorageSettings {
+    let s = StorageSettings {
+        segment_bytes: args.segment_bytes.unwrap_or(defaults::SEGMENT_BYTES),
+        cache_bytes: args.cache_bytes,
+        wal_cap_bytes: args.wal_cap_bytes,
+        scrub_bytes_per_s: args.scrub_bytes_per_s.unwrap_or(limits::SCRUB_BYTES_PER_S),
+        scrub_every_ms: args.scrub_every_ms.unwrap_or(limits::SCRUB_EVERY_MS),
+        snapshot_entries: args
+            .snapshot_entries
+            .unwrap_or(limits::RAFT_ENTRIES_PER_SNAPSHOT),
+    };
+    let (least, most) = limits::SNAPSHOT_ENTRIES_RANGE;
+    problems.add_unless(
+        (least..=most).contains(&s.snapshot_entries),
+        "--snapshot-entries",
+        || format!("must be {least} to {most}"),
+    );
+    problems.add_unless(
+        (1 << 20..=16 << 30).contains(&s.segment_bytes),
+        "--segment-bytes",
+        || "must be 1048576 (1 MiB) to 17179869184 (16 GiB)".into(),
+    );
+    problems.add_unless(s.scrub_every_ms >= 1_000, "--scrub-every-ms", || {
+        "must be 1000 or more".into()
+    });
+    problems.add_unless(
+        s.wal_cap_bytes.is_none_or(|bytes| bytes >= 64 << 20),
+        "--wal-cap-bytes",
+        || "must be 67108864 (64 MiB) or more".into(),
+    );
+    s
+}
+
+fn voters(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> (usize, usize) {
+    let min = args.min_voters.unwrap_or(defaults::MIN_VOTERS);
+    let max = args.max_voters.unwrap_or(defaults::MAX_VOTERS);
+    problems.add_unless((1..=max).contains(&min), "--min-voters", || {
+        format!("must be 1 to --max-voters ({max})")
+    });
+    problems.add_unless((1..=15).contains(&max), "--max-voters", || {
+        "must be 1 to 15: every voter slows every commit".into()
+    });
+    (min, max)
+}

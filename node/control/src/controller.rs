@@ -1,0 +1,370 @@
+//! The controller: the leader's reconcile loop, which starts partition moves and updates Raft's membership.
+//!
+//! Invariants: a pass begins with a barrier, so a new leader never plans on an old state; each proposal names the
+//! state it was planned on, and is refused if that has changed; passes never overlap; a pass follows every change of
+//! the metadata that the last plan did not expect, and a tick catches what was missed.
+
+use crate::ControlCore;
+use futures::future::{Either, join_all, select};
+use narad_base::limits;
+use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, SEGMENT_BYTES};
+use narad_core::features::Feature;
+use narad_core::ids::{ClusterId, NodeId};
+use narad_core::meta::{Command, MetaState, Refusal, Reply};
+use narad_core::planner::{
+    self, ConcurrentMoveLimits, PendingMoveQueue, PlannedMove, RebalancePlan,
+};
+use narad_core::reclaim::partition_log_was_created;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass starts at once.
+pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
+    let _quotas = glommio::spawn_local(watch_quotas(core.clone()));
+    let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
+    let mut meta = core.ctx.meta.clone();
+    let leads = || core.leads() && core.raft.term() == term;
+    while leads() {
+        meta.mark_unchanged();
+        // Retry without waiting for a metadata change: none signals that a failed barrier would now succeed.
+        let Some((plan, mut queue)) = pass(core).await else {
+            continue;
+        };
+        let mut slept = pin!(glommio::timer::sleep(tick));
+        loop {
+            let changed = pin!(async {
+                if meta.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            });
+            match select(select(pin!(core.replan.notified()), &mut slept), changed).await {
+                Either::Right(_) if leads() => {}
+                // Count the passes that only the timer has triggered.
+                Either::Left((Either::Right(_), _)) => {
+                    core.ctx.metrics.controller_ticks.inc();
+                    break;
+                }
+                _ => break,
+            }
+            let state = core.state();
+            let Some(steps) = queue
+                .as_mut()
+                .and_then(|queue| queue.take_startable_moves(state.clone()))
+            else {
+                break;
+            };
+            core.beats
+                .borrow_mut()
+                .cache_rebalance_plan(state.applied, &plan);
+            if !set_targets(core, &steps).await {
+                break;
+            }
+        }
+    }
+}
+
+/// Keeps checking the partition sizes from heartbeats against the topics' quotas, until the future is dropped.
+async fn watch_quotas(core: Rc<ControlCore>) {
+    let mut meta = core.ctx.meta.clone();
+    let has_quota = |state: &Arc<MetaState>| {
+        state
+            .topics
+            .values()
+            .any(|topic| topic.settings.quota_bytes.is_some())
+    };
+    loop {
+        glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
+        let state = meta.borrow_and_update().clone();
+        if !has_quota(&state) && meta.changed().await.is_err() {
+            return;
+        }
+        let changes =
+            state.byte_quota_update_commands(|key| core.beats.borrow().bytes_for_quota(key));
+        for command in changes {
+            let told = tell(&core, command.clone()).await;
+            if let Command::SetAtQuota {
+                topic,
+                quota_bytes,
+                full,
+            } = command
+            {
+                let (topic, outcome) = (
+                    state.topics.get(&topic).map(|topic| topic.name.as_str()),
+                    outcome(&told),
+                );
+                match full {
+                    true => tracing::warn!(
+                        topic,
+                        quota_bytes,
+                        outcome,
+                        "a topic has reached its quota, and refuses produce"
+                    ),
+                    false => tracing::info!(
+                        topic,
+                        quota_bytes,
+                        outcome,
+                        "a topic is below its quota again"
+                    ),
+                }
+            }
+        }
+    }
+}
+
+/// Runs one controller pass, and returns its plan and the queued moves. `None` asks for an immediate retry.
+async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<PendingMoveQueue>)> {
+    if let Err(error) = core.raft.read_barrier().await {
+        tracing::debug!(%error, "no pass: the state cannot be confirmed");
+        glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
+        return None;
+    }
+    core.ctx.metrics.controller_passes.inc();
+    let state = core.state();
+    if state.cluster.is_none() {
+        identify(core).await;
+    }
+    let group = core.reconcile_raft_membership(&state);
+    group.await;
+    let began = Instant::now();
+    let plan = Rc::new(core.plan_aside(state.clone()).await);
+    core.beats
+        .borrow_mut()
+        .cache_rebalance_plan(state.applied, &plan);
+    if plan.is_balanced() {
+        // While many topics are created and opened, back-to-back passes with empty plans would use a whole CPU.
+        glommio::timer::sleep(
+            (began.elapsed() * limits::PLANNER_PAUSE_TO_WORK_RATIO).min(limits::PLANNER_PAUSE_MAX),
+        )
+        .await;
+    }
+    let queue = if carry_out(core, &plan).await {
+        PendingMoveQueue::new(state, &plan)
+    } else {
+        None
+    };
+    Some((plan, queue))
+}
+
+/// Assigns the cluster id: at bootstrap, or after an upgrade from a release without cluster ids.
+async fn identify(core: &Rc<ControlCore>) {
+    let noted = core.ctx.cluster.get();
+    let cluster = noted.unwrap_or_else(|| ClusterId(rand::random::<u64>().max(1)));
+    let done = tell(core, Command::IdentifyCluster { cluster }).await;
+    tracing::info!(
+        cluster = format!("{:016x}", cluster.0),
+        outcome = outcome(&done),
+        "the cluster gets its identity"
+    );
+}
+
+/// Proposes a plan's cancellations and moves. Returns whether all its moves were started.
+async fn carry_out(core: &Rc<ControlCore>, plan: &RebalancePlan) -> bool {
+    for cancel in plan
+        .cancels
+        .iter()
+        .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
+    {
+        let done = tell(core, cancel.to_raft_command()).await;
+        tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = outcome(&done), "taken back");
+    }
+    set_targets(core, &plan.steps).await
+}
+
+/// Proposes planned moves together, so that they share a write of the Raft log. True when all were accepted.
+async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
+    let proposals = steps
+        .iter()
+        .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
+        .map(async |step| {
+            let done = tell(core, step.to_raft_command()).await;
+            if done.is_ok() {
+                core.ctx.metrics.planned_moves.inc();
+            }
+            tracing::info!(
+                partition = %step.key,
+                from = %step.owner,
+                to = %step.target,
+                reason = %step.reason,
+                outcome = outcome(&done),
+                "move planned"
+            );
+            usize::from(done.is_ok())
+        });
+    join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
+}
+
+/// Proposes a metadata command to Raft. The returned error is only for logging.
+async fn tell(core: &Rc<ControlCore>, command: Command) -> Result<(), String> {
+    match core.propose_as_leader(&command).await {
+        Ok((_, Reply::Done { .. })) => Ok(()),
+        Ok((_, Reply::Refused { refusal })) => Err(format!("refused: {refusal}")),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn outcome(proposed: &Result<(), String>) -> &str {
+    proposed.as_ref().err().map_or("done", String::as_str)
+}
+
+impl ControlCore {
+    fn plan_limits(&self) -> ConcurrentMoveLimits {
+        let moves = &self.ctx.config.moves;
+        ConcurrentMoveLimits {
+            max_in_flight: moves.max_in_flight,
+            max_in: moves.max_in,
+            max_out: moves.max_out,
+            small_per_slot: moves.small_per_slot,
+        }
+    }
+
+    /// Computes the rebalance plan from `state` and the nodes' disk reports.
+    pub(super) fn plan_rebalance(&self, state: &MetaState) -> RebalancePlan {
+        let beats = self.beats.borrow();
+        let known = beats.disk_usage_snapshot();
+        planner::compute_rebalance_plan(state, Some(known.as_reported_usage()), self.plan_limits())
+    }
+
+    /// Computes the plan on a helper thread, so that planning thousands of partitions does not prolong a move's
+    /// freeze.
+    async fn plan_aside(&self, state: Arc<MetaState>) -> RebalancePlan {
+        let (known, limits) = (
+            self.beats.borrow().disk_usage_snapshot(),
+            self.plan_limits(),
+        );
+        narad_wire::runtime::wakers::blocking(move || {
+            planner::compute_rebalance_plan(&state, Some(known.as_reported_usage()), limits)
+        })
+        .await
+    }
+
+    /// Computes the plan for display, including later moves up to the display limit.
+    pub(super) fn rebalance_plan_for_display(&self, state: &MetaState) -> RebalancePlan {
+        let beats = self.beats.borrow();
+        let known = beats.disk_usage_snapshot();
+        let bounds = self.plan_limits();
+        planner::plan_with_step_limit(
+            state,
+            Some(known.as_reported_usage()),
+            bounds,
+            limits::PLAN_LISTED_MOVES_MAX,
+        )
+    }
+
+    /// [`ControlCore::plan_rebalance`] for frequent callers: returns the controller's cached plan if it was computed from `state`.
+    pub(super) fn cached_or_new_plan(&self, state: &MetaState) -> Rc<RebalancePlan> {
+        let found = self.beats.borrow().cached_rebalance_plan(state.applied);
+        found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
+    }
+
+    /// The complete plan of partition moves that draining `node` would cause.
+    pub(super) fn preview_drain(
+        &self,
+        state: &MetaState,
+        node: &narad_core::ids::NodeId,
+    ) -> RebalancePlan {
+        let beats = self.beats.borrow();
+        let known = beats.disk_usage_snapshot();
+        planner::preview_drain(state, node, Some(known.as_reported_usage()))
+    }
+
+    /// The refusal for a manual move whose target has reported too little disk space.
+    pub(super) fn refusal_if_target_full(&self, command: &Command) -> Option<Refusal> {
+        let Command::SetTarget {
+            key,
+            target,
+            manual: true,
+            ..
+        } = command
+        else {
+            return None;
+        };
+        let state = self.state();
+        let beats = self.beats.borrow();
+        let known = beats.disk_usage_snapshot();
+        planner::refuse_if_no_space(&state, known.as_reported_usage(), *key, target)
+    }
+
+    /// Updates the disk figures from a command, before the controller pass that it triggers: a move cancelled for lack
+    /// of space, or a newly created log.
+    pub(super) fn update_disk_usage(&self, command: &Command) {
+        let state = self.state();
+        let mut beats = self.beats.borrow_mut();
+        match command {
+            Command::ClearTarget {
+                key,
+                move_id,
+                no_room: true,
+            } => {
+                let assignment = state.assignment(*key);
+                let target = assignment.and_then(|assignment| assignment.target.as_ref());
+                if let Some(target) = target.filter(|target| target.move_id == *move_id) {
+                    beats.record_move_target_full(*key, target.node.clone());
+                }
+            }
+            Command::MarkOpened { key, .. }
+                if state
+                    .assignment(*key)
+                    .is_some_and(|a| !partition_log_was_created(a)) =>
+            {
+                beats.record_new_empty_partition(*key);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl ControlCore {
+    /// Rewrites a command so that new partitions avoid disks without room for a segment, which only the leader knows.
+    pub(super) fn place_avoiding_full_disks(&self, command: &Command) -> Option<Command> {
+        let mut command = match command.clone() {
+            Command::WithinQuota {
+                user,
+                at_ms,
+                change: command,
+            } => {
+                let command = Box::new(self.place_avoiding_full_disks(&command)?);
+                return Some(Command::WithinQuota {
+                    user,
+                    at_ms,
+                    change: command,
+                });
+            }
+            Command::WithQueue { queue, change } => {
+                let change = Box::new(self.place_avoiding_full_disks(&change)?);
+                return Some(Command::WithQueue { queue, change });
+            }
+            Command::CreateTopic {
+                name,
+                partitions,
+                parent,
+                settings,
+            } => Command::CreateTopicAvoiding {
+                name,
+                partitions,
+                parent,
+                settings,
+                full: Vec::new(),
+            },
+            other => other,
+        };
+        let (Command::CreateTopicAvoiding { full, .. }
+        | Command::CreateChild { full, .. }
+        | Command::GrowTopic { full, .. }) = &mut command
+        else {
+            return None;
+        };
+        let (state, beats, group) = (self.state(), self.beats.borrow(), self.raft_group_members());
+        let is_full = |id: &&NodeId| {
+            beats.latest_report(id, &state).is_some_and(|told| {
+                told.disk_free_bytes <= APPEND_MIN_FREE_DISK_BYTES + SEGMENT_BYTES
+            })
+        };
+        *full = state.members.keys().filter(is_full).cloned().collect();
+        // A founding member that has not registered has not reported which features it supports.
+        let registered = group.voters.iter().all(|id| state.members.contains_key(id));
+        (!full.is_empty() && registered && state.all_members_support(Feature::PlacementByRoom))
+            .then_some(command)
+    }
+}

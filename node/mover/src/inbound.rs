@@ -1,0 +1,128 @@
+//! What the movers of a node share: its inbound moves, and the limits on all of them together.
+//!
+//! Invariants: a move counts as running from before its mover gets it until its task has ended. A new move goes to a
+//! mover with the fewest, so that moves share a core only when each core has one.
+
+use crate::history::FinishedMoveHistory;
+use crate::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
+use crate::throttle::CopyTokenBucket;
+use narad_base::pace::SharedCopyThrottleState;
+use narad_core::ids::PartitionKey;
+use narad_core::moves::target::InboundMoveMachine;
+use narad_core::planner::move_weight_for_size;
+use narad_wire::view::FullMoveView;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::{Notify, Semaphore, mpsc};
+
+pub(super) struct RunningMove {
+    mover: usize,
+    /// The least that this move counts towards the limit on concurrent moves, in fractions of a slot.
+    parts: usize,
+    /// The move's progress as operators see it; `None` until its task has begun.
+    pub(super) view: Option<FullMoveView>,
+}
+
+#[derive(Default)]
+pub(super) struct InboundMoveTable {
+    pub(super) running: BTreeMap<PartitionKey, RunningMove>,
+    pub(super) history: FinishedMoveHistory,
+    /// Partitions whose move ran out of space. The janitor deletes their staging without the usual delay.
+    pub(super) out_of_space: BTreeSet<PartitionKey>,
+}
+
+pub(super) struct InboundMoves {
+    moves: Mutex<InboundMoveTable>,
+    /// A channel to each mover thread for its newly assigned moves. The limit on running moves bounds them.
+    queues: Vec<mpsc::UnboundedSender<InboundMoveMachine>>,
+    /// Limits concurrent handoffs; see [`crate::permit`].
+    pub(super) handoff_permits: Arc<Semaphore>,
+    pub(super) bucket: Arc<CopyTokenBucket>,
+    pub(super) ended: Notify,
+}
+
+impl InboundMoves {
+    pub(super) fn new(
+        movers: usize,
+        pace: Arc<SharedCopyThrottleState>,
+    ) -> (Arc<Self>, Vec<mpsc::UnboundedReceiver<InboundMoveMachine>>) {
+        let (queues, receivers) = (0..movers).map(|_| mpsc::unbounded_channel()).unzip();
+        let inbound = Self {
+            moves: Mutex::default(),
+            queues,
+            handoff_permits: Arc::new(Semaphore::new(
+                CONCURRENT_HANDOFFS_MAX * SMALL_PARTITIONS_PER_PERMIT,
+            )),
+            bucket: CopyTokenBucket::new(pace),
+            ended: Notify::new(),
+        };
+        (Arc::new(inbound), receivers)
+    }
+
+    /// Locks the table of inbound moves. The guard must not be held across an `await`.
+    pub(super) fn lock(&self) -> MutexGuard<'_, InboundMoveTable> {
+        self.moves.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn assign_to_mover(&self, worker: InboundMoveMachine, parts: usize) {
+        let mut moves = self.lock();
+        let load = |mover: &usize| {
+            moves
+                .running
+                .values()
+                .filter(|one| one.mover == *mover)
+                .count()
+        };
+        let mover = (0..self.queues.len())
+            .min_by_key(load)
+            .expect("a node has a mover");
+        moves.running.insert(
+            worker.partition_key(),
+            RunningMove {
+                mover,
+                parts,
+                view: None,
+            },
+        );
+        self.count_busy(&moves);
+        // The send fails only at shutdown, because a mover thread runs as long as its node.
+        let _ = self.queues[mover].send(worker);
+    }
+
+    /// How much of the limit on concurrent moves is in use, in units of 1/`per_slot` of a slot.
+    pub(super) fn used_concurrency(&self, per_slot: usize) -> usize {
+        let parts = |one: &RunningMove| {
+            let bytes = one
+                .view
+                .as_ref()
+                .map_or(0, |view| view.bytes_done.saturating_add(view.bytes_left));
+            move_weight_for_size(bytes, per_slot).max(one.parts)
+        };
+        self.lock().running.values().map(parts).sum()
+    }
+
+    pub(super) fn remove_ended_move(&self, key: PartitionKey) {
+        let mut moves = self.lock();
+        moves.running.remove(&key);
+        self.count_busy(&moves);
+        self.ended.notify_one();
+    }
+
+    fn count_busy(&self, moves: &InboundMoveTable) {
+        let busy: BTreeSet<usize> = moves.running.values().map(|one| one.mover).collect();
+        self.bucket.set_busy_mover_count(busy.len());
+    }
+
+    pub(super) fn update_progress(&self, key: PartitionKey, view: FullMoveView) {
+        if let Some(running) = self.lock().running.get_mut(&key) {
+            running.view = Some(view);
+        }
+    }
+
+    /// The running moves, and the latest that have finished.
+    pub(super) fn running_and_finished_views(&self) -> (Vec<FullMoveView>, Vec<FullMoveView>) {
+        let moves = self.lock();
+        let running = moves.running.values().filter_map(|one| one.view.clone());
+        (running.collect(), moves.history.all())
+    }
+}

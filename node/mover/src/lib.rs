@@ -1,0 +1,309 @@
+//! The movers: the executors that carry out the moves into this node. The first mover also assigns the moves and
+//! deletes leftover staging directories.
+//!
+//! Invariants: each partition has at most one task, on one mover, driven by the applied metadata; an installed copy
+//! whose ownership change is unknown (rule R3) is resolved before any other move of its partition; no move begins
+//! until a read barrier has confirmed this start of the node.
+//!
+//! This crate may touch staged copies, the bulk channel and the source's node. It reaches shards and the control core
+//! only by messages.
+
+#[cfg(test)]
+narad_wire::runtime_hooks!();
+
+mod download;
+mod history;
+mod inbound;
+mod interrupt;
+mod janitor;
+mod limits;
+mod permit;
+mod priority;
+mod receive;
+mod report_file;
+mod shell;
+mod source;
+mod streams;
+mod task;
+mod throttle;
+mod watchers;
+
+use futures::future::{Either, select};
+use inbound::InboundMoves;
+use narad_base::context::NodeContext;
+use narad_base::messages::MoverStatusRequest;
+use narad_core::ids::PartitionKey;
+use narad_core::meta::MetaState;
+use narad_core::moves::target::InboundMoveMachine;
+use narad_core::moves::{CatchUpLimits, InstalledCopyAtStartup};
+use narad_storage::{Options, StorageError, layout};
+use narad_wire::pool::PeerPool;
+use narad_wire::rpc::Endpoint;
+use priority::MoverThreadPriority;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use throttle::InboundCopyThrottle;
+use tokio::sync::{mpsc, watch};
+
+/// An error that keeps the mover from starting.
+#[derive(Debug, thiserror::Error)]
+pub enum MoverStartError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// State shared by all move tasks on this executor.
+pub(crate) struct PartitionMover {
+    ctx: Arc<NodeContext>,
+    index: usize,
+    root: PathBuf,
+    options: Options,
+    pool: PeerPool,
+    idle_streams: streams::BulkConnectionPool,
+    watchers: watchers::MoveMetadataWatchers,
+    throttle: InboundCopyThrottle,
+    priority: Rc<MoverThreadPriority>,
+    inbound: Arc<InboundMoves>,
+}
+
+/// A mover whose executor has not started yet.
+pub struct UnstartedMover {
+    ctx: Arc<NodeContext>,
+    index: usize,
+    inbound: Arc<InboundMoves>,
+    moves: mpsc::UnboundedReceiver<InboundMoveMachine>,
+    /// The channel of status requests. Of the node's mover threads, only the first has it.
+    requests: Option<mpsc::Receiver<MoverStatusRequest>>,
+}
+
+/// Creates the node's movers, the executors that copy partitions to this node.
+#[must_use]
+pub fn create_movers(
+    ctx: &Arc<NodeContext>,
+    requests: mpsc::Receiver<MoverStatusRequest>,
+) -> Vec<UnstartedMover> {
+    let (inbound, queues) = InboundMoves::new(ctx.config.movers, ctx.pace.clone());
+    let mut requests = Some(requests);
+    let movers = queues
+        .into_iter()
+        .enumerate()
+        .map(|(index, moves)| UnstartedMover {
+            ctx: ctx.clone(),
+            index,
+            inbound: inbound.clone(),
+            moves,
+            requests: requests.take(),
+        });
+    movers.collect()
+}
+
+impl UnstartedMover {
+    /// Runs the mover until the node stops. Its tasks are dropped with the executor: all state that matters is on disk
+    /// or in the metadata.
+    ///
+    /// # Errors
+    /// [`MoverStartError`] when the data directory cannot be read at the start.
+    pub fn run(self) -> futures::future::LocalBoxFuture<'static, Result<(), MoverStartError>> {
+        // A future without a box would be compiled in the crate that awaits it.
+        Box::pin(self.run_until_stopped())
+    }
+
+    async fn run_until_stopped(mut self) -> Result<(), MoverStartError> {
+        let ctx = self.ctx;
+        let root = ctx.config.data_dir.clone();
+        narad_storage::prepare_executor(&root).await?;
+        let mover = Rc::new(PartitionMover {
+            index: self.index,
+            pool: ctx.new_peer_pool(Endpoint::Shard),
+            idle_streams: Default::default(),
+            watchers: Default::default(),
+            root,
+            options: Options {
+                segment_bytes: ctx.config.storage.segment_bytes,
+                ..Options::default()
+            },
+            throttle: InboundCopyThrottle::new(self.inbound.bucket.clone()),
+            priority: Rc::new(MoverThreadPriority::new(ctx.pace.clone())),
+            inbound: self.inbound,
+            ctx,
+        });
+        let shared = mover.clone();
+        let _forwarding = glommio::spawn_local(async move {
+            shared
+                .watchers
+                .forward_relevant_changes(shared.ctx.meta.clone())
+                .await
+        });
+        let working = async {
+            while let Some(worker) = self.moves.recv().await {
+                mover.begin(worker);
+            }
+            Ok(())
+        };
+        let until_stop = async {
+            match self.requests {
+                Some(requests) => lead(&mover, requests).await,
+                None => {
+                    let _ = mover.ctx.stop.clone().wait_for(|stop| *stop).await;
+                    Ok(())
+                }
+            }
+        };
+        select(pin!(until_stop), pin!(working))
+            .await
+            .factor_first()
+            .0
+    }
+}
+
+/// Assigns the metadata's inbound moves to the movers, and answers status requests.
+async fn lead(
+    mover: &Rc<PartitionMover>,
+    mut requests: mpsc::Receiver<MoverStatusRequest>,
+) -> Result<(), MoverStartError> {
+    // Partition copies that were installed before the restart, with an unknown ownership change and no task yet.
+    let mut unresolved = find_installed(&mover.root).await?;
+    let mut meta = mover.ctx.meta.clone();
+    let mut confirmed = mover.ctx.confirmed.clone();
+    let mut stop = mover.ctx.stop.clone();
+    let mut swept = Instant::now();
+    let mut share = narad_core::meta::NodePartitions::default();
+    loop {
+        if *stop.borrow_and_update() || stop.has_changed().is_err() {
+            break;
+        }
+        if *confirmed.borrow_and_update() {
+            // The clone needs its own statement: the lock is held until the statement ends, spawned
+            // tasks run immediately, and a second read behind a waiting writer deadlocks.
+            let state = meta.borrow_and_update().clone();
+            share.update_from_metadata(&mover.ctx.id, &state);
+            mover.reconcile(&state, std::mem::take(&mut unresolved), &share.inbound);
+            if swept.elapsed() >= Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS) {
+                swept = Instant::now();
+                mover.clone().delete_unused_staging();
+            }
+        }
+        let changed = async {
+            let (meta, confirmed) = (
+                pin!(next_value(&mut meta)),
+                pin!(next_value(&mut confirmed)),
+            );
+            let (stop, ended) = (pin!(stop.changed()), pin!(mover.inbound.ended.notified()));
+            let janitor = pin!(glommio::timer::sleep(Duration::from_millis(
+                limits::STAGING_CLEANUP_INTERVAL_MS
+            )));
+            select(
+                select(meta, confirmed),
+                select(select(stop, ended), janitor),
+            )
+            .await;
+        };
+        match select(pin!(changed), pin!(requests.recv())).await {
+            Either::Left(((), _)) => {}
+            Either::Right((Some(MoverStatusRequest::Moves { answer }), _)) => {
+                let _ = answer.send(mover.inbound.running_and_finished_views());
+            }
+            Either::Right((None, _)) => break,
+        }
+    }
+    Ok(())
+}
+
+/// Waits for a new value. Pends forever once the sender is gone, because shutdown has its own
+/// channel.
+async fn next_value<T>(values: &mut watch::Receiver<T>) {
+    if values.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Finds the partition copies on disk whose marker file shows that a move installed them and has not finished.
+async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, StorageError> {
+    layout::finish_deletions(root).await?;
+    let mut out = Vec::new();
+    for copy in layout::scan(root).await?.copies {
+        let Some(mark) = copy.install else {
+            continue;
+        };
+        out.push(InstalledCopyAtStartup {
+            copy: copy.copy,
+            mark,
+            end: copy.end,
+            hwm: copy.hwm,
+        });
+    }
+    Ok(out)
+}
+
+impl PartitionMover {
+    /// Starts a task for each inbound move without one, and for each installed copy whose ownership change is unknown.
+    fn reconcile(
+        &self,
+        state: &MetaState,
+        unresolved: Vec<InstalledCopyAtStartup>,
+        inbound: &BTreeSet<PartitionKey>,
+    ) {
+        let per_slot = self.ctx.config.moves.small_per_slot;
+        for found in unresolved {
+            let assignment = state.assignment(found.copy.key);
+            let id = self.ctx.id.clone();
+            let worker = InboundMoveMachine::resume_from_installed_copy(
+                id,
+                found,
+                state.applied,
+                assignment,
+            )
+            .with_catch_up_limits(self.limits());
+            self.inbound.assign_to_mover(worker, per_slot);
+        }
+        for (key, assignment) in inbound
+            .iter()
+            .filter_map(|key| Some((*key, state.assignment(*key)?)))
+        {
+            let Some(target) = &assignment.target else {
+                continue;
+            };
+            if self.inbound.lock().running.contains_key(&key) {
+                continue;
+            }
+            // The leader has already checked a planned move's size against the concurrency limit. This node learns the
+            // size only from the source.
+            let parts = if target.manual { per_slot } else { 1 };
+            if self.inbound.used_concurrency(per_slot) + parts
+                > self.ctx.config.moves.max_in * per_slot
+            {
+                // The limit on concurrent moves is reached. The rest are tried again when a running move ends.
+                break;
+            }
+            let id = self.ctx.id.clone();
+            let worker =
+                InboundMoveMachine::new(id, key, target.move_id, state.applied, assignment)
+                    .with_catch_up_limits(self.limits());
+            self.inbound.assign_to_mover(worker, parts);
+        }
+    }
+
+    fn limits(&self) -> CatchUpLimits {
+        let moves = &self.ctx.config.moves;
+        CatchUpLimits {
+            freeze_budget_ms: moves.freeze_budget_ms,
+            lag_bound_max_bytes: moves.lag_bound_max_bytes,
+            passes_max: moves.passes_max,
+        }
+    }
+
+    fn begin(self: &Rc<Self>, worker: InboundMoveMachine) {
+        let (key, mover) = (worker.partition_key(), self.clone());
+        glommio::spawn_local(async move {
+            task::run_inbound_move(mover.clone(), worker).await;
+            mover.watchers.unwatch_partition(key);
+            mover.inbound.remove_ended_move(key);
+        })
+        .detach();
+    }
+}
