@@ -18,6 +18,7 @@ use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
 use crate::consumers::LeaseHolderHash;
 use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Nonce, Offset, WallMs};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -28,12 +29,15 @@ mod exhausted;
 mod first_delivery;
 mod follow;
 mod handover;
+mod job;
 mod keys;
 mod operator_commands;
 mod policy;
 mod queue_delay;
 mod ranges;
+mod rate;
 mod readiness;
+mod reasons;
 mod runs;
 mod schedule;
 mod settle;
@@ -45,11 +49,16 @@ pub use crate::meta::Backoff;
 pub use backlog::{Backlog, Block, are_valid_acked_ranges};
 pub use follow::LeaseUpdateReceiver;
 pub use handover::{LeaseHandoverSource, LeaseSyncCursor};
+use job::{Job, Standing};
 use keys::KeyOrderIndex;
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::DeliveryPolicy;
 use ranges::OffsetRangeSet;
+pub use rate::RateShare;
+use rate::TokenBucket;
 pub use readiness::Readiness;
+use reasons::ReasonTexts;
+pub use reasons::{FailureReason, ReasonRef};
 pub use schedule::ClockSnapshot;
 pub use settle::{Settle, StaleLease};
 use tracker::ChangeTracker;
@@ -110,41 +119,6 @@ pub struct GrantedLease {
     pub alone: bool,
 }
 
-/// The delivery state of a record that has been taken for delivery and is unfinished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Job {
-    offset: Offset,
-    /// When the job's lease expires, or when the job may be delivered again.
-    due: MonoMs,
-    /// The nonce of the job's last lease, which is valid only while `unsettled` is set.
-    nonce: Nonce,
-    unsettled: bool,
-    deliveries: u32,
-    /// Consecutive leases that ended without an ack or a nack, or [`REJECTED`].
-    silences: u8,
-}
-
-/// The value of `silences` that marks a rejected job. Reusing that field keeps the format readable by every release.
-const REJECTED: u8 = u8::MAX;
-
-impl Job {
-    const fn is_rejected(&self) -> bool {
-        self.silences == REJECTED && !self.unsettled
-    }
-
-    /// The initial delivery state of a record that was never delivered.
-    const fn fresh(offset: Offset, due: MonoMs) -> Self {
-        Self {
-            offset,
-            due,
-            nonce: Nonce(0),
-            unsettled: false,
-            deliveries: 0,
-            silences: 0,
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug, Hash)]
 struct Held {
     job: Job,
@@ -176,12 +150,16 @@ pub struct LeaseTable {
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     exhausted: WaitingJobs,
     /// The failure reasons that nacks gave for exhausted records.
-    reasons: BTreeMap<Offset, String>,
+    exhausted_reasons: BTreeMap<Offset, String>,
+    /// The failure reasons that the other jobs share.
+    retry_reasons: ReasonTexts,
     /// The time of each record's first lease, where it is tracked for SQS.
     first_leases: BTreeMap<Offset, WallMs>,
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
     keys: KeyOrderIndex,
     policy: DeliveryPolicy,
+    /// The tokens of a topic with a `max_rate`.
+    bucket: Option<Box<TokenBucket>>,
     next_nonce: u64,
     /// The changes not yet sent to each [`LeaseUpdateReceiver`].
     trackers: [Option<ChangeTracker>; 2],
@@ -209,9 +187,11 @@ impl LeaseTable {
             behind: WaitingJobs::default(),
             exhausted: WaitingJobs::default(),
             first_leases: BTreeMap::new(),
-            reasons: BTreeMap::new(),
+            exhausted_reasons: BTreeMap::new(),
+            retry_reasons: ReasonTexts::default(),
             keys: KeyOrderIndex::default(),
             policy: DeliveryPolicy::default(),
+            bucket: None,
             next_nonce: first_nonce.0,
             trackers: [None, None],
             uncertain_below: None,
@@ -235,12 +215,8 @@ impl LeaseTable {
             .exhausted
             .remove_matching(|job| !policy.is_exhausted(job));
         let spent = self.waiting.remove_matching(|job| policy.is_exhausted(job));
-        for job in &revived {
-            self.reasons.remove(&job.offset);
-        }
-        for job in revived.into_iter().chain(spent) {
-            self.wait(job);
-        }
+        revived.into_iter().for_each(|job| self.revive(job));
+        spent.into_iter().for_each(|job| self.wait(job));
     }
 
     /// The table's delivery settings.
@@ -266,12 +242,7 @@ impl LeaseTable {
     /// The number of records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
     pub fn tracked_job_count(&self) -> usize {
-        let sets = [
-            &self.scheduled,
-            &self.waiting,
-            &self.behind,
-            &self.exhausted,
-        ];
+        let sets = self.waiting_sets();
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
@@ -283,12 +254,7 @@ impl LeaseTable {
         }
         let unseen = self.unseen.ranges_from(run.from);
         let unseen = unseen.take_while(|one| one.from < run.to);
-        let sets = [
-            &self.scheduled,
-            &self.waiting,
-            &self.behind,
-            &self.exhausted,
-        ];
+        let sets = self.waiting_sets();
         let jobs: usize = sets.into_iter().map(|set| set.count_within(run)).sum();
         unseen
             .map(|one| one.to.min(run.to).0 - one.from.0)
@@ -310,7 +276,9 @@ impl LeaseTable {
             + self.held.len() as u64 * MEMORY_PER_LEASE_BYTES
             + self.keys.memory_bytes()
             + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
-            + (self.reasons.len() * NACK_REASON_MAX_BYTES) as u64
+            + (self.exhausted_reasons.len() * NACK_REASON_MAX_BYTES) as u64
+            + self.retry_reasons.memory_bytes()
+            + self.bucket.as_deref().map_or(0, TokenBucket::memory_bytes)
     }
 
     /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
@@ -339,7 +307,7 @@ impl LeaseTable {
         self.unseen.first_range().is_none_or(|run| run.from >= hwm)
             && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
             // A reserved record may be given back.
-            && self.held.len() == self.expiry.len()
+            && self.reserved_count() == 0
             && self.next_expiry().is_none_or(|at| at > now)
     }
 
@@ -347,30 +315,18 @@ impl LeaseTable {
     /// [indexed](Self::index_key).
     #[must_use]
     pub fn has_deliverable_record(&self, now: MonoMs, hwm: Offset) -> bool {
+        self.rate_allowance(now) > 0 && self.has_record_apart_from_rate(now, hwm)
+    }
+
+    fn has_record_apart_from_rate(&self, now: MonoMs, hwm: Offset) -> bool {
         if self.next_expiry().is_some_and(|at| at <= now) {
             let mut later = self.clone();
             later.expire(now);
-            return later.has_deliverable_record(now, hwm);
+            return later.has_record_apart_from_rate(now, hwm);
         }
         self.next_retry(now).is_some()
             || self.next_fresh(hwm, 1).is_some()
             || self.next_key_index_offset(hwm, 1).is_some()
-    }
-
-    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records: a low bound of leases, which is
-    /// meant for workers, is raised to the default for this call.
-    pub fn reserve_for_redrive(
-        &mut self,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-        is_empty: bool,
-    ) -> Vec<OffsetRange> {
-        let own = self.policy.max_leases;
-        self.policy.max_leases = own.max(crate::defaults::LEASES_MAX as u32);
-        let runs = self.reserve_for_delivery(now, hwm, max, is_empty);
-        self.policy.max_leases = own;
-        runs
     }
 
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first, then fresh ones below
@@ -384,6 +340,7 @@ impl LeaseTable {
         is_empty: bool,
     ) -> Vec<OffsetRange> {
         self.expire(now);
+        let max = max.min(self.rate_allowance(now));
         let mut retries = Vec::new();
         while retries.len() < max
             && let Some(job) = self.next_retry(now)
@@ -396,7 +353,7 @@ impl LeaseTable {
             if alone && !(is_empty && retries.is_empty()) {
                 break;
             }
-            self.remove_job(job.offset);
+            self.take_job(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             retries.push(job.offset);
             if alone {
@@ -422,7 +379,8 @@ impl LeaseTable {
     }
 
     /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was skipped or the table
-    /// closed during its read, or if its same-key batch has ended before it; it must not be delivered then.
+    /// closed during its read, if its same-key batch has ended before it, or if the rate has been lowered meanwhile; it
+    /// must not be delivered then.
     ///
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
@@ -458,17 +416,21 @@ impl LeaseTable {
             until: now.plus_ms(visibility_ms.max(1)),
             alone: self.policy.needs_isolated_delivery(&held.job),
         };
+        if let Some(bucket) = &mut self.bucket
+            && !bucket.spend(grant.nonce, now)
+        {
+            self.release_reservation(offset, now);
+            return None;
+        }
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
-        // The record was rejected, but the topic no longer has a dead-letter topic, so the mark is cleared.
-        if held.job.is_rejected() {
-            held.job.silences = 0;
-        }
+        self.retry_reasons.release(held.job.reason);
         held.job = Job {
             due: grant.until,
             nonce: grant.nonce,
-            unsettled: true,
+            standing: Standing::Open,
             deliveries: grant.deliveries,
+            reason: ReasonRef::NONE,
             ..held.job
         };
         self.expiry.insert((grant.until, offset));
@@ -530,6 +492,11 @@ impl LeaseTable {
     /// Whether this table is authoritative: it is neither closed nor waiting for the previous owner's handover.
     const fn is_in_charge(&self) -> bool {
         !self.closed && self.uncertain_below.is_none()
+    }
+
+    /// The number of records that are being read for a delivery.
+    fn reserved_count(&self) -> usize {
+        self.held.len() - self.expiry.len()
     }
 
     /// How many more records consumers may hold.
@@ -613,11 +580,27 @@ impl LeaseTable {
         self.held.insert(job.offset, Held { job, since });
     }
 
-    /// Removes a record's job from whichever set holds it. The record counts as done unless the caller reinserts the
-    /// job.
+    /// The sets of the jobs that are neither reserved nor leased.
+    const fn waiting_sets(&self) -> [&WaitingJobs; 4] {
+        [
+            &self.scheduled,
+            &self.waiting,
+            &self.behind,
+            &self.exhausted,
+        ]
+    }
+
+    /// Removes a record's job, and drops its reason. The record counts as done unless the caller reinserts the job.
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
+        let mut job = self.take_job(offset)?;
+        self.retry_reasons.release(core::mem::take(&mut job.reason));
+        Some(job)
+    }
+
+    /// Takes a job out of whichever set holds it. It keeps its reason, so the caller must reinsert it.
+    fn take_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
-            self.reasons.remove(&offset);
+            self.exhausted_reasons.remove(&offset);
             let sets = [
                 &mut self.waiting,
                 &mut self.scheduled,
@@ -634,9 +617,7 @@ impl LeaseTable {
         while let Some((&offset, _)) = self.held.range(run.from..run.to).next() {
             self.remove_job(offset);
         }
-        while let Some((&offset, _)) = self.reasons.range(run.from..run.to).next() {
-            self.reasons.remove(&offset);
-        }
+        self.release_reasons(run);
         self.scheduled.remove_range(run);
         self.later.remove_range(run);
         self.waiting.remove_range(run);

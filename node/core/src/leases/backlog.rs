@@ -66,19 +66,22 @@ pub enum Block {
     WaitingLimit,
     /// The records have due times, and the owner does not trust its wall clock.
     Clock,
+    /// The partition has used up its share of the topic's `max_rate`.
+    Rate,
 }
 
 impl fmt::Display for Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Key => "waiting for an earlier record of the same key",
+            Self::Key => "blocked behind an earlier record of the same key",
             Self::Paused => "not delivered while the topic is paused; see narad topic resume",
-            Self::Handover => "waiting a moment, until their partition's new owner has its leases",
-            Self::MaxLeases => "waiting behind those in flight: their partition is at --max-leases",
-            Self::Retries => "waiting behind retries, which count as in flight under a low --max-leases",
-            Self::Memory => "waiting because their node's memory for delivery state is used up; finish the records that wait, or raise its --memory",
-            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, exhausted or behind their key"),
-            Self::Clock => "waiting because their node doubts its clock; set it right, or run narad cluster confirm-clock",
+            Self::Handover => "blocked for a moment, until their partition's new owner has its leases",
+            Self::MaxLeases => "blocked behind those in flight: their partition is at --max-leases",
+            Self::Retries => "blocked behind retries, which count as in flight under a low --max-leases",
+            Self::Memory => "blocked because their node's memory for delivery state is used up; finish the delayed records, or raise its --memory",
+            Self::WaitingLimit => return write!(f, "blocked because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, spent or behind their key"),
+            Self::Clock => "blocked because their node doubts its clock; set it right, or run narad cluster confirm-clock",
+            Self::Rate => "blocked by the topic's --max-rate",
         })
     }
 }
@@ -202,13 +205,21 @@ impl LeaseTable {
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
-        if !self.has_deliverable_record(now, hwm) {
-            let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
-            let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
-            backlog.blocked = (unseen + jobs as u64).saturating_sub(delayed);
-            if let others @ 1.. = backlog.blocked.saturating_sub(behind_key) {
+        let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
+        let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
+        let due = (unseen + jobs as u64).saturating_sub(delayed);
+        let others = due.saturating_sub(behind_key);
+        if !self.has_record_apart_from_rate(now, hwm) {
+            backlog.blocked = due;
+            if others > 0 {
                 backlog.blocked_by = Some(self.block(others, now));
             }
+        } else if let beyond @ 1.. = others.saturating_sub(self.rate_allowance(now) as u64) {
+            backlog.blocked += beyond;
+            backlog.blocked_by = Some(match self.is_in_charge() {
+                true => Block::Rate,
+                false => Block::Handover,
+            });
         }
         backlog
     }

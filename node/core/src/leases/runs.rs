@@ -36,7 +36,8 @@ impl LeaseTable {
             {
                 break;
             }
-            let room = self.fresh_room().min(max - offsets.len());
+            let room = self.fresh_room().min(self.rate_allowance(now));
+            let room = room.min(max - offsets.len());
             offsets.extend(self.reserve_followers(head.from, hwm, room, now));
         }
         offsets.sort_unstable();
@@ -72,7 +73,7 @@ impl LeaseTable {
         for &job in &jobs {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
             self.later.remove(job.offset);
-            self.behind.remove(job.offset);
+            self.take_job(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             self.keys
                 .add_batched_behind_head(job.offset, key, Some(before));
