@@ -34,7 +34,7 @@ outside() {
     die "a command of the handbook failed"
   fi
   local part
-  for part in "n4 is out of the cluster" "orders/0 stays where it is" "no more moves are started" \
+  for part in "n4 is out of the cluster" "bills/0 stays where it is" "no more moves are started" \
     "restored into the new cluster drill" "nothing was changed" "n5 is given up" "handed to the cluster" "n3 is the only voter now" "n2 is given up"; do
     grep -qF "$part" "$RUN/output" || die "no command has said: $part"
   done
