@@ -151,8 +151,10 @@ fn data_on_an_overlay_gets_a_warning_as_root() {
 #[test]
 fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
     let mut cluster = founders("disk-warning", 2, &[]);
-    let hidden = cluster.dir.display().to_string();
-    // The second node is started as `narad dev`, and sees the test's directory as /tmp.
+    let hidden = cluster.dir.join("systemd-private-0");
+    std::fs::create_dir(&hidden).unwrap();
+    let hidden = hidden.display().to_string();
+    // The second node is started as `narad dev`, in a private /tmp. That warning outranks any about the test's own disk.
     let script = r#"mount --bind "$0" /tmp && program=$1 && shift 2 && exec "$program" dev "$@""#;
     let node = &mut cluster.nodes[1];
     node.starter = ["unshare", "-m", "sh", "-c", script, &hidden]
@@ -163,7 +165,7 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
     wait_for("the banner", || {
         cluster.nodes[1]
             .log()
-            .contains("\nWarning: the data directory is below /tmp")
+            .contains("\nWarning: the data directory is in the service's private /tmp")
             .then_some(())
     });
     for node in &cluster.nodes {
@@ -171,7 +173,7 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
             Some(
                 node.member(id)?["disk_warning"]
                     .as_str()?
-                    .contains("below /tmp"),
+                    .contains("private /tmp"),
             )
         };
         wait_for("the leader has the report", || {
@@ -179,6 +181,9 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
         });
         assert_ne!(is_warned("n1"), Some(true));
         let told = crate::run(&node.addr(), "cluster members");
-        says(&told, &["warning for n2: the data directory is below /tmp"]);
+        says(
+            &told,
+            &["warning for n2: the data directory is in the service's"],
+        );
     }
 }
