@@ -103,6 +103,28 @@ fn queues_and_older_releases_exclude_each_other() {
 }
 
 #[test]
+fn a_rate_is_in_range_and_keeps_older_releases_out() {
+    let limited = |count| Command::CreateTopic {
+        name: name("t"),
+        partitions: 1,
+        parent: None,
+        settings: TopicSettings {
+            max_rate: Some(Rate {
+                count,
+                per: RateUnit::Minute,
+            }),
+            ..TopicSettings::default()
+        },
+    };
+    let mut world = World::new(0);
+    world.done(member(1, "0.16.0"));
+    assert!(is_bad(world.refused(&limited(0)), "max_rate"));
+    world.done(limited(5));
+    assert!(is_bad(world.refused(&member(2, "0.15.0")), "max_rate"));
+    world.done(member(2, "0.16.0"));
+}
+
+#[test]
 fn what_a_queue_could_not_keep_is_refused() {
     let (mut world, mut across) = (world(), SqsQueueMetadata::default());
     across.dedup.across_keys = true;
