@@ -73,7 +73,7 @@ fn walks_keep_the_promises() {
     // Walks that never get anywhere would check nothing.
     assert!(walks >= 2_000);
     assert!(flips > 1_000 && promotions > 10 && removals > 20 && given_up > 10);
-    assert!(cancels > 50 && rollbacks > 5);
+    assert!(cancels > 1_000 && rollbacks > 1_000);
     assert!(
         handovers > 1_000 && unanswered > 10 && followed > 300,
         "{followed} followed"
