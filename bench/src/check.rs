@@ -5,11 +5,12 @@
 //! meanwhile are reported with their freezes.
 
 use crate::children::{self, Received};
+use crate::error::{RigError, call};
 use crate::job_control;
 use crate::ledger::{Carried, Totals};
 use crate::limits::{DELAY_MAX, LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
-use crate::lines::{Lines, LinesError};
-use crate::load::{self, Load, LoadError};
+use crate::lines::Lines;
+use crate::load::{self, Load};
 use crate::replay::{self, Replayed};
 use crate::report::{MoveFigures, Spread, mib, render, spread_ms, table};
 use crate::servers::Servers;
@@ -58,20 +59,6 @@ pub struct CheckArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub carried: Carried,
-}
-
-/// Why a check has no result.
-#[derive(Debug, thiserror::Error)]
-pub enum CheckError {
-    /// No lines.
-    #[error(transparent)]
-    Lines(#[from] LinesError),
-    /// The load could not go on.
-    #[error(transparent)]
-    Load(#[from] LoadError),
-    /// The topic promises no order.
-    #[error("{0} is not ordered; create a topic with narad topic create NAME --ordered")]
-    NotOrdered(String),
 }
 
 /// Everything that a check has found.
@@ -149,20 +136,16 @@ impl Outcome {
 /// Runs the check.
 ///
 /// # Errors
-/// [`CheckError`] when it cannot be carried through.
-pub async fn run(
-    args: &CheckArgs,
-    servers: Rc<Servers>,
-    stop: &Stop,
-) -> Result<Outcome, CheckError> {
+/// [`RigError`] when it cannot be carried through.
+pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<Outcome, RigError> {
     let mut lines = Lines::load(&args.input)?;
     let topic = servers.next().describe_topic(&args.topic).await;
-    let topic = topic.map_err(|error| LoadError::Call {
-        what: "looking at the topic",
-        error,
-    })?;
+    let topic = call("looking at the topic", topic)?;
     if args.carried.ordered && !topic.all_settings.ordered {
-        return Err(CheckError::NotOrdered(topic.name));
+        return Err(RigError::Failed(format!(
+            "{} is not ordered; create a topic with narad topic create NAME --ordered",
+            topic.name
+        )));
     }
     let children = children::create(&servers, &topic, args.children).await?;
     let load = Load::new(&args.topic, None, run_name());
@@ -201,7 +184,7 @@ pub async fn run(
     ender.await;
     let job_control = jobs.await?;
     if let Some(error) = load.failure.borrow_mut().take() {
-        return Err(error.into());
+        return Err(error);
     }
     eprintln!("check: reading all partitions back");
     let partitions = u32::try_from(topic.partitions.len()).expect("partitions are numbered by u32");
@@ -234,7 +217,7 @@ async fn check_jobs(
     args: CheckArgs,
     load: Rc<Load>,
     servers: Rc<Servers>,
-) -> Result<Option<job_control::Report>, LoadError> {
+) -> Result<Option<job_control::Report>, RigError> {
     if !args.job_control {
         return Ok(None);
     }
@@ -244,10 +227,7 @@ async fn check_jobs(
     );
     let report = job_control::run(&servers, &prefix, &load.stop, patience).await;
     load.stop.set(true);
-    report.map(Some).map_err(|error| LoadError::Call {
-        what: "checking job control",
-        error,
-    })
+    call("checking job control", report.map(Some))
 }
 
 /// A name that tells the records of this run from those of others.

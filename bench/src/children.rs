@@ -1,7 +1,8 @@
 //! The children of a check: each must end up with every acknowledged record, by content.
 
+use crate::error::{RigError, call};
 use crate::limits::RETRY_PAUSE;
-use crate::load::{Load, LoadError};
+use crate::load::Load;
 use crate::replay;
 use crate::servers::Servers;
 use narad_wire::client::{Attach, Client, TopicSettingsView, TopicView};
@@ -26,7 +27,7 @@ pub(crate) async fn create(
     servers: &Servers,
     parent: &TopicView,
     count: u64,
-) -> Result<Vec<TopicView>, LoadError> {
+) -> Result<Vec<TopicView>, RigError> {
     let mut children = Vec::new();
     for n in 1..=count {
         let name = format!("{}-child-{n}", parent.name);
@@ -44,10 +45,7 @@ pub(crate) async fn create(
                 .await
                 .map(|attached| attached.topic)
         };
-        children.push(child.map_err(|error| LoadError::Call {
-            what: "creating a child",
-            error,
-        })?);
+        children.push(call("creating a child", child)?);
     }
     Ok(children)
 }
@@ -67,7 +65,7 @@ pub(crate) async fn read_back(
     servers: &Servers,
     children: Vec<TopicView>,
     until: Instant,
-) -> Result<Vec<Received>, LoadError> {
+) -> Result<Vec<Received>, RigError> {
     let mut received = Vec::new();
     for TopicView {
         name, partitions, ..

@@ -9,17 +9,20 @@ mod bare;
 mod linked;
 mod outcome;
 
-use crate::freeze::{FreezeError, Mover, Partition, call, text_lines};
+use crate::cpu;
+use crate::error::{RigError, cannot_use};
+use crate::freeze::{Partition, text_lines};
+use crate::lines::Lines;
 use crate::link::LinkArgs;
-use crate::node::{Cluster, NodeError};
+use crate::node::Cluster;
 use crate::report;
 use crate::report::machine::Machine;
-use crate::rig::memory::{MemoryDisk, MemoryDiskError};
+use crate::rig::disk;
+use crate::rig::memory::MemoryDisk;
+use crate::rig::moves::Mover;
 use crate::rig::place::program;
-use crate::servers::Servers;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
-use crate::{cpu, raw};
 use bare::{Copied, Way};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -27,7 +30,6 @@ use narad_wire::tls::{Tls, TlsMode};
 use outcome::{Outcome, Round};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Arguments.
@@ -68,46 +70,9 @@ pub struct CopyArgs {
     pub keep: bool,
 }
 
-/// Why there are no figures.
-#[derive(Debug, thiserror::Error)]
-pub enum CopyError {
-    /// The nodes.
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    /// A move.
-    #[error(transparent)]
-    Move(Box<FreezeError>),
-    /// The disk of this process.
-    #[error(transparent)]
-    Storage(#[from] narad_storage::StorageError),
-    /// The disk in memory.
-    #[error(transparent)]
-    MemoryDisk(#[from] MemoryDiskError),
-    /// A raw measurement.
-    #[error("{path}: {error}; name a directory on a real disk with --dir")]
-    Raw {
-        /// Where.
-        path: PathBuf,
-        /// Why.
-        error: std::io::Error,
-    },
-}
-
-impl From<FreezeError> for CopyError {
-    fn from(error: FreezeError) -> Self {
-        Self::Move(Box::new(error))
-    }
-}
-
 /// How long the nodes have to remove the old copy of a move.
 const REMOVED_WITHIN: Duration = Duration::from_secs(120);
 const REMOVED_POLL: Duration = Duration::from_millis(50);
-
-/// Gets what the step before has written or freed off the disk, so that no measurement pays for another.
-fn settle_disk(dir: &Path) -> Result<(), CopyError> {
-    let synced = std::fs::File::open(dir).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
-    at(dir, synced)
-}
 
 /// A cluster whose source sends in one way, and its partition.
 struct Side<'a> {
@@ -116,14 +81,14 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    fn new(cluster: &'a Cluster, mover: &'a Mover, size: u64) -> Self {
-        let partition = Partition::new(mover, "copy".into(), size, 0.0, 0);
+    fn new(cluster: &'a Cluster, on: (&'a Mover, &'a Lines), size: u64) -> Self {
+        let partition = Partition::new(on, "copy".into(), size, 0.0, 0);
         Self { cluster, partition }
     }
 
     /// One move, with what it cost.
-    async fn copy(&mut self) -> Result<Copied, CopyError> {
-        settle_disk(self.cluster.dir())?;
+    async fn copy(&mut self) -> Result<Copied, RigError> {
+        disk::settle(self.cluster.dir())?;
         let copied = self.measured_move().await?;
         // The source deletes its copy in the background, which would slow down whatever is measured next.
         let until = Instant::now() + REMOVED_WITHIN;
@@ -143,7 +108,7 @@ impl<'a> Side<'a> {
         dirs.flat_map(std::fs::read_dir).flatten().count()
     }
 
-    async fn measured_move(&mut self) -> Result<Copied, CopyError> {
+    async fn measured_move(&mut self) -> Result<Copied, RigError> {
         let before = self.cluster.processes().map(|(id, pid)| (id, cpu::of(pid)));
         let before: Vec<(String, f64)> = before.collect();
         self.partition.one_move().await?;
@@ -168,19 +133,17 @@ impl<'a> Side<'a> {
     }
 }
 
-async fn mover(args: &CopyArgs, cluster: &Cluster, stop: &Stop) -> Result<Mover, FreezeError> {
-    let servers = Rc::new(Servers::new(&cluster.servers()));
-    let mover = Mover::new(servers, text_lines(args.input.as_ref())?, stop.clone()).await?;
-    call("lifting the throttle", mover.throttle(0).await)?;
-    call("pausing the controller", mover.paused(Some(true)).await)?;
+async fn mover(cluster: &Cluster, stop: &Stop) -> Result<Mover, RigError> {
+    let mover = Mover::new(&cluster.servers(), stop).await?;
+    mover.take_over().await?;
     Ok(mover)
 }
 
 /// Runs everything.
 ///
 /// # Errors
-/// [`CopyError`].
-pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Box<dyn report::Outcome>, CopyError> {
+/// [`RigError`].
+pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Box<dyn report::Outcome>, RigError> {
     let link = args.link.open(2)?;
     let mut disk = args.dir.clone();
     let _mounted = MemoryDisk::replace(&mut disk, args.in_memory, args.size.saturating_mul(6))?;
@@ -190,7 +153,7 @@ pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Box<dyn report::Outcome
     })
 }
 
-async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcome, CopyError> {
+async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcome, RigError> {
     let machine = Machine::of(disk);
     let narad = program(args.narad.as_ref());
     let mut splice = Cluster::start(&narad, disk, 2)?;
@@ -199,7 +162,7 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
     let mut read_send = Cluster::start_with(&narad, &dir, 2, &["--copy-path", "read-send"])?;
     read_send.keep = args.keep;
     let certs = dir.join("certs");
-    let tls = at(&certs, certificates(&narad, &certs))?;
+    let tls = certificates(&narad, &certs).map_err(cannot_use(&certs))?;
     // Nodes dial each other with TLS, while this program may stay in clear text.
     let flags = [
         "--certs-dir",
@@ -213,16 +176,17 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
     encrypted.keep = args.keep;
     narad_storage::prepare_executor(&dir).await?;
     let source = dir.join("raw-source");
-    at(&source, raw::source_file(&source, args.size))?;
+    disk::source_file(&source, args.size).map_err(cannot_use(&source))?;
+    let lines = text_lines(args.input.as_ref())?;
     let movers = [
-        mover(args, &splice, stop).await?,
-        mover(args, &read_send, stop).await?,
-        mover(args, &encrypted, stop).await?,
+        mover(&splice, stop).await?,
+        mover(&read_send, stop).await?,
+        mover(&encrypted, stop).await?,
     ];
     let mut sides = [
-        Side::new(&splice, &movers[0], args.size),
-        Side::new(&read_send, &movers[1], args.size),
-        Side::new(&encrypted, &movers[2], args.size),
+        Side::new(&splice, (&movers[0], &lines), args.size),
+        Side::new(&read_send, (&movers[1], &lines), args.size),
+        Side::new(&encrypted, (&movers[2], &lines), args.size),
     ];
     for side in &mut sides {
         // The first one fills the partition; it does not count.
@@ -231,7 +195,7 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
         eprintln!("copy: round {} of {}", round + 1, args.rounds);
-        movers[0].go_on()?;
+        stop.check()?;
         rounds.push(one_round(args, &dir, &source, &mut sides, &tls).await?);
     }
     let mut lost = 0;
@@ -247,31 +211,21 @@ fn certificates(narad: &Path, dir: &Path) -> std::io::Result<std::sync::Arc<Tls>
         .map_err(std::io::Error::other)
 }
 
-fn at<T>(path: &Path, result: std::io::Result<T>) -> Result<T, CopyError> {
-    result.map_err(|error| CopyError::Raw {
-        path: path.to_owned(),
-        error,
-    })
-}
-
 async fn one_round(
     args: &CopyArgs,
     dir: &Path,
     source: &Path,
     sides: &mut [Side<'_>; 3],
     tls: &Tls,
-) -> Result<Round, CopyError> {
+) -> Result<Round, RigError> {
     let target = dir.join("raw-target");
     let (size, streams) = (args.size, usize::from(args.streams));
     let [splice, read_send, encrypted] = sides;
     let bare = async |way| {
-        settle_disk(dir)?;
+        disk::settle(dir)?;
         bare::copy(source, &target, size, streams, way).await
     };
-    let disk = |work: &dyn Fn() -> std::io::Result<f64>| {
-        settle_disk(dir)?;
-        at(dir, work())
-    };
+    let disk = |from, to| disk::settle(dir).and_then(|()| disk::bandwidth(from, to, size));
     Ok(Round {
         splice: splice.copy().await?,
         bare_splice: bare(Way::Splice).await?,
@@ -279,13 +233,13 @@ async fn one_round(
         bare_read_send: bare(Way::ReadSend).await?,
         tls: encrypted.copy().await?,
         bare_tls: bare(Way::Tls(tls.current())).await?,
-        disk_read: disk(&|| raw::disk_read(source, size))?,
-        disk_write: disk(&|| raw::disk_write(None, &target, size))?,
-        disk_copy: disk(&|| raw::disk_write(Some(source), &target, size))?,
+        disk_read: disk(Some(source), None)?,
+        disk_write: disk(None, Some(&target))?,
+        disk_copy: disk(Some(source), Some(&target))?,
         cores: std::thread::available_parallelism().map_or(1, usize::from),
-        loopback: at(dir, raw::loopback(streams, size))?,
+        loopback: bare::loopback(streams, size)?,
         rsync: rsync(source, &target, size),
-        checksum_cpu: raw::checksum(),
+        checksum_cpu: bare::checksum(),
     })
 }
 

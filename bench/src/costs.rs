@@ -7,12 +7,13 @@ mod cases;
 mod idle;
 mod measure;
 
+use crate::error::RigError;
 use crate::limits::PAIRS_MIN;
 use crate::report::bars::{Bar, BarReport, Pairs};
 use crate::report::machine::Machine;
 use crate::report::{render, table};
-use crate::rig::RigError;
 use crate::rig::bench_cluster::ClusterArgs;
+use crate::rig::turns::ratios;
 use crate::stop::Stop;
 use cases::{Case, Rule, Work};
 use serde_json::{Map, Value, json};
@@ -59,7 +60,7 @@ impl CostsArgs {
             let all: Vec<_> = cases.iter().map(|case| case.name.as_str()).collect();
             let all = all.join("\n");
             let message = format!("no case begins with {unknown:?}; the cases are:\n{all}");
-            return Err(RigError::Usage(message));
+            return Err(RigError::Failed(message));
         }
         cases.retain(|case| {
             self.only.is_empty() || self.only.iter().any(|start| case.name.starts_with(start))
@@ -89,8 +90,11 @@ impl Runs {
             return Some(Bar::median(rule.name, "count", &values, rule.bound));
         };
         let others = self.values(&over, rule.figure)?;
-        let ratios: Vec<f64> = values.iter().zip(others).map(|(a, b)| a / b).collect();
-        Some(Bar::paired(rule.name, &ratios, rule.bound))
+        Some(Bar::paired(
+            rule.name,
+            &ratios(&values, &others),
+            rule.bound,
+        ))
     }
 
     /// By figure and case.

@@ -31,12 +31,33 @@ pub(crate) fn of(pid: u32) -> f64 {
 }
 
 /// Seconds that another process has used; `None` when it cannot be asked.
-pub(crate) fn process(pid: u32) -> Option<f64> {
+fn process(pid: u32) -> Option<f64> {
     let pid = Pid::from_raw(i32::try_from(pid).ok()?);
     let time = ClockId::pid_cpu_clock_id(pid)
         .and_then(clock_gettime)
         .ok()?;
     Some(time.num_nanoseconds() as f64 / 1e9)
+}
+
+/// Processes whose time is added up.
+#[derive(Clone, Debug, Default)]
+pub struct Cpu(Vec<u32>);
+
+impl Cpu {
+    /// Of these processes; none: nothing is known.
+    #[must_use]
+    pub fn of(pids: Vec<u32>) -> Self {
+        Self(pids)
+    }
+
+    /// Seconds that they have used until now, together; `None` if one cannot be asked.
+    #[must_use]
+    pub fn seconds(&self) -> Option<f64> {
+        if self.0.is_empty() {
+            return None;
+        }
+        self.0.iter().copied().map(process).sum()
+    }
 }
 
 /// What the processors of this machine have done since it started, in ticks.
@@ -107,6 +128,7 @@ mod tests {
         assert!(std::hint::black_box(sum) > 0);
         assert!(super::own() > before);
         assert!(super::thread() > thread);
-        assert!(super::of(std::process::id()) > other);
+        assert!(super::Cpu::of(vec![std::process::id()]).seconds() > Some(other));
+        assert_eq!(super::Cpu::default().seconds(), None);
     }
 }

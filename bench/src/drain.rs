@@ -2,14 +2,17 @@
 //!
 //! Each size has a fresh cluster. Every partition's record is read back from its new owner.
 
+use crate::error::{RigError, call};
+use crate::limits::PAIRS_MIN;
 use crate::link::{Link, LinkArgs, default_with_rtt};
 use crate::report::bars::{Bar, BarReport, Bound};
 use crate::report::machine::Machine;
 use crate::report::{MoveFigures, render, table};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::ProduceCaller;
+use crate::rig::drive;
 use crate::rig::memory::MemoryDisk;
-use crate::rig::{RigError, call, drive};
+use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use futures::{StreamExt, TryStreamExt, stream};
 use narad_core::defaults::{ALL_PARTITIONS_MAX, PARTITIONS_MAX, TOPICS_MAX};
@@ -181,7 +184,7 @@ async fn against_baseline(
     stop: &Stop,
 ) -> Result<Bar, RigError> {
     let Some(&count) = args.partitions.first() else {
-        return Err(RigError::Usage(
+        return Err(RigError::Failed(
             "--baseline needs a number of --partitions".into(),
         ));
     };
@@ -189,21 +192,15 @@ async fn against_baseline(
         narad: args.baseline.clone(),
         ..args.cluster.clone()
     };
-    let (sides, mut ratios) = ([&args.cluster, &baseline], Vec::new());
-    for pair in 0..crate::limits::PAIRS_MIN {
-        let mut seconds = [0.0; 2];
-        for side in [pair % 2, 1 - pair % 2] {
-            seconds[side] = once(link, sides[side], count, args.per_topic, stop)
-                .await?
-                .seconds;
-        }
-        ratios.push(seconds[1] / seconds[0]);
-    }
-    Ok(Bar::paired(
-        "partitions drained a second / at the baseline",
-        &ratios,
-        Bound::None,
-    ))
+    let seconds = Turns::cold(PAIRS_MIN).of_two("against the baseline", async |side| {
+        let cluster = [&args.cluster, &baseline][side];
+        Ok(once(link, cluster, count, args.per_topic, stop)
+            .await?
+            .seconds)
+    });
+    let [ours, theirs] = &seconds.await?;
+    let name = "partitions drained a second / at the baseline";
+    Ok(Bar::paired(name, &ratios(theirs, ours), Bound::None))
 }
 
 fn bars(what: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {
@@ -272,9 +269,7 @@ async fn create(
     stop: &Stop,
 ) -> Result<(), RigError> {
     for first in (0..partitions).step_by(per_topic as usize) {
-        if stop.wanted() {
-            return Err(RigError::Stopped);
-        }
+        stop.check()?;
         call(
             "creating a topic",
             client
@@ -296,13 +291,7 @@ async fn each(
     work: impl AsyncFn(u32) -> Result<(), RigError>,
 ) -> Result<(), RigError> {
     stream::iter(0..partitions)
-        .map(|number| {
-            if stop.wanted() {
-                Err(RigError::Stopped)
-            } else {
-                Ok(number)
-            }
-        })
+        .map(|number| stop.check().map(|()| number))
         .try_for_each_concurrent(AT_ONCE, |number| work(number))
         .await
 }
@@ -448,7 +437,7 @@ async fn decommission(
             progress = (member.owned, Instant::now());
         }
         if progress.1.elapsed() > STUCK_AFTER {
-            return Err(RigError::Usage(format!(
+            return Err(RigError::Failed(format!(
                 "the drain stands at {} partitions; --keep leaves the nodes' logs",
                 member.owned
             )));
@@ -479,7 +468,7 @@ async fn read_back(
     {
         return Ok(());
     }
-    Err(RigError::Usage(format!(
+    Err(RigError::Failed(format!(
         "the record of {topic}/{partition} is lost; --keep leaves the nodes' data"
     )))
 }

@@ -4,14 +4,13 @@
 
 mod delays;
 
+use crate::error::RigError;
 use crate::report::bars::{Bar, BarReport, Bound};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::callers::ProduceCaller;
 use crate::rig::drive::{self, Slot, Until};
 use crate::rig::stock::{self, Stock};
-use crate::rig::turns::{compare, in_turns};
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -95,8 +94,8 @@ async fn produce(
     stop: &Stop,
 ) -> Result<(Stock, Slot), RigError> {
     let stock = Stock::create(cluster.client(), TOPIC, &stock::settings(), stop).await?;
-    let caller = ProduceCaller::connect(cluster.servers(), AT_ONCE, TOPIC, SHAPE).await;
-    let caller = Rc::new(call("connecting", caller)?.with_headers(headers));
+    let caller = cluster.producer(TOPIC, AT_ONCE, SHAPE).await?;
+    let caller = Rc::new(caller.with_headers(headers));
     let calls = Until::Calls((args.bytes / (SHAPE.0 * SHAPE.1) as u64).max(1));
     let slot = drive::closed(&caller, AT_ONCE, calls, cluster.cpu(), stop).await?;
     Ok((stock, slot))
@@ -104,7 +103,7 @@ async fn produce(
 
 async fn headers(args: &ExtrasArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = Measured::start(&args.cluster, 1).await?;
-    let sides = in_turns("headers", async |side| {
+    let sides = Turns::USUAL.of_two("headers", async |side| {
         let (stock, slot) = produce(args, &cluster, [&HEADERS[..], &[]][side], stop).await?;
         let began = Instant::now();
         stream::iter(0..slot.calls)
@@ -122,9 +121,7 @@ async fn headers(args: &ExtrasArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<
     ];
     for (nth, (work, field, bound)) in works.into_iter().enumerate() {
         let name = format!("{work}: speed with three headers / plain");
-        let rates = sides
-            .each_ref()
-            .map(|side| side.iter().map(|rates| rates[nth]).collect());
+        let rates = sides.each_ref().map(|side| each(side, |rates| rates[nth]));
         let [headers, plain] = compare(bars, &name, rates, bound);
         told[format!("{field}_per_s")] = json!({"headers": headers, "plain": plain});
     }
@@ -138,7 +135,7 @@ async fn baseline(
     stop: &Stop,
 ) -> Result<Value, RigError> {
     let (_dir, clusters) = Measured::start_beside(&args.cluster, program).await?;
-    let used_us = in_turns("against the baseline", async |side| {
+    let used_us = Turns::USUAL.of_two("against the baseline", async |side| {
         let (stock, slot) = produce(args, &clusters[side], &[], stop).await?;
         stock.delete().await?;
         Ok(slot.cpu_s_per_million().unwrap_or(f64::NAN))

@@ -7,13 +7,15 @@ mod baseline;
 mod fan_out;
 pub mod moving;
 
-use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
+use crate::error::{RigError, call};
+use crate::limits::CALL_DEADLINE;
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
+use crate::report::{histogram, record_since};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{CONSUME_ROUND, Marks, ProduceCaller};
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, each, ratios};
 use crate::sqs;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
@@ -98,13 +100,12 @@ pub struct Consumers {
 
 impl Consumers {
     fn new() -> Rc<Self> {
-        let times = || RefCell::new(Histogram::new(3).expect("three digits are allowed"));
         Rc::new(Self {
             acked: Cell::default(),
             stopped: Cell::default(),
             last: Cell::new(Instant::now()),
-            consume: times(),
-            ack: times(),
+            consume: histogram().into(),
+            ack: histogram().into(),
             failure: RefCell::default(),
         })
     }
@@ -128,12 +129,12 @@ impl Consumers {
         if got.is_empty() {
             return Ok(());
         }
-        note(&self.consume, since);
+        record_since(&mut self.consume.borrow_mut(), since);
         let leases: Vec<Lease> = got.iter().map(|one| one.lease).collect();
         let since = Instant::now();
         let settled =
             calls::settle(&Glommio, node, CALL_DEADLINE, topic, &leases, Settle::Ack).await?;
-        note(&self.ack, since);
+        record_since(&mut self.ack.borrow_mut(), since);
         let acked = settled.iter().filter(|result| result.is_ok()).count() as u64;
         self.acked.set(self.acked.get() + acked);
         self.last.set(Instant::now());
@@ -153,25 +154,12 @@ impl Consumers {
     }
 }
 
-fn note(times: &RefCell<Histogram<u64>>, since: Instant) {
-    let us = u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX);
-    times
-        .borrow_mut()
-        .record(us.max(1))
-        .expect("the histogram grows");
-}
-
 /// Runs everything.
 ///
 /// # Errors
 /// [`RigError`].
 pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    if args.pairs < PAIRS_MIN {
-        return Err(RigError::Usage(format!(
-            "--pairs {} is too few for a median; use {PAIRS_MIN} or more",
-            args.pairs
-        )));
-    }
+    Turns::check("--pairs", args.pairs)?;
     let machine = Machine::of(&args.cluster.dir);
     let (mut bars, mut figures) = (Vec::new(), Map::new());
     if args.only.is_none() {
@@ -241,38 +229,22 @@ async fn pairs(
 ) -> Result<(Vec<f64>, Value), RigError> {
     let calls = args.calls();
     let partitions = PARTITIONS * u32::try_from(nodes).unwrap_or(1);
-    let (mut ratios, mut alones, mut flows) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut rates, mut times) = (Vec::new(), Value::Null);
-    for turn in 0..=args.pairs {
-        eprintln!(
-            "measuring: flow on {nodes} nodes, pair {turn} of {}",
-            args.pairs
-        );
-        let alone = async || {
-            cluster.fresh(TOPIC, partitions).await?;
-            let caller = producer(cluster, Marks::None).await?;
-            produce(&caller, calls, cluster, stop).await
-        };
-        let flow = async || {
-            cluster.fresh(TOPIC, partitions).await?;
-            flow(cluster, Marks::None, calls, stop).await
-        };
-        let (one, (slot, seconds, told)) = if turn % 2 == 0 {
-            let one = alone().await?;
-            (one, flow().await?)
-        } else {
-            let other = flow().await?;
-            (alone().await?, other)
-        };
-        if turn > 0 {
-            let rate = slot.records as f64 / seconds;
-            ratios.push(rate / one.records_per_s());
-            rates.push(rate);
-            alones.push(one);
-            flows.push(slot);
-            times = told;
-        }
-    }
+    let alone = async || {
+        cluster.fresh(TOPIC, partitions).await?;
+        let caller = producer(cluster, Marks::None).await?;
+        produce(&caller, calls, cluster, stop).await
+    };
+    let mut times = Value::Null;
+    let flow = async || {
+        cluster.fresh(TOPIC, partitions).await?;
+        let (slot, seconds, told) = flow(cluster, Marks::None, calls, stop).await?;
+        times = told;
+        Ok((slot.records as f64 / seconds, slot))
+    };
+    let what = format!("flow on {nodes} nodes");
+    let (alones, flows) = Turns::warm(args.pairs).of_pair(&what, alone, flow).await?;
+    let (rates, flows): (Vec<_>, Vec<_>) = flows.into_iter().unzip();
+    let ratios = ratios(&rates, &each(&alones, Slot::records_per_s));
     let told = json!({
         "produce_alone": slots(&alones),
         "produce_in_flow": slots(&flows),
@@ -287,9 +259,8 @@ pub(crate) async fn producer(
     cluster: &Measured,
     marks: Marks,
 ) -> Result<Rc<ProduceCaller>, RigError> {
-    let shape = (BATCH, RECORD_BYTES);
-    let caller = ProduceCaller::connect(cluster.servers(), PRODUCERS, TOPIC, shape).await;
-    Ok(Rc::new(call("connecting", caller)?.with_marks(marks)))
+    let caller = cluster.producer(TOPIC, PRODUCERS, (BATCH, RECORD_BYTES));
+    Ok(Rc::new(caller.await?.with_marks(marks)))
 }
 
 pub(crate) async fn produce(
@@ -314,14 +285,12 @@ pub(crate) async fn flow(
     let slot = produce(&caller, calls, cluster, stop).await?;
     consumers.last.set(Instant::now());
     while consumers.acked.get() < slot.records {
-        if stop.wanted() {
-            return Err(RigError::Stopped);
-        }
+        stop.check()?;
         if let Some(error) = consumers.failure.take() {
             return call("consuming", Err(error));
         }
         if consumers.last.get().elapsed() > STALLED_AFTER {
-            return Err(RigError::Usage(format!(
+            return Err(RigError::Failed(format!(
                 "{} of {} records were acked, and no more came for {} s",
                 consumers.acked.get(),
                 slot.records,

@@ -7,7 +7,6 @@
 mod bare;
 mod bars;
 mod jobs;
-mod moving;
 mod outcome;
 mod partition;
 mod point;
@@ -15,22 +14,17 @@ mod point;
 pub use outcome::Outcome;
 pub use point::Point;
 
-use crate::lines::{Lines, LinesError};
+use crate::error::{RigError, cannot};
+use crate::lines::Lines;
 use crate::link::{Link, LinkArgs, default_with_rtt};
-use crate::load::LoadError;
-use crate::node::{Cluster, NodeError};
 use crate::report::machine::Machine;
-use crate::rig::memory::{MemoryDisk, MemoryDiskError};
-use crate::rig::place::program;
-use crate::servers::Servers;
+use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::memory::MemoryDisk;
+use crate::rig::moves::{Mover, Route};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
-pub(crate) use moving::Mover;
-use moving::Route;
-use narad_wire::error::WireError;
 pub(crate) use partition::Partition;
 use std::path::PathBuf;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// After a move, until the next one.
@@ -162,78 +156,8 @@ impl FreezeArgs {
     }
 }
 
-/// Why there are no figures.
-#[derive(Debug, thiserror::Error)]
-pub enum FreezeError {
-    /// The nodes.
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    /// The disk in memory.
-    #[error(transparent)]
-    MemoryDisk(#[from] MemoryDiskError),
-    /// The text.
-    #[error(transparent)]
-    Lines(#[from] LinesError),
-    /// The load.
-    #[error(transparent)]
-    Load(#[from] LoadError),
-    /// The partitions with and without jobs.
-    #[error(transparent)]
-    Jobs(#[from] crate::rig::RigError),
-    /// The same steps without the product.
-    #[error("cannot replay the bare steps: {0}; name another directory with --dir")]
-    Bare(std::io::Error),
-    /// A call to the cluster.
-    #[error("{what}: {error}")]
-    Call {
-        /// What was tried.
-        what: &'static str,
-        /// The error.
-        error: WireError,
-    },
-    /// A move did not end.
-    #[error(
-        "move {move_id} is still in phase '{phase}' after {after_s} s ({last_error}); --keep leaves the nodes' logs"
-    )]
-    Stuck {
-        /// Which.
-        move_id: u64,
-        /// Where it stands.
-        phase: String,
-        /// Its last error.
-        last_error: String,
-        /// How long it was waited for.
-        after_s: u64,
-    },
-    /// Acknowledged records do not arrive in the partition.
-    #[error(
-        "{acked} records were acknowledged and only {found} are in the partition; --keep leaves the nodes' logs"
-    )]
-    Missing {
-        /// Acknowledged.
-        acked: u64,
-        /// In the partition.
-        found: u64,
-    },
-    /// One node only.
-    #[error("the cluster has {0} node(s); a move needs two that live")]
-    TooFew(usize),
-    /// No two nodes that both do not lead.
-    #[error("--rtt needs --nodes 3 or more, for moves whose target does not lead")]
-    TooFewForLink,
-    /// The target was to be the leader.
-    #[error("the leader has changed or is gone; --keep leaves the nodes' logs")]
-    NoLeader,
-    /// Ctrl-c.
-    #[error("interrupted")]
-    Interrupted,
-    /// No text was named and none was found.
-    #[error("cargo has left no sources to read; name a text file with --input")]
-    NoText,
-}
-
-pub(crate) fn call<T>(what: &'static str, result: Result<T, WireError>) -> Result<T, FreezeError> {
-    result.map_err(|error| FreezeError::Call { what, error })
+fn cannot_replay(error: std::io::Error) -> RigError {
+    cannot("replay the bare steps", "name another directory with --dir")(error)
 }
 
 /// Where cargo keeps the sources of dependencies.
@@ -245,67 +169,47 @@ fn cargo_sources() -> Option<PathBuf> {
 }
 
 /// The text of the records.
-pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, FreezeError> {
+pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, RigError> {
     let input = named.cloned().or_else(cargo_sources);
-    Ok(Lines::load(&input.ok_or(FreezeError::NoText)?)?)
+    let why = "cargo has left no sources to read; name a text file with --input";
+    Lines::load(&input.ok_or_else(|| RigError::Failed(why.into()))?)
 }
 
 /// Runs everything.
 ///
 /// # Errors
-/// [`FreezeError`].
-pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError> {
+/// [`RigError`].
+pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let lines = text_lines(args.input.as_ref())?;
     let count = usize::from(args.nodes);
     if args.link.rtt.is_some() && count < 3 {
-        return Err(FreezeError::TooFewForLink);
+        let why = "--rtt needs --nodes 3 or more, for moves whose target does not lead";
+        return Err(RigError::Failed(why.into()));
     }
     let link = args.link.open(count)?;
     let link = link.as_ref();
     let mut disk = args.dir.clone();
     let _mounted = MemoryDisk::replace(&mut disk, args.in_memory, args.room_bytes())?;
     let machine = Machine::of(&disk);
-    let own = if args.server.is_empty() {
-        let narad = program(args.narad.as_ref());
-        let mut cluster = Cluster::start_on(
-            link.map(|link| link.network.clone()),
-            &narad,
-            &disk,
-            count,
-            &[],
-        )?;
-        cluster.keep = args.keep;
-        Some(cluster)
-    } else {
-        None
+    let cluster = ClusterArgs {
+        narad: args.narad.clone(),
+        dir: disk,
+        server: args.server.clone(),
+        keep: args.keep,
     };
-    let addresses = own
-        .as_ref()
-        .map_or_else(|| args.server.clone(), Cluster::servers);
-    let servers = Rc::new(Servers::new(&addresses));
-    let mover = Mover::new(servers, lines, stop.clone()).await?;
+    let cluster = Measured::start_on(link, &cluster, count, &[]).await?;
+    let mover = Mover::new(cluster.servers(), stop).await?;
     // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes elsewhere.
-    let mut bare = match &own {
-        Some(cluster) if link.is_none() => {
-            Some(bare::Bare::new(cluster.dir()).map_err(FreezeError::Bare)?)
-        }
-        _ => None,
-    };
-    let before = call("looking at the throttle", mover.limit(None).await)?;
-    let paused = call("looking at the controller", mover.paused(None).await)?;
-    call("pausing the controller", mover.paused(Some(true)).await)?;
-    let measured = async {
-        call("lifting the throttle", mover.throttle(0).await)?;
+    let bare = cluster
+        .dir()
+        .filter(|_| link.is_none())
+        .map(bare::Bare::new);
+    let mut bare = bare.transpose().map_err(cannot_replay)?;
+    let measured = mover.borrow(async {
         let jobs = jobs::measure(args, &mover, stop).await?;
-        Ok::<_, FreezeError>((all(args, link, &mover, &mut bare).await?, jobs))
-    }
-    .await;
-    call(
-        "setting the controller back",
-        mover.paused(Some(paused)).await,
-    )?;
-    call("setting the throttle back", mover.limit(Some(before)).await)?;
-    let (mut points, jobs) = measured?;
+        Ok((all(args, link, (&mover, &lines), &mut bare).await?, jobs))
+    });
+    let (mut points, jobs) = measured.await?;
     points.sort_by(|a, b| {
         (a.throttled, a.sibling, a.size)
             .cmp(&(b.throttled, b.sibling, b.size))
@@ -315,10 +219,14 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
 }
 
 /// The partitions that are moved at a given B.
-fn at_bandwidth<'a>(args: &FreezeArgs, mover: &'a Mover, route: Route) -> Vec<Partition<'a>> {
+fn at_bandwidth<'a>(
+    args: &FreezeArgs,
+    on: (&'a Mover, &'a Lines),
+    route: Route,
+) -> Vec<Partition<'a>> {
     let new = |name: &str, at: usize, ratio: f64| {
         let topic = format!("freeze-{name}-{at}");
-        Partition::new(mover, topic, args.size, ratio, args.b()).by(route)
+        Partition::new(on, topic, args.size, ratio, args.b()).by(route)
     };
     let ratios = args.ratios.iter().enumerate();
     let mut all: Vec<_> = ratios.map(|(at, ratio)| new("ratio", at, *ratio)).collect();
@@ -333,15 +241,15 @@ fn at_bandwidth<'a>(args: &FreezeArgs, mover: &'a Mover, route: Route) -> Vec<Pa
 async fn all(
     args: &FreezeArgs,
     link: Option<&Link>,
-    mover: &Mover,
+    on @ (mover, _): (&Mover, &Lines),
     bare: &mut Option<bare::Bare>,
-) -> Result<Vec<Point>, FreezeError> {
+) -> Result<Vec<Point>, RigError> {
     let mut points = Vec::new();
     let mut sizes: Vec<Partition<'_>> = args
         .sizes
         .iter()
         .enumerate()
-        .map(|(at, size)| Partition::new(mover, format!("freeze-size-{at}"), *size, 0.0, 0))
+        .map(|(at, size)| Partition::new(on, format!("freeze-size-{at}"), *size, 0.0, 0))
         .collect();
     for round in 0..args.moves {
         eprintln!("freeze: sizes, round {} of {}", round + 1, args.moves);
@@ -350,7 +258,7 @@ async fn all(
             // Its old copy is being given back to the disk, which is no part of either side.
             glommio::timer::sleep(REST).await;
             if let Some(bare) = bare {
-                partition.bare(typical(bare).await.map_err(FreezeError::Bare)?);
+                partition.bare(typical(bare).await.map_err(cannot_replay)?);
             }
         }
     }
@@ -358,10 +266,10 @@ async fn all(
         points.push(partition.end().await?);
     }
     if !args.is_limited_by_link() {
-        call("setting the throttle", mover.throttle(args.bandwidth).await)?;
+        mover.throttle(Some((args.bandwidth, false))).await?;
     }
     let route = link.map_or(Route::Next, |_| Route::Follower);
-    let mut ratios = at_bandwidth(args, mover, route);
+    let mut ratios = at_bandwidth(args, on, route);
     for round in 0..args.moves {
         eprintln!("freeze: W/B, round {} of {}", round + 1, args.moves);
         for partition in &mut ratios {

@@ -3,12 +3,13 @@
 //! Invariants: each figure of memory is of a new process; a restart or a move counts until a fresh
 //! record is delivered, and fails the run if a waiting one comes instead.
 
-use crate::limits::PAIRS_MIN;
+use crate::error::{RigError, call};
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::moves::Mover;
 use crate::rig::stock::{self, PUT_OFF, SMALL_BYTES, Stock};
-use crate::rig::{RigError, call, moves};
+use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use narad_wire::client::TopicSettingsView;
 use narad_wire::client::calls::Settle;
@@ -57,9 +58,9 @@ pub async fn run(args: &JobsArgs, stop: &Stop) -> Result<BarReport, RigError> {
         let bar = |name, bytes| Bar::single(name, "bytes", bytes, Bound::AtMost(64.0));
         let all = Waiting::new(args, args.waiting, &[PUT_OFF], stop).await?;
         bars.push(bar("memory of a waiting record", all.record_bytes));
-        figures["all"] = all.times().await?;
+        figures["all"] = all.times(stop).await?;
         let tenth = Waiting::new(args, args.waiting.div_ceil(10), &[PUT_OFF], stop).await?;
-        figures["tenth"] = tenth.times().await?;
+        figures["tenth"] = tenth.times(stop).await?;
         let sparse = Waiting::new(args, args.waiting, &[PUT_OFF, Settle::Ack], stop).await?;
         bars.push(bar(
             "the same, every other record acked",
@@ -114,7 +115,7 @@ impl Waiting {
     }
 
     /// Restarts the node, and then moves the partition between it and a second one.
-    async fn times(mut self) -> Result<Value, RigError> {
+    async fn times(mut self, stop: &Stop) -> Result<Value, RigError> {
         let (mut restarts_ms, mut moves_ms) = (Vec::new(), Vec::new());
         self.stock.fill(2 * REPEATS as u64, SMALL_BYTES).await?;
         for _ in 0..REPEATS {
@@ -138,9 +139,10 @@ impl Waiting {
             self.cluster.client().pause_rebalance(Some(true)).await,
         )?;
         self.cluster.grow()?;
+        let mover = Mover::new(self.cluster.servers(), stop).await?;
         for _ in 0..REPEATS {
-            moves::reclaimed(&self.cluster).await?;
-            let moved = moves::all(&self.cluster, TOPIC).await?;
+            mover.reclaimed().await;
+            let moved = mover.all(TOPIC).await?;
             let began = Instant::now();
             self.take_fresh().await?;
             moves_ms.push(moved.moves[0].elapsed_ms as f64 + ms_since(began));
@@ -156,7 +158,7 @@ impl Waiting {
         let lease = self.stock.take(1).await?[0].lease;
         if lease.offset.0 < self.records {
             let offset = lease.offset;
-            return Err(RigError::Usage(format!(
+            return Err(RigError::Failed(format!(
                 "the waiting record {offset} came before its time"
             )));
         }
@@ -183,25 +185,17 @@ pub(crate) fn ms_since(began: Instant) -> f64 {
 
 async fn dead_letters(args: &JobsArgs, stop: &Stop) -> Result<(Bar, Value), RigError> {
     let cluster = Measured::start(&args.cluster, 1).await?;
-    let (mut ratios, mut owner_ms, mut client_ms) = (Vec::new(), Vec::new(), Vec::new());
-    for turn in 0..=PAIRS_MIN {
-        eprintln!("measuring: dead letters, pair {turn} of {PAIRS_MIN}");
-        let mut took_ms = [0.0; 2];
-        for side in [turn % 2, 1 - turn % 2] {
-            took_ms[side] = move_letters(&cluster, args.dead_letters, side == 0, stop).await?;
-        }
-        if turn > 0 {
-            ratios.push(took_ms[0] / took_ms[1]);
-            owner_ms.push(took_ms[0]);
-            client_ms.push(took_ms[1]);
-        }
-    }
+    let took_ms = Turns::USUAL.of_two("dead letters", async |side| {
+        move_letters(&cluster, args.dead_letters, side == 0, stop).await
+    });
+    let [owner_ms, client_ms] = took_ms.await?;
     let name = "dead letters: time of the owner / of a client";
     let told = json!({
         "records": args.dead_letters,
         "owner_ms": Pairs::of(&owner_ms),
         "client_ms": Pairs::of(&client_ms),
     });
+    let ratios = ratios(&owner_ms, &client_ms);
     Ok((Bar::paired(name, &ratios, Bound::AtMost(1.5)), told))
 }
 

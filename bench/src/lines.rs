@@ -4,9 +4,10 @@
 //! Invariants: lines are handed out as the bytes that stand in the file; memory is
 //! bounded by [`TEXT_MAX_BYTES`].
 
+use crate::error::{RigError, cannot};
 use crate::limits::{LINE_MAX_BYTES, TEXT_MAX_BYTES};
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 
 /// Lines in memory, handed out in order, for ever.
@@ -16,45 +17,25 @@ pub struct Lines {
     at: usize,
 }
 
-/// Why there are no lines.
-#[derive(Debug, thiserror::Error)]
-pub enum LinesError {
-    /// A file or directory could not be read.
-    #[error("cannot read {path}: {error}; name a readable text file or directory with --input")]
-    Read {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        error: std::io::Error,
-    },
-    /// Nothing in it.
-    #[error("{path} has no text; name a file with lines with --input")]
-    Empty {
-        /// Which.
-        path: PathBuf,
-    },
-}
-
 impl Lines {
     /// Loads a file, or the Rust and text files below a directory, up to [`TEXT_MAX_BYTES`].
     ///
     /// # Errors
-    /// [`LinesError`].
-    pub fn load(path: &Path) -> Result<Self, LinesError> {
+    /// [`RigError`].
+    pub fn load(path: &Path) -> Result<Self, RigError> {
         let mut text = Vec::new();
-        let read = |path: &Path, error| LinesError::Read {
-            path: path.to_owned(),
-            error,
+        let read = match path.is_dir() {
+            true => load_below(path, &mut text),
+            false => append(path, &mut text),
         };
-        if path.is_dir() {
-            load_below(path, &mut text).map_err(|error| read(path, error))?;
-        } else {
-            append(path, &mut text).map_err(|error| read(path, error))?;
-        }
+        let (path, advice) = (
+            path.display(),
+            "name a readable text file or directory with --input",
+        );
+        read.map_err(cannot(format!("read {path}"), advice))?;
         if text.iter().all(|byte| *byte == b'\n') {
-            return Err(LinesError::Empty {
-                path: path.to_owned(),
-            });
+            let why = format!("{path} has no text; name a file with lines with --input");
+            return Err(RigError::Failed(why));
         }
         Ok(Self {
             text: text.into(),
@@ -116,7 +97,7 @@ fn load_below(root: &Path, text: &mut Vec<u8>) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    fn scratch(name: &str) -> PathBuf {
+    fn scratch(name: &str) -> std::path::PathBuf {
         let path = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../target")
             .join(format!("lines-{}-{name}", std::process::id()));
@@ -152,10 +133,10 @@ mod tests {
     #[test]
     fn nothing_to_read_is_an_error() {
         let dir = scratch("empty");
-        assert!(matches!(Lines::load(&dir), Err(LinesError::Empty { .. })));
+        assert!(matches!(Lines::load(&dir), Err(RigError::Failed(_))));
         assert!(matches!(
             Lines::load(&dir.join("no")),
-            Err(LinesError::Read { .. })
+            Err(RigError::Cannot { .. })
         ));
         std::fs::remove_dir_all(dir).expect("removed");
     }

@@ -3,7 +3,7 @@
 //! Invariants: only traffic between nodes crosses it; trips count the round trip that was asked for, so a slow machine
 //! never flatters them.
 
-use crate::node::NodeError;
+use crate::error::{RigError, cannot};
 use crate::report::bars::{Bar, BarReport, Bound};
 use crate::units::{parse_bytes, parse_link_rate};
 use clap::builder::ArgPredicate::IsPresent;
@@ -52,6 +52,12 @@ pub(crate) fn default_with_rtt(value: Option<&'static str>) -> impl Fn(clap::Arg
     move |arg| arg.default_value_if("rtt", IsPresent, value)
 }
 
+/// The error of a link that does not work.
+pub(crate) fn cannot_link(error: std::io::Error) -> RigError {
+    let advice = "--rtt needs root, /dev/net/tun, ip and nsenter, so run it with sudo and outside a container";
+    cannot("put a link between the nodes", advice)(error)
+}
+
 /// A link that is up. The thread that opened it reaches only its nodes until it is dropped.
 #[derive(Debug)]
 pub struct Link {
@@ -65,9 +71,9 @@ pub struct Link {
 
 impl LinkArgs {
     /// Connects so many machines and measures their link, if one was asked for.
-    pub(crate) fn open(&self, machines: usize) -> Result<Option<Link>, NodeError> {
+    pub(crate) fn open(&self, machines: usize) -> Result<Option<Link>, RigError> {
         let link = self.rtt.map(|rtt| self.connect(rtt, machines));
-        link.transpose().map_err(NodeError::Link)
+        link.transpose().map_err(cannot_link)
     }
 
     fn connect(&self, rtt: Duration, machines: usize) -> std::io::Result<Link> {

@@ -5,12 +5,14 @@
 
 mod repeats;
 
+use crate::error::RigError;
 use crate::ledger::{Delivery, Ledger, wall_ms};
 use crate::limits::{
     BATCH_BYTES, BATCH_EVERY, BATCH_RECORDS, CONSUME_BYTES, CONSUME_RECORDS, CONSUME_WAIT,
     PRODUCE_IN_FLIGHT, RETRIES, RETRY_PAUSE,
 };
 use crate::lines::Lines;
+use crate::report::histogram;
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
 use narad_wire::client::{FullRecord, Lease};
@@ -18,25 +20,6 @@ use narad_wire::error::{ErrorCode, WireError};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-
-/// Why a run cannot go on.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// A call failed for good.
-    #[error("{what}: {error}")]
-    Call {
-        /// What was tried.
-        what: &'static str,
-        /// The last error.
-        error: WireError,
-    },
-    /// A batch was refused again and again.
-    #[error("producing failed {RETRIES} times in a row, last with: {error}")]
-    Refused {
-        /// The last error.
-        error: WireError,
-    },
-}
 
 /// How a load is shaped.
 #[derive(Clone, Copy, Debug)]
@@ -73,10 +56,9 @@ pub struct Timings {
 
 impl Default for Timings {
     fn default() -> Self {
-        let empty = || Histogram::new(3).expect("three digits are allowed");
         Self {
-            produce_us: empty(),
-            delivery_us: empty(),
+            produce_us: histogram(),
+            delivery_us: histogram(),
         }
     }
 }
@@ -124,7 +106,7 @@ pub struct Load {
     /// Consumers end.
     pub done: Cell<bool>,
     /// Why the run cannot go on, once that is so.
-    pub failure: RefCell<Option<LoadError>>,
+    pub failure: RefCell<Option<RigError>>,
     /// The lanes that have no produce call under way. A lane goes on only when all of its batch is acknowledged.
     free_lanes: RefCell<Vec<usize>>,
     repeats: RefCell<repeats::Repeats>,
@@ -153,7 +135,7 @@ impl Load {
             partition: Cell::new(partition),
             ledger: RefCell::new(Ledger::new(run)),
             acked_bytes: Cell::new(0),
-            produce_us: RefCell::new(Histogram::new(3).expect("three digits are allowed")),
+            produce_us: RefCell::new(histogram()),
             measure: Cell::new(true),
             seen: RefCell::default(),
             moving: Cell::new(false),
@@ -216,7 +198,7 @@ impl Load {
         }
     }
 
-    fn fail(&self, error: LoadError) {
+    fn fail(&self, error: RigError) {
         self.failure.borrow_mut().get_or_insert(error);
         self.stop.set(true);
     }
@@ -365,7 +347,8 @@ async fn send(
                 let mut ledger = load.ledger.borrow_mut();
                 numbers.iter().for_each(|number| ledger.refused(*number));
             }
-            load.fail(LoadError::Refused { error });
+            let why = format!("producing failed {RETRIES} times in a row, last with: {error}");
+            load.fail(RigError::Failed(why));
             return;
         }
         glommio::timer::sleep(RETRY_PAUSE).await;

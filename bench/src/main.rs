@@ -8,6 +8,7 @@ use narad_bench::check::{self, CheckArgs};
 use narad_bench::copy::{self, CopyArgs};
 use narad_bench::costs::{self, CostsArgs};
 use narad_bench::drain::{self, DrainArgs};
+use narad_bench::error::RigError;
 use narad_bench::extras::{self, ExtrasArgs};
 use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
@@ -24,6 +25,7 @@ use narad_bench::stop::Stop;
 use narad_bench::storage::{self, StorageArgs};
 use narad_bench::throttle::{self, ThrottleArgs};
 use serde_json::Value;
+use std::error::Error;
 use std::path::Path;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -124,113 +126,78 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    executor.run(async move {
-        match cli.command {
-            Command::Check { server, http, args } => {
-                let servers = match Servers::from_env(&server, http).await {
-                    Ok(servers) => Rc::new(servers),
-                    Err(error) => return failed(&*error),
-                };
-                match check::run(&args, servers, &stop).await {
-                    Ok(outcome) => {
-                        print(cli.json, &outcome.json(), || outcome.text());
-                        ExitCode::from(u8::from(!outcome.is_good()))
-                    }
-                    Err(error) => failed(&error),
-                }
-            }
-            Command::Freeze(args) => match freeze::run(&args, &stop).await {
-                Ok(outcome) => keep(cli.json, args.check, args.out.as_deref(), &outcome),
-                Err(error) => failed(&error),
-            },
-            Command::Copy(args) => match copy::run(&args, &stop).await {
-                Ok(outcome) => keep(cli.json, args.check, args.out.as_deref(), &*outcome),
-                Err(error) => failed(&error),
-            },
-            Command::Produce(args) => judge(
-                cli.json,
-                args.check,
-                produce::run(&args, &stop)
-                    .await
-                    .map(|outcome| (outcome.text(), outcome.report)),
-            ),
-            Command::Flow(args) => judge(
-                cli.json,
-                args.check,
-                flow::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
-            ),
-            Command::Throttle(args) => judge(
-                cli.json,
-                args.check,
-                throttle::run(&args, &stop).await.map(|r| (r.text(), r)),
-            ),
-            Command::Drain(args) => judge(
-                cli.json,
-                args.check,
-                drain::run(&args, &stop).await.map(|r| (drain::text(&r), r)),
-            ),
-            Command::Jobs(args) => judge(
-                cli.json,
-                args.check,
-                jobs::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
-            ),
-            Command::Extras(args) => judge(
-                cli.json,
-                args.check,
-                extras::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
-            ),
-            Command::Once(args) => judge(
-                cli.json,
-                args.check,
-                once::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
-            ),
-            Command::Neighbours(args) => judge(
-                cli.json,
-                args.check,
-                neighbours::run(&args, &stop)
-                    .await
-                    .map(|r| (flow::text(&r), r)),
-            ),
-            Command::Costs(args) => judge(cli.json, args.check, costs::run(&args, &stop).await),
-            Command::Peers(args) => judge(cli.json, args.check, peers::run(&args, &stop).await),
-            Command::Echo { bare } => match echo::serve(EchoKind::of(bare)).await {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(error) => failed(&error),
-            },
-            Command::Storage(args) => judge(
-                cli.json,
-                args.check,
-                storage::run(&args, &stop).await.map(|r| (r.text(), r)),
-            ),
+    match executor.run(run(cli, &stop)) {
+        Ok(is_good) => ExitCode::from(u8::from(!is_good)),
+        Err(error) => {
+            eprintln!("narad-bench: {error}");
+            ExitCode::FAILURE
         }
+    }
+}
+
+/// Runs a command and prints its result. Returns whether the run is good.
+async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
+    let judge = |check: bool, (text, report): (String, BarReport)| {
+        print(cli.json, &report.json(), || text);
+        !check || report.is_good()
+    };
+    let with = |text: fn(&BarReport) -> String, report| (text(&report), report);
+    Ok(match &cli.command {
+        Command::Check { server, http, args } => {
+            let servers = Rc::new(Servers::from_env(server, *http).await?);
+            let outcome = check::run(args, servers, stop).await?;
+            print(cli.json, &outcome.json(), || outcome.text());
+            outcome.is_good()
+        }
+        Command::Freeze(args) => {
+            let outcome = freeze::run(args, stop).await?;
+            keep(cli.json, args.check, args.out.as_deref(), &outcome)?
+        }
+        Command::Copy(args) => {
+            let outcome = copy::run(args, stop).await?;
+            keep(cli.json, args.check, args.out.as_deref(), &*outcome)?
+        }
+        Command::Produce(args) => {
+            let outcome = produce::run(args, stop).await?;
+            judge(args.check, (outcome.text(), outcome.report))
+        }
+        Command::Storage(args) => judge(
+            args.check,
+            with(BarReport::text, storage::run(args, stop).await?),
+        ),
+        Command::Throttle(args) => judge(
+            args.check,
+            with(BarReport::text, throttle::run(args, stop).await?),
+        ),
+        Command::Drain(args) => judge(args.check, with(drain::text, drain::run(args, stop).await?)),
+        Command::Flow(args) => judge(args.check, with(flow::text, flow::run(args, stop).await?)),
+        Command::Jobs(args) => judge(args.check, with(flow::text, jobs::run(args, stop).await?)),
+        Command::Extras(args) => {
+            judge(args.check, with(flow::text, extras::run(args, stop).await?))
+        }
+        Command::Once(args) => judge(args.check, with(flow::text, once::run(args, stop).await?)),
+        Command::Neighbours(args) => judge(
+            args.check,
+            with(flow::text, neighbours::run(args, stop).await?),
+        ),
+        Command::Costs(args) => judge(args.check, costs::run(args, stop).await?),
+        Command::Peers(args) => judge(args.check, peers::run(args, stop).await?),
+        Command::Echo { bare } => echo::serve(EchoKind::of(*bare)).await.map(|()| true)?,
     })
 }
 
-/// Prints a report, or its text.
-fn judge(
+/// Prints an outcome, and saves it where it is wanted.
+fn keep(
     as_json: bool,
     check: bool,
-    result: Result<(String, BarReport), impl std::error::Error>,
-) -> ExitCode {
-    match result {
-        Ok((text, report)) => {
-            print(as_json, &report.json(), || text);
-            ExitCode::from(u8::from(check && !report.is_good()))
-        }
-        Err(error) => failed(&error),
-    }
-}
-
-/// Prints an outcome, and saves it where it is wanted.
-fn keep(as_json: bool, check: bool, out: Option<&Path>, outcome: &dyn Outcome) -> ExitCode {
+    out: Option<&Path>,
+    outcome: &dyn Outcome,
+) -> Result<bool, RigError> {
     print(as_json, &outcome.report().json(), || outcome.text());
-    if let Some(dir) = out
-        && let Err(error) = outcome.save(dir)
-    {
-        return failed(&error);
+    if let Some(dir) = out {
+        outcome.save(dir)?;
     }
-    let short = check && !outcome.report().is_good();
-    ExitCode::from(u8::from(outcome.lost() > 0 || short))
+    Ok(outcome.lost() == 0 && (!check || outcome.report().is_good()))
 }
 
 fn print(as_json: bool, value: &Value, text: impl FnOnce() -> String) {
@@ -239,9 +206,4 @@ fn print(as_json: bool, value: &Value, text: impl FnOnce() -> String) {
     } else {
         println!("{}", text());
     }
-}
-
-fn failed(error: &dyn std::error::Error) -> ExitCode {
-    eprintln!("narad-bench: {error}");
-    ExitCode::FAILURE
 }

@@ -3,16 +3,15 @@
 //! Invariants: the two users run on separate threads, so the quiet one's times hold no wait of this program's own. A
 //! call that fails ends the run, but the loud user may be answered `busy`.
 
-use crate::limits::PAIRS_MIN;
+use crate::cpu::Cpu;
+use crate::error::{RigError, call};
 use crate::node::{Cluster, certificates};
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::ClusterArgs;
 use crate::rig::callers::{Caller, value};
-use crate::rig::cpu::Cpu;
 use crate::rig::drive::{self, Slot, Until};
-use crate::rig::turns::{compare, in_turns};
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use narad_core::access::Principal;
 use narad_wire::client::{Client, ClientOptions, Credentials, Record, TopicSettingsView};
@@ -148,7 +147,7 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
     let start = |program: &Path| Cluster::start_with(program, place.dir(), 1, &flags);
     let mut bars = Vec::new();
     if let Some(baseline) = &args.baseline {
-        let rates = in_turns("the loud user alone", async |side| {
+        let rates = Turns::USUAL.of_two("the loud user alone", async |side| {
             loud_alone(&start([&narad, baseline][side])?, &certs, args, stop).await
         });
         compare(
@@ -162,13 +161,13 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
     cluster.keep = args.cluster.keep;
     let turns = side_by_side(&cluster, certs.clone(), args, stop).await?;
     let over_bound = |[alone, beside, ..]: &[f64; 4]| beside / P99_MAX.0.max(P99_MAX.1 * alone);
-    let shares: Vec<_> = turns[1..].iter().map(over_bound).collect();
+    let shares = each(&turns, over_bound);
     bars.push(Bar::paired(
         "the quiet user's p99 / 50 ms, or 10 times alone",
         &shares,
         Bound::AtMost(1.0),
     ));
-    let of = |at: usize| Pairs::of(&turns[1..].iter().map(|turn| turn[at]).collect::<Vec<_>>());
+    let of = |at: usize| Pairs::of(&each(&turns, |turn| turn[at]));
     let figures = json!({"p99_alone_us": of(0), "p99_beside_us": of(1), "beside_over_alone": of(2), "loud_bytes_per_s": of(3)});
     Ok(BarReport {
         command: "neighbours",
@@ -226,9 +225,8 @@ async fn side_by_side(
         let slot = drive::open(&quiet, 1, QUIET_RATE, time, (&Cpu::default(), stop)).await?;
         Ok::<_, RigError>(slot.us(0.99) as f64)
     };
-    let mut turns = Vec::new();
-    for turn in 0..=PAIRS_MIN {
-        eprintln!("measuring: neighbours, pair {turn} of {PAIRS_MIN}");
+    // One side only, because the loud user always begins after the quiet one was measured alone.
+    let turns = Turns::USUAL.of_many("neighbours", 1, async |_| {
         create("loud").await?;
         let alone = p99_us().await?;
         let own = (server.clone(), certs.clone(), stop.clone());
@@ -236,13 +234,13 @@ async fn side_by_side(
         let beside = p99_us().await;
         let loud = loud.join().expect("the loud user does not panic")?;
         let beside = beside?;
-        turns.push([alone, beside, beside / alone, loud.bytes_per_s()]);
         call(
             "deleting a topic",
             quiet.clients[0].delete_topic("loud").await,
         )?;
         // Its space is freed in steps.
         glommio::timer::sleep(time).await;
-    }
-    Ok(turns)
+        Ok([alone, beside, beside / alone, loud.bytes_per_s()])
+    });
+    Ok(turns.await?.remove(0))
 }

@@ -1,40 +1,16 @@
 //! A benchmark's own cluster, with errors that name the benchmark's options.
 
+use crate::error::{RigError, cannot, cannot_use};
 use narad_launch::network::Network;
 use nix::sys::signal::Signal;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-/// What goes wrong with the nodes.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    /// The program cannot be started.
-    #[error(
-        "cannot start {program}: {error}; build it (cargo build --release -p narad) or name it with --narad"
-    )]
-    Start {
-        /// Which.
-        program: PathBuf,
-        /// Why.
-        error: std::io::Error,
-    },
-    /// A directory or file cannot be made.
-    #[error("cannot use {path}: {error}; name another directory with --dir")]
-    Directory {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        error: std::io::Error,
-    },
-    /// There is no link between the nodes.
-    #[error(
-        "cannot put a link between the nodes: {0}; --rtt needs root, /dev/net/tun, ip and nsenter, so run it with sudo and outside a container"
-    )]
-    Link(std::io::Error),
-    /// A node has no ports, has ended or does not answer.
-    #[error(transparent)]
-    Node(#[from] std::io::Error),
+/// The error of a narad program that does not run.
+pub(crate) fn cannot_start(program: &Path) -> impl FnOnce(std::io::Error) -> RigError + use<> {
+    let advice = "build it (cargo build --release -p narad) or name it with --narad";
+    cannot(format!("start {}", program.display()), advice)
 }
 
 /// Makes an authority in `dir`, and runs `narad cert` with each of these arguments.
@@ -57,7 +33,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts `count` founding members with their data below `dir` and waits until they are ready.
-    pub fn start(program: &Path, dir: &Path, count: usize) -> Result<Self, NodeError> {
+    pub fn start(program: &Path, dir: &Path, count: usize) -> Result<Self, RigError> {
         Self::start_with(program, dir, count, &[])
     }
 
@@ -67,7 +43,7 @@ impl Cluster {
         dir: &Path,
         count: usize,
         more: &[&str],
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, RigError> {
         Self::start_on(None, program, dir, count, more)
     }
 
@@ -78,12 +54,14 @@ impl Cluster {
         dir: &Path,
         count: usize,
         more: &[&str],
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, RigError> {
         let path = dir.join(format!("narad-bench-{}", std::process::id()));
         let mut launched = narad_launch::Cluster::try_new(&program.to_string_lossy(), path.clone())
-            .map_err(|error| NodeError::Directory { path, error })?;
+            .map_err(cannot_use(&path))?;
         launched.network = network;
-        launched.try_add_founders("b", count, more)?;
+        launched
+            .try_add_founders("b", count, more)
+            .map_err(RigError::Node)?;
         let mut cluster = Self {
             launched,
             keep: false,
@@ -92,33 +70,31 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn start_from(&mut self, first: usize) -> Result<(), NodeError> {
+    fn start_from(&mut self, first: usize) -> Result<(), RigError> {
         let nodes = &mut self.launched.nodes[first..];
         for node in &mut *nodes {
             node.has_own_group = true;
-            let program = node.program.clone().into();
             node.try_start()
-                .map_err(|error| NodeError::Start { program, error })?;
+                .map_err(cannot_start(node.program.as_ref()))?;
         }
-        Ok(nodes
-            .iter_mut()
-            .try_for_each(|node| node.try_wait_ready())?)
+        let ready = nodes.iter_mut().try_for_each(|node| node.try_wait_ready());
+        ready.map_err(RigError::Node)
     }
 
     /// Starts one more node, which joins.
-    pub fn join(&mut self) -> Result<(), NodeError> {
+    pub fn join(&mut self) -> Result<(), RigError> {
         let servers = self.servers();
         let id = format!("b{}", servers.len() + 1);
-        let at = self.launched.try_add(&id, &["--join", &servers[0]])?;
-        self.start_from(at)
+        let at = self.launched.try_add(&id, &["--join", &servers[0]]);
+        self.start_from(at.map_err(RigError::Node)?)
     }
 
     /// Stops the first node in order and starts it again, without waiting until it is ready.
-    pub(crate) fn restart_first(&mut self) -> Result<(), NodeError> {
+    pub(crate) fn restart_first(&mut self) -> Result<(), RigError> {
         let node = &mut self.launched.nodes[0];
         node.signal(Signal::SIGTERM);
-        node.try_wait_end()?;
-        Ok(node.try_start()?)
+        node.try_wait_end().map_err(RigError::Node)?;
+        node.try_start().map_err(RigError::Node)
     }
 
     /// Addresses for clients.

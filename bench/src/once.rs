@@ -5,13 +5,13 @@
 
 mod moving;
 
+use crate::error::{RigError, call};
 use crate::flow::{self, BATCH, PARTITIONS, RECORD_BYTES, TOPIC};
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::Marks;
-use crate::rig::turns::{compare, in_turns};
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, compare, ratios};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use narad_core::budget::MEMORY_PER_DEDUP_ID_BYTES;
@@ -87,7 +87,7 @@ async fn check_stored(cluster: &Measured, topic: &str, records: u64) -> Result<(
     if stored == records {
         return Ok(());
     }
-    Err(RigError::Usage(format!(
+    Err(RigError::Failed(format!(
         "{topic} holds {stored} records instead of {records}"
     )))
 }
@@ -95,26 +95,27 @@ async fn check_stored(cluster: &Measured, topic: &str, records: u64) -> Result<(
 async fn ids(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = args.start(1, args.calls() * BATCH as u64).await?;
     let rates = async |what, partitions| {
-        in_turns(what, async |side| {
-            cluster.fresh(TOPIC, partitions).await?;
-            let caller = flow::producer(&cluster, [Marks::Ids, Marks::None][side]).await?;
-            let slot = flow::produce(&caller, args.calls(), &cluster, stop).await?;
-            check_stored(&cluster, TOPIC, slot.records).await?;
-            Ok(slot.records_per_s())
-        })
-        .await
+        Turns::USUAL
+            .of_two(what, async |side| {
+                cluster.fresh(TOPIC, partitions).await?;
+                let caller = flow::producer(&cluster, [Marks::Ids, Marks::None][side]).await?;
+                let slot = flow::produce(&caller, args.calls(), &cluster, stop).await?;
+                check_stored(&cluster, TOPIC, slot.records).await?;
+                Ok(slot.records_per_s())
+            })
+            .await
     };
     let name = "produce: speed with dedup ids / plain";
     let [ids, plain] = compare(bars, name, rates("ids", 1).await?, Bound::AtLeast(0.7));
     // Ids spread a batch over all partitions, as keys do, while a plain batch goes to one.
     let [spread, whole] = rates("ids in several partitions", PARTITIONS).await?;
-    let shares: Vec<f64> = spread.iter().zip(&whole).map(|(a, b)| a / b).collect();
+    let shares = ratios(&spread, &whole);
     Ok(json!({"ids": ids, "plain": plain, "share_in_4_partitions": Pairs::of(&shares)}))
 }
 
 async fn ordered(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = args.start(1, 0).await?;
-    let rates = in_turns("ordered keys", async |side| {
+    let rates = Turns::USUAL.of_two("ordered keys", async |side| {
         let mut settings = Settings::default();
         settings.ordered = side == 0;
         cluster.fresh_with(TOPIC, PARTITIONS, &settings).await?;

@@ -4,16 +4,18 @@ pub(crate) mod jobs;
 mod line;
 mod server;
 
+use crate::cpu::Cpu;
+use crate::error::{RigError, call};
 use crate::freeze::{self, FreezeArgs};
 use crate::limits::{PAIRS_MIN, PARTITIONS, RECORD_BYTES, TOPIC};
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::report::{MoveFigures, Outcome, mib, render, spread_ms, table};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::callers::{Caller, ProduceCaller, SharedCaller};
-use crate::rig::cpu::Cpu;
+use crate::rig::callers::{Caller, SharedCaller};
+use crate::rig::disk;
 use crate::rig::drive::{self, Slot, Until};
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use line::PeerCaller;
 use serde_json::json;
@@ -145,63 +147,43 @@ async fn produce_and_moves(
     sides.push(peer(REDIS_EVERYSEC));
     let (servers, sides): (Vec<_>, Vec<_>) = sides.into_iter().unzip();
     let mut rows = table(&[&["records of 1 KiB, median (quartiles)"], &servers[..]].concat());
-    let mut turns = [[[f64::NAN; 5]; WORK.len()]; PAIRS_MIN];
-    for (turn, rates) in turns.iter_mut().enumerate() {
-        eprintln!("peers: turn {} of {PAIRS_MIN}", turn + 1);
-        for ((_, shape), rates) in WORK.into_iter().zip(rates) {
-            for side in (turn..turn + sides.len()).map(|at| at % sides.len()) {
-                rates[side] = measure(args, sides[side], port, shape, stop)
-                    .await?
-                    .records_per_s();
-            }
-        }
-    }
-    let mut produced = Vec::new();
-    for (work, (name, ..)) in WORK.into_iter().enumerate() {
-        let rates: Vec<_> = (0..sides.len())
-            .map(|side| Pairs::of(&turns.map(|turn| turn[work][side])))
-            .collect();
+    // One turn has all kinds of work, because bars compare one kind with another.
+    let all = WORK.len() * sides.len();
+    let rates = Turns::cold(PAIRS_MIN).of_many("produce", all, async |at| {
+        let (side, (_, shape)) = (sides[at % sides.len()], WORK[at / sides.len()]);
+        let slot = measure(args, side, port, shape, stop).await?;
+        Ok(slot.records_per_s())
+    });
+    let rates = rates.await?;
+    let (works, mut produced) = (Vec::from_iter(rates.chunks(sides.len())), Vec::new());
+    for ((name, _), rates) in WORK.into_iter().zip(&works) {
+        let rates: Vec<_> = rates.iter().map(|side| Pairs::of(side)).collect();
         let cells = rates.iter().flatten().map(|p| {
-            format!(
-                "{:.1} k/s ({:.1} to {:.1})",
-                p.median / 1e3,
-                p.q1 / 1e3,
-                p.q3 / 1e3
-            )
+            let [median, q1, q3] = [p.median, p.q1, p.q3].map(|rate| rate / 1e3);
+            format!("{median:.1} k/s ({q1:.1} to {q3:.1})")
         });
         rows.add_row(std::iter::once(name.to_owned()).chain(cells));
         produced.push(json!({"work": name, "servers": servers, "records_per_s": rates}));
     }
-    let best_peer = |rates: [f64; 5]| rates[1].max(rates[2]).max(rates[sides.len() - 1]);
-    bars.extend([
-        Bar::paired(
-            "batches / the best peer's",
-            &turns.map(|[batches, ..]| batches[0] / best_peer(batches)),
-            LEAD,
-        ),
-        Bar::paired(
-            "64 tasks / the best peer's 64 clients",
-            &turns.map(|[_, [narad, ..], clients, _]| narad / best_peer(clients)),
-            LEAD,
-        ),
-        Bar::paired(
-            "64 tasks / the synced peer's better way",
-            &turns.map(|[_, [narad, tasks, ..], [_, clients, ..], _]| narad / tasks.max(clients)),
-            LEAD,
-        ),
-        Bar::paired(
-            "64 clients / Redis's 64 clients",
-            &turns.map(|[_, _, [narad, redis, ..], _]| narad / redis),
-            Bound::None,
-        ),
-    ]);
+    let (batches, tasks, clients) = (works[0], works[1], works[2]);
+    let [narad, redis, nats, at_baseline, everysec] = [0, 1, 2, 3, sides.len() - 1];
+    let mut bar = |name, ours: &[f64], theirs: &[&Vec<f64>], bound| {
+        let best = |turn: usize| theirs.iter().map(|rates| rates[turn]).fold(0.0, f64::max);
+        let best = Vec::from_iter((0..ours.len()).map(best));
+        bars.push(Bar::paired(name, &ratios(ours, &best), bound));
+    };
+    let peers = [redis, nats, everysec];
+    let name = "batches / the best peer's";
+    bar(name, &batches[narad], &peers.map(|at| &batches[at]), LEAD);
+    let name = "64 tasks / the best peer's 64 clients";
+    bar(name, &tasks[narad], &peers.map(|at| &clients[at]), LEAD);
+    let name = "64 tasks / the synced peer's better way";
+    bar(name, &tasks[narad], &[&tasks[redis], &clients[redis]], LEAD);
+    let name = "64 clients / Redis's 64 clients";
+    bar(name, &clients[narad], &[&clients[redis]], Bound::None);
     if baseline.is_some() {
-        let ratios = turns.map(|[[narad, _, _, baseline, _], ..]| narad / baseline);
-        bars.push(Bar::paired(
-            "batches / the baseline's",
-            &ratios,
-            Bound::AtLeast(1.0),
-        ));
+        let (name, bound) = ("batches / the baseline's", Bound::AtLeast(1.0));
+        bar(name, &batches[narad], &[&batches[at_baseline]], bound);
     }
     let moved = if args.no_moves {
         Vec::new()
@@ -213,13 +195,6 @@ async fn produce_and_moves(
     Ok(render(&rows))
 }
 
-/// Gets what the server before has freed off the disk.
-fn settle_disk(args: &PeersArgs) -> std::io::Result<()> {
-    Ok(nix::unistd::syncfs(std::fs::File::open(
-        &args.cluster.dir,
-    )?)?)
-}
-
 /// One measurement of a fresh server: a peer on this port, or Narad.
 async fn measure(
     args: &PeersArgs,
@@ -229,7 +204,7 @@ async fn measure(
     stop: &Stop,
 ) -> Result<Slot, RigError> {
     let shape = (records, RECORD_BYTES);
-    settle_disk(args)?;
+    disk::settle(&args.cluster.dir)?;
     if let Some(kind) = peer {
         let server = Server::start(kind, &args.cluster.dir, port)?;
         let caller = PeerCaller::connect(kind, &server.addr, connections, shape).await;
@@ -248,15 +223,8 @@ async fn measure(
         let caller = SharedCaller::new(cluster.client(), TOPIC, RECORD_BYTES);
         return warm_slot(caller, tasks, cluster.cpu(), args, stop).await;
     }
-    let caller = ProduceCaller::connect(cluster.servers(), connections, TOPIC, shape).await;
-    warm_slot(
-        call("connecting", caller)?,
-        tasks,
-        cluster.cpu(),
-        args,
-        stop,
-    )
-    .await
+    let caller = cluster.producer(TOPIC, connections, shape).await?;
+    warm_slot(caller, tasks, cluster.cpu(), args, stop).await
 }
 
 /// Measures after a warm-up of the same length.
@@ -295,11 +263,9 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
         check: false,
         keep: false,
     };
-    let outcome = freeze::run(&args, stop)
-        .await
-        .map_err(|error| RigError::Usage(error.to_string()))?;
+    let outcome = freeze::run(&args, stop).await?;
     if outcome.lost() > 0 {
-        return Err(RigError::Usage(outcome.text()));
+        return Err(RigError::Failed(outcome.text()));
     }
     let mut rows = Vec::new();
     for point in &outcome.points {

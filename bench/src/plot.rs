@@ -3,11 +3,12 @@
 //! Invariants: both files show the same; lines differ in their marks and dashes as well as
 //! in their colours, so that a print in black and white can be read; text needs no font of the machine.
 
+use crate::error::RigError;
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::ValueFormatter;
 use plotters::prelude::*;
 use plotters::style::{FontStyle, register_font};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Once;
 
 /// Width and height, in pixels.
@@ -50,16 +51,6 @@ pub struct Chart {
     pub series: Vec<Series>,
 }
 
-/// Why there is no chart.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot draw {path}: {message}")]
-pub struct PlotError {
-    /// The file.
-    pub path: PathBuf,
-    /// Why.
-    pub message: String,
-}
-
 fn fonts() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -75,15 +66,14 @@ impl Chart {
     /// Writes `DIR/NAME.svg` and `DIR/NAME.png`; a chart without points is not drawn.
     ///
     /// # Errors
-    /// [`PlotError`].
-    pub fn save(&self, dir: &Path, name: &str) -> Result<(), PlotError> {
+    /// [`RigError`].
+    pub fn save(&self, dir: &Path, name: &str) -> Result<(), RigError> {
         if self.points().next().is_none() {
             return Ok(());
         }
         fonts();
-        let failed = |path: &Path, message: String| PlotError {
-            path: path.to_owned(),
-            message,
+        let failed = |path: &Path, message: String| {
+            RigError::Failed(format!("cannot draw {}: {message}", path.display()))
         };
         let svg = dir.join(format!("{name}.svg"));
         let area = SVGBackend::new(&svg, SIZE).into_drawing_area();

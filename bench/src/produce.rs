@@ -9,13 +9,14 @@ mod http;
 pub mod matrix;
 mod placement;
 
-use crate::limits::{PAIRS_MIN, PARTITIONS, TOPIC};
+use crate::error::RigError;
+use crate::limits::{PARTITIONS, TOPIC};
 use crate::report::bars::{Bar, BarReport};
 use crate::report::machine::Machine;
-use crate::rig::RigError;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::echo::{EchoKind, EchoProcess};
 use crate::rig::place::temp_dir_in;
+use crate::rig::turns::Turns;
 use crate::sqs;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
@@ -101,20 +102,22 @@ pub struct Bench<'a> {
     pub stop: &'a Stop,
 }
 
+impl Bench<'_> {
+    fn turns(&self) -> Turns {
+        Turns::warm(self.args.pairs)
+    }
+}
+
 /// Runs everything.
 ///
 /// # Errors
 /// [`RigError`].
 pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
-    if args.pairs < PAIRS_MIN {
-        return Err(RigError::Usage(format!(
-            "--pairs {} is too few for a median that one disturbance does not move; use {PAIRS_MIN} or more",
-            args.pairs
-        )));
-    }
+    Turns::check("--pairs", args.pairs)?;
     let place = temp_dir_in(&args.cluster.dir)?;
     let machine = Machine::of(place.path());
-    let start = |kind| EchoProcess::start(kind).map_err(RigError::Echo);
+    let failed = |error| RigError::Failed(format!("the echo process: {error}"));
+    let start = |kind| EchoProcess::start(kind).map_err(failed);
     let (echo, own_echo) = (start(EchoKind::Bare)?, start(EchoKind::Own)?);
     let sizes = if args.cluster.server.is_empty() {
         args.nodes.clone()

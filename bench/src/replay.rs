@@ -3,7 +3,8 @@
 //! Invariants: a partition is read to the high-watermark that it has when the
 //! reading reaches it; records that the cluster cannot read are counted.
 
-use crate::load::{Load, LoadError};
+use crate::error::{RigError, call};
+use crate::load::Load;
 use crate::servers::Servers;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::ReplayRequest;
@@ -24,8 +25,8 @@ pub struct Replayed {
 /// Reads all partitions of the load's topic into its ledger.
 ///
 /// # Errors
-/// [`LoadError::Call`] when a partition cannot be read.
-pub async fn all(load: &Load, servers: &Servers, partitions: u32) -> Result<Replayed, LoadError> {
+/// [`RigError::Call`] when a partition cannot be read.
+pub async fn all(load: &Load, servers: &Servers, partitions: u32) -> Result<Replayed, RigError> {
     topic(load, servers, &load.topic, partitions).await
 }
 
@@ -35,7 +36,7 @@ pub(crate) async fn topic(
     servers: &Servers,
     name: &str,
     partitions: u32,
-) -> Result<Replayed, LoadError> {
+) -> Result<Replayed, RigError> {
     let mut sum = Replayed::default();
     for partition in 0..partitions {
         let mut at = Offset(0);
@@ -49,10 +50,7 @@ pub(crate) async fn topic(
                 max_bytes: u32::try_from(READ_MAX_BYTES).expect("the limit fits"),
             };
             let batch = servers.next().replay_once_full(name, ask).await;
-            let batch = batch.map_err(|error| LoadError::Call {
-                what: "reading a partition back",
-                error,
-            })?;
+            let batch = call("reading a partition back", batch)?;
             let mut ledger = load.ledger.borrow_mut();
             for one in &batch.records {
                 if ledger.check_headers(&one.record) {

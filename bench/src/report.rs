@@ -6,13 +6,26 @@
 pub mod bars;
 pub mod machine;
 
-use crate::plot::{Chart, PlotError};
+use crate::error::{RigError, cannot};
+use crate::plot::Chart;
 use bars::BarReport;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use hdrhistogram::Histogram;
 use narad_wire::client::{FreezeSplitView, MoveView};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::time::Instant;
+
+/// Has three digits and grows by itself, since the range of a time is not known in advance.
+pub(crate) fn histogram() -> Histogram<u64> {
+    Histogram::new(3).expect("three digits are allowed")
+}
+
+/// Records the µs that have passed.
+pub(crate) fn record_since(times: &mut Histogram<u64>, since: Instant) {
+    let us = u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX);
+    times.record(us.max(1)).expect("the histogram grows");
+}
 
 /// p50, p99 and the largest of a sample, in its own unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -31,8 +44,7 @@ impl Spread {
     /// Of these values.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = u64>) -> Self {
-        // Three digits, growing by itself: the range of a freeze is not known in advance.
-        let mut histogram = Histogram::<u64>::new(3).expect("three digits are allowed");
+        let mut histogram = histogram();
         for value in values {
             histogram.record(value).expect("the histogram grows");
         }
@@ -175,22 +187,6 @@ pub fn spread_ms(spread: &Spread) -> String {
     )
 }
 
-/// Why results were not saved.
-#[derive(Debug, thiserror::Error)]
-pub enum SaveError {
-    /// A plot.
-    #[error(transparent)]
-    Plot(#[from] PlotError),
-    /// A file.
-    #[error("cannot write {path}: {error}; name another directory with --out")]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        error: std::io::Error,
-    },
-}
-
 /// What a benchmark that moves partitions came to.
 pub trait Outcome {
     /// Bars and figures.
@@ -208,14 +204,17 @@ pub trait Outcome {
     /// Writes all of it into `dir`, which is made where it is missing.
     ///
     /// # Errors
-    /// [`SaveError`].
-    fn save(&self, dir: &Path) -> Result<(), SaveError> {
+    /// [`RigError`].
+    fn save(&self, dir: &Path) -> Result<(), RigError> {
         let report = self.report();
         let write = |ending: &str, content: String| {
             let path = dir.join(format!("{}.{ending}", report.command));
             std::fs::create_dir_all(dir)
                 .and_then(|()| std::fs::write(&path, content))
-                .map_err(|error| SaveError::File { path, error })
+                .map_err(cannot(
+                    format!("write {}", path.display()),
+                    "name another directory with --out",
+                ))
         };
         write("json", format!("{:#}\n", report.json()))?;
         write("txt", format!("{}\n", self.text()))?;

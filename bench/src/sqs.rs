@@ -6,13 +6,13 @@
 mod ours;
 mod signed;
 
+use crate::error::{RigError, call};
 use crate::http::Http;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{Caller, wrong};
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::turns::compare;
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use narad_wire::client::NewSecret;
 use narad_wire::error::WireError;
@@ -216,25 +216,13 @@ pub(crate) async fn bars(
         stop,
     };
     for row in rows {
-        eprintln!("measuring: {}", row.name);
         let signed = Rc::new(Worker(Signed::new(http().await?, &key, row.batch), *row));
         let ours = Rc::new(Worker(Ours::new(http().await?, &token, row.batch), *row));
-        let mut sides = [Vec::new(), Vec::new()];
-        for turn in 0..=pairs {
-            for side in [turn % 2, 1 - turn % 2] {
-                let slot = match side {
-                    0 => run.slot(&signed).await?,
-                    _ => run.slot(&ours).await?,
-                };
-                // The first pair warms up.
-                sides[side].extend((turn > 0).then_some(slot));
-            }
-        }
-        let rates = sides
-            .each_ref()
-            .map(|side| side.iter().map(Slot::records_per_s).collect());
+        let sides = Turns::warm(pairs).of_pair(row.name, || run.slot(&signed), || run.slot(&ours));
+        let (signed, ours) = &sides.await?;
+        let rates = [signed, ours].map(|side| each(side, Slot::records_per_s));
         compare(&mut bars, row.name, rates, row.bound);
-        let told = json!({ "sqs": slots(&sides[0]), "http": slots(&sides[1]) });
+        let told = json!({ "sqs": slots(signed), "http": slots(ours) });
         figures.insert(format!("sqs_{}", row.batch), told);
     }
     Ok(bars)

@@ -3,6 +3,7 @@
 //! Invariants: signals are blocked before any other thread exists and taken by one
 //! thread only.
 
+use crate::error::RigError;
 use nix::sys::signal::{SigSet, Signal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,5 +48,13 @@ impl Stop {
     #[must_use]
     pub fn wanted(&self) -> bool {
         self.0.load(Ordering::SeqCst)
+    }
+
+    /// Fails once it was asked for.
+    pub(crate) fn check(&self) -> Result<(), RigError> {
+        match self.wanted() {
+            true => Err(RigError::Stopped),
+            false => Ok(()),
+        }
     }
 }

@@ -3,19 +3,18 @@
 //! Invariants: every bar of a ratio is the median of pairs that took turns in this run;
 //! the raw loop's space is in the state that the bar's name says; everything written is removed.
 
-pub mod append;
-pub mod opening;
-pub mod pairs;
+mod append;
+mod opening;
 pub mod place;
-pub mod reading;
+pub(crate) mod reading;
+mod sample;
 
-use crate::limits::PAIRS_MIN;
+use crate::error::RigError;
 use crate::report::bars::{Bar, BarReport};
 use crate::report::machine::Machine;
-use crate::rig::raw::Space;
+use crate::rig::turns::Turns;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
-use narad_storage::{AppendError, StorageError};
 use place::Place;
 use serde_json::{Map, Value};
 use std::path::PathBuf;
@@ -43,50 +42,15 @@ pub struct StorageArgs {
     pub check: bool,
 }
 
-/// Why there is no report.
-#[derive(Debug, thiserror::Error)]
-pub enum StorageBenchError {
-    /// The log.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// An append.
-    #[error(transparent)]
-    Append(#[from] AppendError),
-    /// The raw loop.
-    #[error("the raw loop failed: {0}; --dir names another disk")]
-    Raw(#[from] std::io::Error),
-    /// Too few pairs.
-    #[error(
-        "--pairs {0} is too few for a median that one disturbance does not move; use {PAIRS_MIN} or more"
-    )]
-    TooFewPairs(usize),
-    /// Nothing is left to do.
-    #[error("no bar has '{0}' in its name")]
-    NoBar(String),
-    /// By a signal.
-    #[error("stopped by a signal")]
-    Stopped,
-}
-
 /// Everything measured beside the bars, by name.
-#[derive(Debug, Default)]
-pub struct Figures(Map<String, Value>);
-
-impl Figures {
-    /// Notes a figure.
-    pub fn add(&mut self, name: &str, value: Value) {
-        self.0.insert(name.to_owned(), value);
-    }
-}
+type Figures = Map<String, Value>;
 
 /// Runs all bars.
 ///
 /// # Errors
-/// [`StorageBenchError`].
-pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, StorageBenchError> {
-    if args.pairs < PAIRS_MIN {
-        return Err(StorageBenchError::TooFewPairs(args.pairs));
-    }
+/// [`RigError`].
+pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError> {
+    Turns::check("--pairs", args.pairs)?;
     let place = Place::new(&args.dir)?;
     narad_storage::prepare_executor(place.dir()).await?;
     let machine = Machine::of(place.dir());
@@ -100,8 +64,8 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, StorageBe
     };
     for shape in append::BARS.iter().chain(&append::FIGURES) {
         if wanted(shape.name) {
-            progress(stop, shape.name)?;
-            let bar = append::bandwidth(&place, shape, Space::Preallocated, pairs, &mut figures);
+            stop.check()?;
+            let bar = append::bandwidth(&place, shape, pairs, &mut figures);
             let bar = bar.await?;
             if shape.depth == 1 {
                 bars.push(bar);
@@ -109,39 +73,30 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, StorageBe
         }
     }
     if wanted("one 1 KiB append") {
-        progress(stop, "one 1 KiB append")?;
-        bars.push(append::single(&place, Space::Written, pairs, &mut figures).await?);
+        stop.check()?;
+        bars.push(append::single(&place, pairs, &mut figures).await?);
     }
     if wanted("appenders") {
-        progress(stop, "appenders")?;
+        stop.check()?;
         bars.push(append::shared(&place, pairs, &mut figures).await?);
     }
     if wanted("sequential read") {
-        progress(stop, "sequential read")?;
+        stop.check()?;
         bars.push(reading::sequential(&place, pairs, &mut figures).await?);
     }
     if wanted("opening") && args.large > 0 {
-        progress(stop, "opening")?;
+        stop.check()?;
         let opened = opening::growth(&place, args.small, args.large, stop, &mut figures).await?;
         bars.extend(opened);
     }
     if bars.is_empty() {
-        return Err(StorageBenchError::NoBar(
-            args.only.clone().unwrap_or_default(),
-        ));
+        let only = args.only.as_deref().unwrap_or_default();
+        return Err(RigError::Failed(format!("no bar has '{only}' in its name")));
     }
     Ok(BarReport {
         command: "storage",
         machine,
         bars,
-        figures: Value::Object(figures.0),
+        figures: Value::Object(figures),
     })
-}
-
-fn progress(stop: &Stop, what: &str) -> Result<(), StorageBenchError> {
-    if stop.wanted() {
-        return Err(StorageBenchError::Stopped);
-    }
-    eprintln!("measuring: {what}");
-    Ok(())
 }

@@ -7,13 +7,13 @@
 mod foreground;
 
 use crate::cpu::Ticks;
-use crate::limits::PAIRS_MIN;
+use crate::error::RigError;
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::callers::ProduceCaller;
 use crate::rig::drive::{self, Until};
-use crate::rig::{RigError, call, moves};
+use crate::rig::moves::Mover;
+use crate::rig::turns::{Turns, each};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use foreground::{Running, Times};
@@ -92,14 +92,9 @@ type Round = [Measure; 3];
 /// # Errors
 /// [`RigError`].
 pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    if args.turns < PAIRS_MIN {
-        return Err(RigError::Usage(format!(
-            "--turns {} is too few for a median; use {PAIRS_MIN} or more",
-            args.turns
-        )));
-    }
+    Turns::check("--turns", args.turns)?;
     if !(args.rate >= 50.0 && args.quiet >= 1.0) {
-        return Err(RigError::Usage(
+        return Err(RigError::Failed(
             "a p99 needs --rate 50 and --quiet 1 at least".into(),
         ));
     }
@@ -108,17 +103,8 @@ pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError
     // The load of calls is another machine's: it is not to wait for the copies of nodes that happen to be here. Not
     // before the nodes are started, which would inherit it.
     narad_wire::runtime::request_short_time_slices();
-    let client = cluster.client();
-    let limit = call("looking at the throttle", client.copy_limit(None).await)?;
-    let paused = client.pause_rebalance(None).await;
-    let paused = call("looking at the controller", paused)?;
-    let turns = all(args, &cluster, stop).await;
-    // A cluster that is somebody's own is left as it was.
-    let back = client.copy_limit(Some(limit)).await;
-    call("setting the throttle back", back)?;
-    let back = client.pause_rebalance(Some(paused)).await;
-    call("setting the controller back", back)?;
-    let turns = turns?;
+    let mover = Mover::new(cluster.servers(), stop).await?;
+    let turns = mover.borrow(all(args, &cluster, &mover)).await?;
     for topic in [MOVING, FOREGROUND] {
         cluster.delete(topic).await?;
     }
@@ -130,39 +116,30 @@ pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError
     })
 }
 
-async fn all(args: &ThrottleArgs, cluster: &Measured, stop: &Stop) -> Result<Vec<Round>, RigError> {
+async fn all(
+    args: &ThrottleArgs,
+    cluster: &Measured,
+    mover: &Mover,
+) -> Result<Vec<Round>, RigError> {
     let nodes = u32::try_from(cluster.servers().len()).unwrap_or(2);
     cluster.fresh(MOVING, PARTITIONS).await?;
     let topic = FOREGROUND_PARTITIONS * nodes.max(2);
     cluster.fresh(FOREGROUND, topic).await?;
     eprintln!("filling {PARTITIONS} partitions");
-    let shape = (1, FILL_BYTES);
-    let filler = ProduceCaller::connect(cluster.servers(), 8, MOVING, shape).await;
-    let filler = Rc::new(call("connecting", filler)?);
+    let filler = Rc::new(cluster.producer(MOVING, 8, (1, FILL_BYTES)).await?);
     let calls = (args.bytes * u64::from(PARTITIONS) / FILL_BYTES as u64).max(1);
-    drive::closed(&filler, 8, Until::Calls(calls), cluster.cpu(), stop).await?;
-    let paused = cluster.client().pause_rebalance(Some(true)).await;
-    call("pausing the controller", paused)?;
+    drive::closed(&filler, 8, Until::Calls(calls), cluster.cpu(), &mover.stop).await?;
 
     let load = Running::start(cluster, args.rate).await?;
-    let mut turns = Vec::new();
-    for turn in 0..=args.turns {
-        let mut slots: [Option<Measure>; 3] = [None, None, None];
-        for at in 0..KINDS.len() {
-            // Each kind comes first, second and third equally often.
-            let at = (at + turn) % KINDS.len();
-            let measure = slot(args, cluster, &load, KINDS[at], stop).await?;
-            slots[at] = Some(measure);
-        }
-        let slots = slots.map(|slot| slot.expect("each kind had its slot"));
-        eprintln!("turn {turn} of {}: {}", args.turns, told(&slots));
-        // The first one warms up.
-        if turn > 0 {
-            turns.push(slots);
-        }
-    }
+    let kinds = Turns::warm(args.turns).of_many("moves beside a load", KINDS.len(), async |at| {
+        let measure = slot(args, cluster, &load, KINDS[at], mover).await?;
+        eprintln!("{:?}: {}", KINDS[at], told(&measure));
+        Ok(measure)
+    });
+    let mut kinds = kinds.await?;
     load.end().await;
-    Ok(turns)
+    let turn = |_| std::array::from_fn(|at| kinds[at].remove(0));
+    Ok((0..args.turns).map(turn).collect())
 }
 
 async fn slot(
@@ -170,15 +147,14 @@ async fn slot(
     cluster: &Measured,
     load: &Running,
     kind: Kind,
-    stop: &Stop,
+    mover: &Mover,
 ) -> Result<Measure, RigError> {
-    let client = cluster.client();
-    let limit = (0, kind != Kind::Unthrottled);
-    let set = client.copy_limit(Some(limit)).await;
-    call("setting the throttle", set)?;
+    let stop = &mover.stop;
+    mover.throttle(Some((0, kind != Kind::Unthrottled))).await?;
     beside(cluster, load, stop, async {
         glommio::timer::sleep(REST).await;
-        moves::reclaimed(cluster).await
+        mover.reclaimed().await;
+        Ok(())
     })
     .await?;
     let before = Ticks::now();
@@ -195,7 +171,7 @@ async fn slot(
             stolen_percent: Ticks::now().stolen_since(before),
         });
     }
-    let (times, done) = beside(cluster, load, stop, moves::all(cluster, MOVING)).await?;
+    let (times, done) = beside(cluster, load, stop, mover.all(MOVING)).await?;
     let bytes: u64 = done.moves.iter().map(|one| one.bytes_done).sum();
     Ok(Measure {
         times,
@@ -223,41 +199,28 @@ async fn beside<T>(
     futures::future::try_join(times, what).await
 }
 
-fn told([quiet, adaptive, unthrottled]: &Round) -> String {
-    let one = |slot: &Measure| {
-        format!(
-            "{:.2} / {:.2} ms ({:.0} % stolen)",
-            slot.times.produce_p99_us() / 1e3,
-            slot.times.delivery_p99_us() / 1e3,
-            slot.stolen_percent
-        )
-    };
+fn told(slot: &Measure) -> String {
     format!(
-        "p99 of produce / delivery {} without moves, {} adaptive at {:.0} MiB/s, {} unthrottled at {:.0} MiB/s",
-        one(quiet),
-        one(adaptive),
-        adaptive.bytes_per_s / f64::from(1 << 20),
-        one(unthrottled),
-        unthrottled.bytes_per_s / f64::from(1 << 20),
+        "p99 of produce / delivery {:.2} / {:.2} ms ({:.0} % stolen), {:.0} MiB/s moved",
+        slot.times.produce_p99_us() / 1e3,
+        slot.times.delivery_p99_us() / 1e3,
+        slot.stolen_percent,
+        slot.bytes_per_s / f64::from(1 << 20),
     )
 }
 
-fn ratios(turns: &[Round], of: impl Fn(&Round) -> f64) -> Vec<f64> {
-    turns.iter().map(of).collect()
-}
-
 fn bars(turns: &[Round]) -> Vec<Bar> {
-    let produce = ratios(turns, |[quiet, adaptive, _]| {
+    let produce = each(turns, |[quiet, adaptive, _]| {
         adaptive.times.produce_p99_us() / quiet.times.produce_p99_us()
     });
-    let delivery = ratios(turns, |[quiet, adaptive, _]| {
+    let delivery = each(turns, |[quiet, adaptive, _]| {
         adaptive.times.delivery_p99_us() / quiet.times.delivery_p99_us()
     });
-    let share = ratios(turns, |[_, adaptive, unthrottled]| {
+    let share = each(turns, |[_, adaptive, unthrottled]| {
         adaptive.bytes_per_s / unthrottled.bytes_per_s
     });
     let p99_ms = |of, p99_us: fn(&Times) -> f64| {
-        let values = ratios(turns, |[_, adaptive, _]| p99_us(&adaptive.times) / 1e3);
+        let values = each(turns, |[_, adaptive, _]| p99_us(&adaptive.times) / 1e3);
         let name = format!("p99 of {of}, 8 partitions moving");
         Bar::median(name, "ms", &values, Bound::AtMost(P99_MAX_MS))
     };
@@ -284,10 +247,8 @@ fn bars(turns: &[Round]) -> Vec<Bar> {
 
 fn figures(args: &ThrottleArgs, turns: &[Round]) -> Value {
     let of = |at: usize| {
-        let values = |figure: &dyn Fn(&Measure) -> f64| {
-            let values: Vec<f64> = turns.iter().map(|turn| figure(&turn[at])).collect();
-            json!(Pairs::of(&values))
-        };
+        let values =
+            |figure: &dyn Fn(&Measure) -> f64| Pairs::of(&each(turns, |turn| figure(&turn[at])));
         json!({
             "produce_p50_us": values(&|slot| slot.times.produce.us(0.5) as f64),
             "produce_p99_us": values(&|slot| slot.times.produce_p99_us()),
@@ -299,7 +260,7 @@ fn figures(args: &ThrottleArgs, turns: &[Round]) -> Value {
             "orders_that_waited": turns.iter().map(|turn| turn[at].waited).sum::<usize>(),
         })
     };
-    let unthrottled = ratios(turns, |[quiet, _, unthrottled]| {
+    let unthrottled = each(turns, |[quiet, _, unthrottled]| {
         unthrottled.times.produce_p99_us() / quiet.times.produce_p99_us()
     });
     json!({
@@ -317,10 +278,9 @@ fn figures(args: &ThrottleArgs, turns: &[Round]) -> Value {
 mod tests {
     use super::*;
     use crate::rig::drive::Slot;
-    use hdrhistogram::Histogram;
 
     fn measure(p99_us: u64, bytes_per_s: f64) -> Measure {
-        let mut times = Histogram::new(3).unwrap();
+        let mut times = crate::report::histogram();
         times.record_n(p99_us, 1_000).unwrap();
         Measure {
             times: Times {

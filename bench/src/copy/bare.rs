@@ -1,13 +1,13 @@
 //! A copy without the product: the same streams, the same disk at both ends, the same writes at the
-//! receiver, and nothing that looks at the bytes.
+//! receiver, and nothing that looks at the bytes. Also what loopback and the checksum give alone.
 //!
 //! Invariants: sending threads splice, or read and send, as the product's do; the receiver
 //! takes the streams on one executor into aligned buffers and writes past the page cache with as
 //! many writes in flight; the clock stops after the sync.
 
-use super::CopyError;
 use crate::cpu;
-use crate::raw::{Aligned, CHUNK_BYTES, huge_buffer, open, reserved};
+use crate::rig::disk::{self, Space};
+use crate::rig::ring::{Aligned, CHUNK_BYTES, huge_buffer};
 use futures::future::Either;
 use futures::io::AsyncReadExt as _;
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
@@ -17,7 +17,7 @@ use narad_wire::tls::{Certificates, NODE_NAME, rustls};
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::FileExt as _;
@@ -70,13 +70,13 @@ impl Sender {
     fn new(way: Way) -> io::Result<Self> {
         match way {
             Way::Splice => {}
-            Way::ReadSend => return Ok(Self::ReadSend(Aligned::new())),
+            Way::ReadSend => return Ok(Self::ReadSend(Aligned::new(CHUNK_BYTES))),
             Way::Tls(certificates) => {
                 let config = certificates.server.clone().expect("a node's certificate");
                 let mut session =
                     rustls::ServerConnection::new(config).map_err(io::Error::other)?;
                 session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
-                return Ok(Self::Tls(Aligned::new(), Box::new(session)));
+                return Ok(Self::Tls(Aligned::new(CHUNK_BYTES), Box::new(session)));
             }
         }
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
@@ -88,14 +88,14 @@ impl Sender {
     fn send(&mut self, file: &File, at: u64, len: usize, mut out: &TcpStream) -> io::Result<()> {
         match self {
             Self::Tls(buffer, session) => {
-                let bytes = &mut buffer.bytes()[..len];
+                let bytes = &mut buffer[..len];
                 file.read_exact_at(bytes, at)?;
                 let mut out = rustls::Stream::new(&mut **session, &mut out);
                 out.write_all(bytes)?;
                 out.flush()
             }
             Self::ReadSend(buffer) => {
-                let bytes = &mut buffer.bytes()[..len];
+                let bytes = &mut buffer[..len];
                 file.read_exact_at(bytes, at)?;
                 out.write_all(bytes)
             }
@@ -200,15 +200,11 @@ pub(super) async fn copy(
     bytes: u64,
     streams: usize,
     way: Way,
-) -> Result<Copied, CopyError> {
-    let at = |path: &Path| {
-        let path = path.to_owned();
-        move |error| CopyError::Raw { path, error }
-    };
-    let file = open(from, false).map_err(at(from))?;
-    reserved(to, bytes).map_err(at(to))?;
+) -> io::Result<Copied> {
+    let file = disk::open(from)?;
+    disk::create(to, Space::Preallocated, bytes)?;
     let target = OpenOptions::new().read(true).write(true).dma_open(to).await;
-    let target = Rc::new(target.map_err(|error| at(to)(system(error)))?);
+    let target = Rc::new(target.map_err(system)?);
     let of_stream = |_| {
         (0..=(WRITES / streams).max(1))
             .map(|_| huge_buffer())
@@ -216,23 +212,21 @@ pub(super) async fn copy(
     };
     let buffers = (0..streams).map(of_stream).collect();
     let (used, ticks, began) = (cpu::own(), cpu::Ticks::now(), Instant::now());
-    let (receivers, senders) = start(file, &target, bytes, buffers, way).map_err(at(to))?;
+    let (receivers, senders) = start(file, &target, bytes, buffers, way)?;
     for receiver in receivers {
-        receiver.await.map_err(at(to))?;
+        receiver.await?;
     }
     let synced = target.fdatasync().await;
     let took = began.elapsed().as_secs_f64();
     let machine = cpu::Ticks::now().busy_seconds_since(ticks);
     let mut source = 0.0;
     for sender in senders {
-        let joined = sender.join();
-        let sent = joined.unwrap_or_else(|_| Err(io::Error::other("a thread has panicked")));
-        source += sent.map_err(at(from))?;
+        source += sender.join().expect("a sender does not panic")?;
     }
-    synced.map_err(|error| at(to)(system(error)))?;
+    synced.map_err(system)?;
     // Freeing the file's space is no part of the copy.
     let used = cpu::own() - used;
-    std::fs::remove_file(to).map_err(at(to))?;
+    std::fs::remove_file(to)?;
     let gib = bytes as f64 / f64::from(1 << 30);
     Ok(Copied {
         bytes_per_s: bytes as f64 / took,
@@ -270,4 +264,51 @@ fn start(
         senders.push(thread.spawn(move || send(&file, &out, way, ranges(stream, streams, bytes)))?);
     }
     Ok((receivers, senders))
+}
+
+/// Sending from memory into memory over loopback.
+pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let addr = listener.local_addr()?;
+    let each = bytes / streams as u64;
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for _ in 0..streams {
+            let mut out = TcpStream::connect(addr)?;
+            let (mut inward, _) = listener.accept()?;
+            threads.push(scope.spawn(move || {
+                let buffer = Aligned::new(CHUNK_BYTES);
+                let mut left = each;
+                while left > 0 {
+                    let len = left.min(CHUNK_BYTES as u64) as usize;
+                    out.write_all(&buffer[..len])?;
+                    left -= len as u64;
+                }
+                Ok(())
+            }));
+            threads.push(scope.spawn(move || {
+                let mut buffer = Aligned::new(CHUNK_BYTES);
+                while inward.read(&mut buffer)? > 0 {}
+                Ok(())
+            }));
+        }
+        let mut ends = threads.into_iter().map(|thread| thread.join());
+        ends.try_for_each(|end| -> io::Result<()> { end.expect("a stream does not panic") })
+    })?;
+    Ok((each * streams as u64) as f64 / began.elapsed().as_secs_f64())
+}
+
+/// Seconds of processor time that the checksum of a GiB takes.
+pub(super) fn checksum() -> f64 {
+    const PARTS: u32 = 256;
+    let buffer = Aligned::new(CHUNK_BYTES);
+    let before = cpu::thread();
+    let mut sum = 0;
+    for _ in 0..PARTS {
+        sum = crc32c::crc32c_append(sum, &buffer);
+    }
+    std::hint::black_box(sum);
+    let gib = f64::from(PARTS) * CHUNK_BYTES as f64 / f64::from(1 << 30);
+    (cpu::thread() - before) / gib
 }

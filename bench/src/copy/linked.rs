@@ -1,12 +1,15 @@
 //! `copy` over a link: whole moves take turns with a bare TCP stream of as many bytes.
 
-use super::{CopyArgs, CopyError, Side, mover};
-use crate::link::Link;
-use crate::node::{Cluster, NodeError};
+use super::{CopyArgs, Side, mover};
+use crate::error::RigError;
+use crate::freeze::text_lines;
+use crate::link::{Link, cannot_link};
+use crate::node::Cluster;
 use crate::plot::Chart;
 use crate::report::bars::{Bar, BarReport, Bound};
 use crate::report::{self, machine::Machine};
 use crate::rig::place::program;
+use crate::rig::turns::ratios;
 use crate::stop::Stop;
 use serde_json::json;
 use std::path::Path;
@@ -37,7 +40,7 @@ pub(super) async fn run(
     link: &Link,
     disk: &Path,
     stop: &Stop,
-) -> Result<Outcome, CopyError> {
+) -> Result<Outcome, RigError> {
     let machine = Machine::of(disk);
     let mut cluster = Cluster::start_on(
         Some(link.network.clone()),
@@ -47,8 +50,11 @@ pub(super) async fn run(
         &[],
     )?;
     cluster.keep = args.keep;
-    let mover = mover(args, &cluster, stop).await?;
-    let mut side = Side::new(&cluster, &mover, args.size);
+    let (mover, lines) = (
+        mover(&cluster, stop).await?,
+        text_lines(args.input.as_ref())?,
+    );
+    let mut side = Side::new(&cluster, (&mover, &lines), args.size);
     let (mut copies, mut streams, mut times_ms) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..args.rounds {
         eprintln!("copy: round {} of {}", round + 1, args.rounds);
@@ -56,21 +62,20 @@ pub(super) async fn run(
         let moved = side.partition.last_move().expect("it has just moved");
         times_ms.push(moved.elapsed_ms as f64);
         let stream = link.network.try_stream(0, 1, moved.bytes_done);
-        streams.push(stream.map_err(NodeError::Link)?);
+        streams.push(stream.map_err(cannot_link)?);
     }
     let lost = side.partition.end().await?.lost;
     let speed = |name, rates: &[f64]| {
         let rates: Vec<f64> = rates.iter().map(|rate| rate / f64::from(1 << 20)).collect();
         Bar::median(name, "MiB/s", &rates, Bound::None)
     };
-    let shares: Vec<f64> = copies.iter().zip(&streams).map(|(a, b)| a / b).collect();
     let bound = share_bound(link.rtt, link.bytes_per_s, link.tcp_buffers.is_some());
     let name = format!("move of {} MiB", report::mib(args.size));
     let mut bars = Vec::from(link.timed(&name, &times_ms, None));
     bars.extend([
         speed("B", &copies),
         speed("bare TCP stream of as many bytes", &streams),
-        Bar::paired("B / bare TCP stream", &shares, bound),
+        Bar::paired("B / bare TCP stream", &ratios(&copies, &streams), bound),
         Bar::single("records lost", "count", lost as f64, Bound::AtMost(0.0)),
     ]);
     let mut report = BarReport {

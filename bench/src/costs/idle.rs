@@ -4,11 +4,11 @@
 
 use super::Figures;
 use super::cases::{BURST_ARRIVES, Case, JOB_ARRIVES, PACKETS};
+use crate::error::{RigError, call};
 use crate::limits::TOPIC;
 use crate::peers::jobs::WaitingWorkers;
 use crate::report::bars::Pairs;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::{RigError, call};
 use glommio::timer::sleep;
 use narad_core::ids::PartitionIndex;
 use std::time::{Duration, Instant};

@@ -2,9 +2,9 @@
 
 use super::cases::{Case, JOBS_PER_S, MESSAGES, NODE_CPU, Work};
 use super::{CostsArgs, Figures};
+use crate::error::RigError;
 use crate::limits::TOPIC;
 use crate::peers::jobs::{Protocol, WaitingWorkers, Workers};
-use crate::rig::RigError;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::Caller;
 use crate::rig::drive::{self, Slot, Until};

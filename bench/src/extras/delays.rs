@@ -4,14 +4,14 @@
 //! the node can wake it in time.
 
 use super::{ExtrasArgs, TOPIC};
+use crate::error::RigError;
 use crate::jobs::{FREED_WITHIN, ms_since, resident_bytes};
 use crate::ledger::wall_ms;
 use crate::report::bars::{Bar, Bound, Pairs};
-use crate::rig::RigError;
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::value;
 use crate::rig::stock::{self, SMALL_BYTES, Stock};
-use crate::rig::turns::{compare, in_turns};
+use crate::rig::turns::{Turns, compare};
 use crate::stop::Stop;
 use glommio::timer::sleep;
 use narad_wire::client::calls::Settle;
@@ -131,7 +131,7 @@ pub(super) async fn not_due(
     fill(&stock, records, WallMs(wall_ms().0 + HOUR_MS), 11 * HOUR_MS).await?;
     let first_ready_ms = ready_ms(&stock, 1).await?;
     let (bytes, cpu_ms) = at_rest().await?;
-    let sides = in_turns("ready records", async |side| {
+    let sides = Turns::USUAL.of_two("ready records", async |side| {
         ready_ms([&stock, &empty][side], READY_RECORDS).await
     });
     let name = "time of a ready record: behind those not due / on an empty topic";
@@ -157,7 +157,7 @@ pub(super) async fn not_due(
 }
 
 fn too_soon() -> RigError {
-    RigError::Usage("a delayed record came before its time".into())
+    RigError::Failed("a delayed record came before its time".into())
 }
 
 /// The mean time from the produce call of a ready record until it is delivered.
@@ -184,7 +184,7 @@ pub(super) async fn burst(args: &ExtrasArgs, stop: &Stop) -> Result<Value, RigEr
     let first = WallMs(wall_ms().0 + 3_000 + records / 20);
     fill(&stock, records, first, BURST_MS).await?;
     if wall_ms() >= first {
-        return Err(RigError::Usage(
+        return Err(RigError::Failed(
             "records were due before the last was produced; use a release build or a smaller --burst".into(),
         ));
     }

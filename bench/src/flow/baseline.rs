@@ -4,10 +4,11 @@
 //! until the last ack.
 
 use super::{FlowArgs, PARTITIONS, TOPIC, flow};
+use crate::error::RigError;
 use crate::report::bars::{Bar, Bound, Pairs};
-use crate::rig::RigError;
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::Marks;
+use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -18,25 +19,16 @@ pub(super) async fn measure(
     stop: &Stop,
 ) -> Result<(Bar, Value), RigError> {
     let (_dir, clusters) = Measured::start_beside(&args.cluster, program).await?;
-    let mut used_us = [Vec::new(), Vec::new()];
-    for turn in 0..=args.pairs {
-        eprintln!(
-            "measuring: against the baseline, pair {turn} of {}",
-            args.pairs
-        );
-        for side in [turn % 2, 1 - turn % 2] {
-            let cluster = &clusters[side];
-            cluster.fresh(TOPIC, PARTITIONS).await?;
-            let seconds = || cluster.cpu().seconds().unwrap_or(f64::NAN);
-            let before = seconds();
-            let (slot, ..) = flow(cluster, Marks::None, args.calls(), stop).await?;
-            if turn > 0 {
-                used_us[side].push((seconds() - before) * 1e6 / slot.records as f64);
-            }
-        }
-    }
-    let [ours, theirs] = &used_us;
-    let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(a, b)| a / b).collect();
+    let used_us = Turns::warm(args.pairs).of_two("against the baseline", async |side| {
+        let cluster = &clusters[side];
+        cluster.fresh(TOPIC, PARTITIONS).await?;
+        let seconds = || cluster.cpu().seconds().unwrap_or(f64::NAN);
+        let before = seconds();
+        let (slot, ..) = flow(cluster, Marks::None, args.calls(), stop).await?;
+        Ok((seconds() - before) * 1e6 / slot.records as f64)
+    });
+    let [ours, theirs] = &used_us.await?;
+    let ratios = ratios(ours, theirs);
     let name = "batched flow: server CPU a record / the baseline's";
     let told = json!({
         "program": program.display().to_string(),

@@ -7,10 +7,10 @@ use super::{
     producer,
 };
 use crate::children;
+use crate::error::{RigError, call};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::bench_cluster::Measured;
-use crate::rig::callers::ProduceCaller;
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use crate::storage::{place::Place, reading};
 use narad_wire::client::{Attach, TopicSettingsView};
@@ -35,18 +35,13 @@ pub(super) async fn measure(args: &FlowArgs, stop: &Stop) -> Result<([Bar; 2], V
         cluster: Measured::start(&args.cluster, 1).await?,
         stop,
     };
-    let produced = in_turns(
-        "produce with a child",
-        args.pairs,
-        async || run.with_child().await,
-        async || run.twice().await,
-    )
-    .await?;
+    let (turns, what) = (Turns::cold(args.pairs), "produce with a child");
+    let produced = turns
+        .of_pair(what, || run.with_child(), || run.twice())
+        .await?;
 
     let place = Place::new(&args.cluster.dir)?;
-    narad_storage::prepare_executor(place.dir())
-        .await
-        .map_err(std::io::Error::other)?;
+    narad_storage::prepare_executor(place.dir()).await?;
     run.fresh().await?;
     let backlog = produce(
         &producer(&run.cluster, Marks::None).await?,
@@ -62,59 +57,28 @@ pub(super) async fn measure(args: &FlowArgs, stop: &Stop) -> Result<([Bar; 2], V
         run.attach().await?;
         run.caught_up(backlog.bytes, began).await
     };
-    let log = async || {
-        Ok(reading::with_appending(&place)
-            .await
-            .map_err(std::io::Error::other)?)
-    };
-    let drained = in_turns("a child's backlog", args.pairs, drain, log).await?;
+    let log = || reading::with_appending(&place);
+    let drained = turns.of_pair("a child's backlog", drain, log).await?;
 
-    let ratios = |[ours, other]: &[Vec<f64>; 2]| {
-        ours.iter()
-            .zip(other)
-            .map(|(ours, other)| ours / other)
-            .collect::<Vec<_>>()
-    };
     let bars = [
         Bar::paired(
             "produce with a child: share of produce into two topics",
-            &ratios(&produced),
+            &ratios(&produced.0, &produced.1),
             Bound::AtLeast(1.0),
         ),
         Bar::paired(
             "backlog into a child: share of a log's read and append",
-            &ratios(&drained),
+            &ratios(&drained.0, &drained.1),
             Bound::AtLeast(0.7),
         ),
     ];
     let figures = json!({
-        "with_child_bytes_per_s": Pairs::of(&produced[0]),
-        "two_topics_bytes_per_s": Pairs::of(&produced[1]),
-        "backlog_bytes_per_s": Pairs::of(&drained[0]),
-        "read_and_append_bytes_per_s": Pairs::of(&drained[1]),
+        "with_child_bytes_per_s": Pairs::of(&produced.0),
+        "two_topics_bytes_per_s": Pairs::of(&produced.1),
+        "backlog_bytes_per_s": Pairs::of(&drained.0),
+        "read_and_append_bytes_per_s": Pairs::of(&drained.1),
     });
     Ok((bars, figures))
-}
-
-/// The rates of two sides that take turns at going first.
-async fn in_turns(
-    what: &str,
-    pairs: usize,
-    one: impl AsyncFn() -> Result<f64, RigError>,
-    other: impl AsyncFn() -> Result<f64, RigError>,
-) -> Result<[Vec<f64>; 2], RigError> {
-    let mut rates = [Vec::new(), Vec::new()];
-    for turn in 1..=pairs {
-        eprintln!("measuring: {what}, pair {turn} of {pairs}");
-        for side in [turn % 2, 1 - turn % 2] {
-            rates[side].push(if side == 0 {
-                one().await?
-            } else {
-                other().await?
-            });
-        }
-    }
-    Ok(rates)
 }
 
 fn calls(bytes: u64) -> u64 {
@@ -176,7 +140,7 @@ impl Run<'_> {
                 Some(0) => return Ok(bytes as f64 / began.elapsed().as_secs_f64()),
                 Some(lag) if lag < least => (least, since) = (lag, Instant::now()),
                 _ if since.elapsed() > STALLED_AFTER => {
-                    return Err(RigError::Usage("the child does not catch up".into()));
+                    return Err(RigError::Failed("the child does not catch up".into()));
                 }
                 _ => {}
             }
@@ -196,17 +160,11 @@ impl Run<'_> {
     async fn twice(&self) -> Result<f64, RigError> {
         self.fresh().await?;
         self.cluster.fresh(CHILD, PARTITIONS).await?;
-        let second = ProduceCaller::connect(
-            self.cluster.servers(),
-            PRODUCERS,
-            CHILD,
-            (BATCH, RECORD_BYTES),
-        )
-        .await;
-        let (first, second) = (
-            producer(&self.cluster, Marks::None).await?,
-            Rc::new(call("connecting", second)?),
-        );
+        let first = producer(&self.cluster, Marks::None).await?;
+        let second = self
+            .cluster
+            .producer(CHILD, PRODUCERS, (BATCH, RECORD_BYTES));
+        let second = Rc::new(second.await?);
         let fill = |caller| produce(caller, calls(self.args.bytes), &self.cluster, self.stop);
         let (first, second) = futures::future::try_join(fill(&first), fill(&second)).await?;
         Ok(first.bytes_per_s().min(second.bytes_per_s()))

@@ -5,13 +5,14 @@
 //! told of them is what their target says.
 
 use super::{CONSUMERS, FlowArgs, consume};
+use crate::error::RigError;
 use crate::rig::bench_cluster::Measured;
-use crate::rig::callers::ProduceCaller;
-use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::{RigError, call, moves};
+use crate::rig::drive::{self, Until, slots};
+use crate::rig::moves::{Moved, Mover};
 use crate::stop::Stop;
-use narad_wire::client::MoveView;
+use futures::future::{FutureExt as _, try_join};
 use serde_json::{Value, json};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -36,19 +37,14 @@ const PART: Duration = Duration::from_secs(1);
 /// [`RigError`].
 pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
     let cluster = Measured::start(&args.cluster, 2).await?;
-    let client = cluster.client();
     eprintln!("measuring: others while {PARTITIONS} partitions move");
     cluster.fresh(MOVING, PARTITIONS).await?;
     cluster.fresh(CALM, 4).await?;
-    let shape = (1, 512 << 10);
-    let filler = ProduceCaller::connect(cluster.servers(), 8, MOVING, shape).await;
-    let filler = Rc::new(call("connecting", filler)?);
+    let filler = Rc::new(cluster.producer(MOVING, 8, (1, 512 << 10)).await?);
     let calls = args.moving * u64::from(PARTITIONS) / (512 << 10);
     drive::closed(&filler, 8, Until::Calls(calls), cluster.cpu(), stop).await?;
 
-    let shape = (1, 1 << 10);
-    let caller = ProduceCaller::connect(cluster.servers(), CONNECTIONS, CALM, shape).await;
-    let caller = Rc::new(call("connecting", caller)?);
+    let caller = Rc::new(cluster.producer(CALM, CONNECTIONS, (1, 1 << 10)).await?);
     let (before_consumers, tasks) = consume(cluster.servers(), CALM).await?;
     let watched = (cluster.cpu(), stop);
     let before = drive::open(&caller, CONNECTIONS, CALLS_PER_S, BEFORE, watched).await?;
@@ -58,21 +54,17 @@ pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
     }
 
     let (consumers, tasks) = consume(cluster.servers(), CALM).await?;
-    let looked = client.copy_limit(None).await;
-    let usual = call("looking at the throttle", looked)?;
-    let looked = client.pause_rebalance(None).await;
-    let paused = call("looking at the controller", looked)?;
-    let moved = at_full_speed(&cluster, &caller, stop).await;
-    let back = client.copy_limit(Some(usual)).await;
-    call("setting the throttle back", back)?;
-    let back = client.pause_rebalance(Some(paused)).await;
-    call("setting the controller back", back)?;
-    let Moved {
-        moves,
-        seconds,
-        during,
-        limit,
-    } = moved?;
+    let (mover, is_over) = (Mover::new(cluster.servers(), stop).await?, Cell::new(false));
+    let load = async {
+        let mut during = Vec::new();
+        while !is_over.get() {
+            during.push(drive::open(&caller, CONNECTIONS, CALLS_PER_S, PART, watched).await?);
+        }
+        Ok(during)
+    };
+    let moving = mover.all(MOVING).inspect(|_| is_over.set(true));
+    let both = async { Ok((try_join(moving, load).await?, mover.throttle(None).await?)) };
+    let ((Moved { moves, seconds, .. }, during), limit) = mover.borrow(both).await?;
     consumers.stopped.set(true);
     for task in tasks {
         task.await;
@@ -92,45 +84,6 @@ pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
         "consume_before": before_consumers.times(),
         "consume_while_moving": consumers.times(),
     }))
-}
-
-/// What came of the moves, and of the calls meanwhile.
-struct Moved {
-    moves: Vec<MoveView>,
-    seconds: f64,
-    during: Vec<Slot>,
-    /// The limit on copies that was in force: bytes a second, and whether it was adaptive.
-    limit: (u64, bool),
-}
-
-/// Moves everything without a limit, and without the planner, whose own moves would even out what the
-/// orders do.
-async fn at_full_speed(
-    cluster: &Measured,
-    caller: &Rc<ProduceCaller>,
-    stop: &Stop,
-) -> Result<Moved, RigError> {
-    let client = cluster.client();
-    let set = client.copy_limit(Some((0, false))).await;
-    call("lifting the throttle", set)?;
-    let set = client.pause_rebalance(Some(true)).await;
-    call("pausing the controller", set)?;
-    let ordered = moves::order(cluster, MOVING).await?;
-    let (ended, waiter) = moves::watch(client, ordered);
-    let watched = (cluster.cpu(), stop);
-    let mut during = Vec::new();
-    while !ended.get() {
-        during.push(drive::open(caller, CONNECTIONS, CALLS_PER_S, PART, watched).await?);
-    }
-    let (moves, seconds) = waiter.await?;
-    let looked = client.copy_limit(None).await;
-    let limit = call("looking at the throttle", looked)?;
-    Ok(Moved {
-        moves,
-        seconds,
-        during,
-        limit,
-    })
 }
 
 /// A limit on copies, as `narad cluster throttle` names it.

@@ -10,7 +10,7 @@
 //! writes and syncs it meanwhile, as they do; with the first voter's answer and its own sync it is committed, and the
 //! leader's answer says so.
 
-use crate::raw::Circle;
+use crate::rig::disk::Circle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};

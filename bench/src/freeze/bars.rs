@@ -3,10 +3,10 @@
 //! Invariants: ratios are of moves of the same round; what was not measured in this run
 //! has no bar.
 
-use super::moving::Route;
 use super::point::{Point, lag_bound};
 use crate::link::Link;
 use crate::report::bars::{Bar, Bound};
+use crate::rig::moves::Route;
 use narad_wire::client::MoveView;
 
 /// Up to here the tail has to come below the lag bound.

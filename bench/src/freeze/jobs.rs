@@ -3,11 +3,13 @@
 //! Invariants: both partitions have the same log and the same worker; a lease that a move has
 //! lost fails the run, and so does a record that comes twice.
 
-use super::{FreezeArgs, FreezeError, Mover, REST, Route};
+use super::{FreezeArgs, REST};
+use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
 use crate::report::{Spread, render, spread_ms, table};
-use crate::rig::RigError;
+use crate::rig::moves::{Mover, Route, check_flipped};
 use crate::rig::stock::{self, PUT_OFF, SMALL_BYTES, Stock};
+use crate::rig::turns::Turns;
 use crate::stop::Stop;
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -95,7 +97,7 @@ pub(super) async fn measure(
     args: &FreezeArgs,
     mover: &Mover,
     stop: &Stop,
-) -> Result<Option<Compared>, FreezeError> {
+) -> Result<Option<Compared>, RigError> {
     let (leases, waiting) = (u64::from(args.leases), args.waiting);
     if leases + waiting == 0 {
         return Ok(None);
@@ -111,19 +113,15 @@ pub(super) async fn measure(
     let (with, held) = create("freeze-jobs", PUT_OFF).await?;
     let (without, done) = create("freeze-no-jobs", Settle::Ack).await?;
     without.settle(&done, Settle::Ack).await?;
-    let (mut stocks, mut flips) = ([with, without], [Vec::new(), Vec::new()]);
-    let mut next_offsets = [waiting + leases; 2];
-    for round in 0..args.moves as usize {
-        eprintln!("freeze: jobs, round {} of {}", round + 1, args.moves);
-        for side in [round % 2, 1 - round % 2] {
-            flips[side].push(one_move(mover, &mut stocks[side], &mut next_offsets[side]).await?);
-        }
-    }
+    let (mut stocks, mut next_offsets) = ([with, without], [waiting + leases; 2]);
+    let flips = Turns::cold(args.moves as usize).of_two("freezes with jobs", async |side| {
+        one_move(mover, &mut stocks[side], &mut next_offsets[side]).await
+    });
+    let [with, without] = flips.await?;
     stocks[0].settle(&held, Settle::Ack).await?;
     for stock in stocks {
         stock.delete().await?;
     }
-    let [with, without] = flips;
     Ok(Some(Compared {
         leases: args.leases,
         waiting,
@@ -140,7 +138,7 @@ async fn one_move(
     mover: &Mover,
     stock: &mut Stock,
     next_offset: &mut u64,
-) -> Result<Flip, FreezeError> {
+) -> Result<Flip, RigError> {
     glommio::timer::sleep(REST).await;
     let (owner, _) = mover.owner(stock.topic).await?;
     mover.servers.prefer(mover.addr(&owner));
@@ -160,13 +158,7 @@ async fn one_move(
         ack_each(stock, to_ack)
     );
     let ((ordered, moved), gaps, acks) = (moved?, gaps?, acks?);
-    if moved.outcome != "flipped" {
-        let why = format!(
-            "the move of {} ended as {:?}: {}",
-            stock.topic, moved.outcome, moved.last_error
-        );
-        return Err(RigError::Usage(why).into());
-    }
+    check_flipped(&moved)?;
     stock.fill(gaps.len() as u64, SMALL_BYTES).await?;
     let catch_up = Duration::from_millis(moved.elapsed_ms)
         .saturating_sub(Duration::from_micros(moved.freeze_us));
@@ -199,7 +191,7 @@ async fn take_each(
         gaps.push((std::mem::replace(&mut last, now), now));
         if lease.offset.0 < *next_offset {
             let why = format!("record {} of {} came again", lease.offset, stock.topic);
-            return Err(RigError::Usage(why));
+            return Err(RigError::Failed(why));
         }
         *next_offset = lease.offset.0 + 1;
         if taken.unbounded_send(lease).is_err() {

@@ -4,7 +4,6 @@
 //! a figure that has no samples is shown as `-`.
 
 use super::jobs::Compared;
-use super::moving::Route;
 use super::point::Point;
 use super::{FreezeArgs, bars};
 use crate::link::Link;
@@ -13,6 +12,7 @@ use crate::plot::{Chart, Series};
 use crate::report::bars::BarReport;
 use crate::report::machine::Machine;
 use crate::report::{self, MoveFigures, Spread, mib, ms, render, spread_ms, table};
+use crate::rig::moves::Route;
 use serde_json::json;
 
 /// Everything.

@@ -4,12 +4,13 @@
 //! anew, so that the moves of a point compare; what clients saw during a move is kept apart from what
 //! they saw before it; before a partition is dropped, every acknowledged record is looked up in it.
 
-use super::moving::{Mover, Route};
 use super::point::Point;
-use super::{FreezeError, call};
+use crate::error::{RigError, call};
+use crate::lines::Lines;
 use crate::load::{self, Load, Shape};
 use crate::replay;
 use crate::report::mib;
+use crate::rig::moves::{Mover, Route};
 use narad_wire::client::{MoveView, TopicSettingsView};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -44,6 +45,7 @@ struct Filled {
 /// A partition under measurement.
 pub(crate) struct Partition<'a> {
     mover: &'a Mover,
+    lines: &'a Lines,
     topic: String,
     filled: Option<Filled>,
     lives: u32,
@@ -53,7 +55,7 @@ pub(crate) struct Partition<'a> {
 impl<'a> Partition<'a> {
     /// Nothing is made yet. `bandwidth` is the B that is set, 0 for none.
     pub(crate) fn new(
-        mover: &'a Mover,
+        (mover, lines): (&'a Mover, &'a Lines),
         topic: String,
         size: u64,
         ratio: f64,
@@ -61,6 +63,7 @@ impl<'a> Partition<'a> {
     ) -> Self {
         Self {
             mover,
+            lines,
             topic,
             filled: None,
             lives: 0,
@@ -104,8 +107,8 @@ impl<'a> Partition<'a> {
     }
 
     /// One move, under its writer.
-    pub(crate) async fn one_move(&mut self) -> Result<(), FreezeError> {
-        self.mover.go_on()?;
+    pub(crate) async fn one_move(&mut self) -> Result<(), RigError> {
+        self.mover.stop.check()?;
         let load = match &self.filled {
             // After a move the sibling may be on the same node.
             Some(filled)
@@ -137,7 +140,7 @@ impl<'a> Partition<'a> {
 
     fn writer(&self, load: &Rc<Load>, rate: u64) -> glommio::Task<()> {
         let (load, servers) = (load.clone(), self.mover.servers.clone());
-        let mut lines = self.mover.lines.clone();
+        let mut lines = self.lines.clone();
         glommio::spawn_local(async move {
             if rate > 0 {
                 load::produce(&load, &servers, &mut lines, rate, None).await;
@@ -155,7 +158,7 @@ impl<'a> Partition<'a> {
     }
 
     /// Lets the writer run, then moves; the clients' calls count from when the consumer is at the tail.
-    async fn measured(&mut self, load: &Rc<Load>, rate: u64) -> Result<(), FreezeError> {
+    async fn measured(&mut self, load: &Rc<Load>, rate: u64) -> Result<(), RigError> {
         if rate > 0 {
             self.caught_up(load).await?;
             load.measure.set(true);
@@ -202,7 +205,7 @@ impl<'a> Partition<'a> {
         self.mover.servers.prefer(self.mover.addr(node));
     }
 
-    async fn fill(&mut self) -> Result<Rc<Load>, FreezeError> {
+    async fn fill(&mut self) -> Result<Rc<Load>, RigError> {
         let settings = TopicSettingsView::default();
         let servers = &self.mover.servers;
         let created = servers
@@ -222,7 +225,7 @@ impl<'a> Partition<'a> {
         let load = Load::shaped(&self.topic, Some(0), run, shape);
         load.measure.set(false);
         let consumer = self.consumer(&load, self.rate());
-        let mut lines = self.mover.lines.clone();
+        let mut lines = self.lines.clone();
         load::produce(&load, servers, &mut lines, 0, Some(self.point.size)).await;
         load.done.set(true);
         consumer.await;
@@ -243,7 +246,7 @@ impl<'a> Partition<'a> {
 
     /// Waits until every acknowledged record is in the partition: those that another node took come
     /// through its ingress WAL.
-    async fn settled(&self, load: &Load) -> Result<(), FreezeError> {
+    async fn settled(&self, load: &Load) -> Result<(), RigError> {
         let acked = load.ledger.borrow().progress().0;
         let began = Instant::now();
         loop {
@@ -253,19 +256,21 @@ impl<'a> Partition<'a> {
             }
             if began.elapsed() >= SETTLE_WITHIN {
                 let found = hwm.unwrap_or(0);
-                return Err(FreezeError::Missing { acked, found });
+                return Err(RigError::Failed(format!(
+                    "{acked} records were acknowledged and only {found} are in the partition; --keep leaves the nodes' logs"
+                )));
             }
-            self.mover.go_on()?;
+            self.mover.stop.check()?;
             glommio::timer::sleep(LOOK_EVERY).await;
         }
     }
 
     /// Waits until the consumer has what was acknowledged when this began, or for a while.
-    async fn caught_up(&self, load: &Load) -> Result<(), FreezeError> {
+    async fn caught_up(&self, load: &Load) -> Result<(), RigError> {
         let wanted = load.ledger.borrow().progress().0;
         let began = Instant::now();
         while load.ledger.borrow().progress().1 < wanted && began.elapsed() < CAUGHT_UP_WITHIN {
-            self.mover.go_on()?;
+            self.mover.stop.check()?;
             fail(load)?;
             glommio::timer::sleep(LOOK_EVERY).await;
         }
@@ -273,7 +278,7 @@ impl<'a> Partition<'a> {
     }
 
     /// Looks every acknowledged record up, and deletes the topic.
-    async fn check_and_drop(&mut self) -> Result<(), FreezeError> {
+    async fn check_and_drop(&mut self) -> Result<(), RigError> {
         let Some(filled) = self.filled.take() else {
             return Ok(());
         };
@@ -291,7 +296,7 @@ impl<'a> Partition<'a> {
     }
 
     /// The figures, once everything is checked.
-    pub(crate) async fn end(mut self) -> Result<Point, FreezeError> {
+    pub(crate) async fn end(mut self) -> Result<Point, RigError> {
         let (owner, _) = self.mover.owner(&self.topic).await?;
         self.prefer(&owner);
         self.check_and_drop().await?;
@@ -300,9 +305,6 @@ impl<'a> Partition<'a> {
 }
 
 /// What ended the load, if anything has.
-fn fail(load: &Load) -> Result<(), FreezeError> {
-    match load.failure.borrow_mut().take() {
-        Some(error) => Err(error.into()),
-        None => Ok(()),
-    }
+fn fail(load: &Load) -> Result<(), RigError> {
+    load.failure.take().map_or(Ok(()), Err)
 }

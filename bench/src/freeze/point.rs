@@ -1,8 +1,8 @@
 //! The moves that `freeze` has measured at one size and load.
 
-use super::moving::Route;
 use crate::load::Timings;
 use crate::report::{MoveFigures, Spread};
+use crate::rig::moves::Route;
 use narad_core::defaults::{LAG_AT_FREEZE_MAX_BYTES, MOVE_FREEZE_GOAL_MS, STALLED_COPY_PASSES_MAX};
 use narad_core::moves::CatchUpLimits;
 use narad_core::moves::convergence::CatchUpTracker;

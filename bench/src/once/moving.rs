@@ -4,12 +4,13 @@
 //! fails the run.
 
 use super::{OnceArgs, check_stored};
+use crate::error::{RigError, call};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{dedup_id, value};
+use crate::rig::moves::Mover;
 use crate::rig::stock::{BATCH, SMALL_BYTES, Stock};
-use crate::rig::turns::{compare, in_turns};
-use crate::rig::{RigError, call, moves};
+use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use narad_core::defaults::DEDUP_WINDOW_MAX_MS;
 use narad_wire::client::{Client, ClientOptions, FullRecord, Produced, Settings};
@@ -36,17 +37,13 @@ pub(super) async fn measure(
 ) -> Result<Value, RigError> {
     let ids = u64::from(args.ids);
     let cluster = args.start(2, ids).await?;
-    let client = cluster.client();
-    call(
-        "pausing the controller",
-        client.pause_rebalance(Some(true)).await,
-    )?;
-    call("lifting the throttle", client.throttle(Some(0)).await)?;
+    let mover = Mover::new(cluster.servers(), stop).await?;
+    mover.take_over().await?;
     let stocks = fill(&cluster, ids, stop).await?;
-    let sides = in_turns("moves", async |side| {
-        moves::reclaimed(&cluster).await?;
+    let sides = Turns::USUAL.of_two("moves", async |side| {
+        mover.reclaimed().await;
         glommio::timer::sleep(REST).await;
-        let done = moves::all(&cluster, TOPICS[side]).await?;
+        let done = mover.all(TOPICS[side]).await?;
         let (moved, seen) = (&done.moves[0], Instant::now());
         if side == 0 {
             until_judged(&stocks[0], &moved.target, ids).await?;
@@ -59,8 +56,7 @@ pub(super) async fn measure(
     });
     let sides = sides.await?;
     check_stored(&cluster, TOPICS[0], ids).await?;
-    let figure =
-        |side: usize, nth: usize| sides[side].iter().map(|one| one[nth]).collect::<Vec<_>>();
+    let figure = |side: usize, nth: usize| each(&sides[side], |one| one[nth]);
     let name = format!("freeze with {ids} ids / without");
     let [with, without] = compare(
         bars,
@@ -120,7 +116,7 @@ async fn until_judged(stock: &Stock, owner: &str, ids: u64) -> Result<(), RigErr
         for answer in call("repeating records", answers)? {
             let stored = call("repeating a record", answer.map_err(Into::into))?;
             if stored.place != Produced::Accepted && !stored.is_duplicate {
-                return Err(RigError::Usage(format!(
+                return Err(RigError::Failed(format!(
                     "{owner} has stored a repeat after a move"
                 )));
             }

@@ -14,16 +14,16 @@ pub(crate) use waiting::WaitingWorkers;
 
 use super::server::{Kind, Server};
 use super::{PeersArgs, warm_slot};
+use crate::cpu::Cpu;
+use crate::error::{RigError, call};
 use crate::limits::{CALL_DEADLINE, PAIRS_MIN, PARTITIONS, RECORD_BYTES, TOPIC};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::report::{render, table};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{Caller, wrong};
-use crate::rig::cpu::Cpu;
+use crate::rig::disk::{self, Scattered};
 use crate::rig::drive::{Slot, slots};
-use crate::rig::raw::Scattered;
-use crate::rig::turns::compare;
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use futures::io::BufReader;
 use narad_wire::error::WireError;
@@ -242,7 +242,7 @@ async fn measure(
     port: u16,
     stop: &Stop,
 ) -> Result<Vec<Slot>, RigError> {
-    super::settle_disk(args)?;
+    disk::settle(&args.cluster.dir)?;
     let row = async |peer, addr: &str, count, cpu: Cpu| {
         let connect = async { Workers::connect(peer, addr, count).await.map_err(wrong) };
         let workers = call("connecting", within(&Glommio, CALL_DEADLINE, connect).await)?;
@@ -309,18 +309,15 @@ pub(super) async fn run(
     stop: &Stop,
 ) -> Result<(String, Value), RigError> {
     let servers = servers(args);
-    let mut all = ROWS.map(|_| vec![Vec::<Slot>::new(); servers.len()]);
-    for turn in 0..PAIRS_MIN {
-        eprintln!("whole jobs: turn {} of {PAIRS_MIN}", turn + 1);
-        for side in (turn..turn + servers.len()).map(|at| at % servers.len()) {
-            for (row, slot) in all
-                .iter_mut()
-                .zip(measure(args, servers[side].1, port, stop).await?)
-            {
-                row[side].push(slot);
-            }
-        }
-    }
+    let all = Turns::cold(PAIRS_MIN).of_many("whole jobs", servers.len(), |side: usize| {
+        measure(args, servers[side].1, port, stop)
+    });
+    let all = all.await?;
+    let of_row = |row: usize| {
+        let turns = |turns: &Vec<Vec<Slot>>| turns.iter().map(|rows| rows[row].clone()).collect();
+        all.iter().map(turns).collect()
+    };
+    let all: [_; ROWS.len()] = from_fn(of_row);
     Ok(report(&servers, &all, bars))
 }
 
@@ -359,7 +356,7 @@ fn report(
                 lead,
             ));
             let mut over_redis = |what: &str, figure: fn(&Slot) -> f64, bound| {
-                let both = [side, 2].map(|side| sides[side].iter().map(figure).collect());
+                let both = [side, 2].map(|side| each(&sides[side], figure));
                 compare(bars, &format!("{by}{what} / Redis's"), both, bound);
             };
             if workers > 1 {
@@ -373,8 +370,7 @@ fn report(
         for (side, ((server, _), runs)) in servers.iter().copied().zip(sides).enumerate() {
             let over = Pairs::of(&ratios(side)).expect("there are turns");
             let of = |figure: &dyn Fn(&Slot) -> f64| {
-                Pairs::of(&runs.iter().map(figure).collect::<Vec<_>>())
-                    .expect("every run has had calls")
+                Pairs::of(&each(runs, figure)).expect("every run has had calls")
             };
             let ms = |quantile| format!("{:.2}", of(&|slot| slot.us(quantile) as f64).median / 1e3);
             let Pairs { median, q1, q3, .. } = of(&Slot::records_per_s);
@@ -386,7 +382,7 @@ fn report(
                 ms(0.5),
                 ms(0.99),
                 format!("{:.1}", of(&|slot| slot.stolen_percent).median),
-                Pairs::of(&runs.iter().map(cpu_us).collect::<Vec<_>>())
+                Pairs::of(&each(runs, cpu_us))
                     .map_or(String::new(), |us| format!("{:.0}", us.median)),
                 format!("{:.2} ({:.2} .. {:.2})", over.median, over.q1, over.q3),
             ]);

@@ -1,8 +1,8 @@
 //! The peers as processes on loopback, each for one measurement.
 
-use crate::node::NodeError;
-use crate::rig::RigError;
-use crate::rig::cpu::Cpu;
+use crate::cpu::Cpu;
+use crate::error::RigError;
+use crate::node::cannot_start;
 use crate::rig::place::{program, temp_dir_in};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -92,7 +92,7 @@ impl Kind {
     }
 
     fn failed(self, why: impl std::fmt::Display) -> RigError {
-        RigError::Usage(format!(
+        RigError::Failed(format!(
             "{}: {why}; scripts/bench.sh --peers installs it",
             self.program()
         ))
@@ -145,7 +145,7 @@ pub(super) fn narad_version(named: Option<&PathBuf>) -> Result<String, RigError>
     let version = printed.and_then(|out| {
         version_in(&out.stdout).ok_or_else(|| std::io::Error::other("it names no version"))
     });
-    Ok(version.map_err(|error| NodeError::Start { program, error })?)
+    version.map_err(cannot_start(&program))
 }
 
 /// The version that RabbitMQ names in its greeting.

@@ -4,12 +4,14 @@
 //! from pair to pair; what is compared with the disk is compared for the same number of bytes.
 
 use super::{Bench, PARTITIONS, TOPIC};
+use crate::cpu::Cpu;
+use crate::error::{RigError, call};
 use crate::limits::RECORD_BYTES;
-use crate::report::bars::{Bar, Bound, Pairs};
+use crate::report::bars::{Bar, Bound, Pairs, median};
 use crate::rig::callers::{EchoCaller, ProduceCaller, SharedCaller};
-use crate::rig::cpu::Cpu;
+use crate::rig::disk;
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::{RigError, call, disk};
+use crate::rig::turns::{compare, each, ratios};
 use serde_json::{Map, Value, json};
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,12 +86,11 @@ impl Small {
         bench.cluster.fresh(TOPIC, PARTITIONS).await?;
         let echo = EchoCaller::connect(bench.echo.addr(), CLIENTS, RECORD_BYTES).await;
         let own = EchoCaller::connect(bench.own_echo.addr(), CLIENTS, RECORD_BYTES).await;
-        let servers = bench.cluster.servers();
-        let produce = ProduceCaller::connect(servers, CLIENTS, TOPIC, (1, RECORD_BYTES)).await;
+        let produce = bench.cluster.producer(TOPIC, CLIENTS, (1, RECORD_BYTES));
         Ok(Self {
             echo: Rc::new(call("connecting to the echo", echo)?),
             own_echo: Rc::new(call("connecting to the echo", own)?),
-            produce: Rc::new(call("connecting", produce)?),
+            produce: Rc::new(produce.await?),
             echo_cpu: Cpu::of(vec![bench.echo.pid()]),
             own_echo_cpu: Cpu::of(vec![bench.own_echo.pid()]),
         })
@@ -102,48 +103,31 @@ impl Small {
         bars: &mut Vec<Bar>,
         figures: &mut Map<String, Value>,
     ) -> Result<f64, RigError> {
-        eprintln!("measuring: 64 clients, one record a call");
-        let until = Until::Time(bench.args.slot());
-        let (mut echoes, mut produces, mut owns) = (Vec::new(), Vec::new(), Vec::new());
-        for turn in 0..=bench.args.pairs {
-            let (own, cpu) = (&self.own_echo, &self.own_echo_cpu);
-            let own = drive::closed(own, CLIENTS, until, cpu, bench.stop).await?;
-            let echo = async || {
-                drive::closed(&self.echo, CLIENTS, until, &self.echo_cpu, bench.stop).await
-            };
-            let produce = async || {
-                let cpu = bench.cluster.cpu();
-                drive::closed(&self.produce, CLIENTS, until, cpu, bench.stop).await
-            };
-            let (one, other) = if turn % 2 == 0 {
-                let one = echo().await?;
-                (one, produce().await?)
-            } else {
-                let other = produce().await?;
-                (echo().await?, other)
-            };
-            if turn > 0 {
-                echoes.push(one);
-                produces.push(other);
-                owns.push(own);
-            }
-        }
-        let pairs = || produces.iter().zip(&echoes);
-        let rates: Vec<f64> = pairs()
-            .map(|(p, e)| p.calls_per_s() / e.calls_per_s())
-            .collect();
-        bars.push(Bar::paired(RATE, &rates, Bound::AtLeast(0.6)));
-        let cpus: Vec<f64> = pairs()
+        let (until, stop) = (Until::Time(bench.args.slot()), bench.stop);
+        let echoes = async || {
+            let own =
+                drive::closed(&self.own_echo, CLIENTS, until, &self.own_echo_cpu, stop).await?;
+            let echo = drive::closed(&self.echo, CLIENTS, until, &self.echo_cpu, stop).await?;
+            Ok((own, echo))
+        };
+        let produce = || drive::closed(&self.produce, CLIENTS, until, bench.cluster.cpu(), stop);
+        let what = "64 clients, one record a call";
+        let (echoes, produces) = bench.turns().of_pair(what, echoes, produce).await?;
+        let (owns, echoes): (Vec<_>, Vec<_>) = echoes.into_iter().unzip();
+        let rates = [&produces, &echoes].map(|side| each(side, Slot::calls_per_s));
+        let peak = median(&rates[0]);
+        compare(bars, RATE, rates, Bound::AtLeast(0.6));
+        let cpus: Vec<f64> = (produces.iter().zip(&echoes))
             .filter_map(|(p, e)| Some(p.cpu_s_per_million()? / e.cpu_s_per_million()?))
             .collect();
         // Nodes that run elsewhere do not tell their processor time.
-        if cpus.len() == rates.len() {
+        if cpus.len() == produces.len() {
             bars.push(Bar::paired(CPU, &cpus, Bound::AtMost(1.5)));
         }
         figures.insert("echo_64".into(), slots(&echoes));
         figures.insert("own_echo_64".into(), slots(&owns));
         figures.insert("produce_64".into(), slots(&produces));
-        Ok(median(produces.iter().map(Slot::calls_per_s)))
+        Ok(peak)
     }
 
     /// Whether a quiet program pays for a producer that gathers.
@@ -153,7 +137,6 @@ impl Small {
         peak: f64,
         figures: &mut Map<String, Value>,
     ) -> Result<Bar, RigError> {
-        eprintln!("measuring: {GATHERED}");
         let shared = Rc::new(SharedCaller::new(
             bench.cluster.client(),
             TOPIC,
@@ -164,27 +147,12 @@ impl Small {
             bench.args.slot() * 2,
             (bench.cluster.cpu(), bench.stop),
         );
-        let (mut gathered, mut own) = (Vec::new(), Vec::new());
-        for turn in 0..=bench.args.pairs {
-            for side in [turn, turn + 1] {
-                if side % 2 == 0 {
-                    gathered.push(drive::open(&shared, CLIENTS, rate, time, watched).await?);
-                } else {
-                    own.push(drive::open(&self.produce, CLIENTS, rate, time, watched).await?);
-                }
-            }
-        }
-        figures.insert(
-            "gathered".into(),
-            json!([slots(&gathered[1..]), slots(&own[1..])]),
-        );
-        let ratios: Vec<f64> = gathered
-            .iter()
-            .zip(&own)
-            .skip(1)
-            .map(|(a, b)| a.us(0.99) as f64 / b.us(0.99) as f64)
-            .collect();
-        Ok(Bar::paired(GATHERED, &ratios, Bound::None))
+        let gathered = || drive::open(&shared, CLIENTS, rate, time, watched);
+        let own = || drive::open(&self.produce, CLIENTS, rate, time, watched);
+        let (gathered, own) = bench.turns().of_pair(GATHERED, gathered, own).await?;
+        figures.insert("gathered".into(), json!([slots(&gathered), slots(&own)]));
+        let [gathered, own] = [gathered, own].map(|side| each(&side, |slot| slot.us(0.99) as f64));
+        Ok(Bar::paired(GATHERED, &ratios(&gathered, &own), Bound::None))
     }
 
     /// Times of calls at a tenth of the peak.
@@ -195,18 +163,26 @@ impl Small {
         figures: &mut Map<String, Value>,
     ) -> Result<Bar, RigError> {
         let rate = peak * QUIET;
-        eprintln!("measuring: times of calls at {rate:.0} calls/s");
         let time = bench.args.slot().max(Duration::from_millis(500)) * 2;
+        let watched = |cpu| (cpu, bench.stop);
+        let bare = async || {
+            let echo =
+                drive::open(&self.echo, CLIENTS, rate, time, watched(&self.echo_cpu)).await?;
+            Ok((echo, disk::durable_writes(bench.place.path(), time / 2)?))
+        };
+        let produce = || {
+            drive::open(
+                &self.produce,
+                CLIENTS,
+                rate,
+                time,
+                watched(bench.cluster.cpu()),
+            )
+        };
+        let what = format!("times of calls at {rate:.0} calls/s");
+        let (bares, produces) = bench.turns().of_pair(&what, bare, produce).await?;
         let (mut ratios, mut told) = (Vec::new(), Vec::new());
-        for turn in 0..=bench.args.pairs {
-            let watched = (&self.echo_cpu, bench.stop);
-            let echo = drive::open(&self.echo, CLIENTS, rate, time, watched).await?;
-            let raw = disk::durable_writes(bench.place.path(), time / 2)?;
-            let watched = (bench.cluster.cpu(), bench.stop);
-            let produce = drive::open(&self.produce, CLIENTS, rate, time, watched).await?;
-            if turn == 0 {
-                continue;
-            }
+        for ((echo, raw), produce) in bares.iter().zip(produces) {
             let allowed =
                 echo.us(0.99) as f64 + WRITES_BEYOND_ECHO * raw.value_at_quantile(0.99) as f64;
             ratios.push(produce.us(0.99) as f64 / allowed);
@@ -231,90 +207,38 @@ async fn against_disk(
     (records, bytes, concurrent, name): (usize, usize, usize, &'static str),
     figures: &mut Map<String, Value>,
 ) -> Result<Option<Bar>, RigError> {
-    eprintln!("measuring: {name}");
-    let (mut ratios, mut produces, mut raws) = (Vec::new(), Vec::new(), Vec::new());
-    let mut bare = Bare::connect(bench, (records, bytes), concurrent).await?;
+    let (cluster, shape) = (bench.cluster, (records, bytes));
     let calls = (bench.args.bytes / (records * bytes) as u64).max(1);
-    for turn in 0..=bench.args.pairs {
-        bench.cluster.fresh(TOPIC, PARTITIONS).await?;
-        let servers = bench.cluster.servers();
-        let caller = ProduceCaller::connect(servers, concurrent, TOPIC, (records, bytes)).await;
-        let caller = Rc::new(call("connecting", caller)?);
+    let drive = async |caller: &Rc<ProduceCaller>, calls, cpu: &Cpu| {
+        drive::closed(caller, concurrent, Until::Calls(calls), cpu, bench.stop).await
+    };
+    // A process that answers the same calls and stores nothing shows what a node could pass on to the disk at most.
+    let echo = [bench.own_echo.addr().to_owned()];
+    let echo = ProduceCaller::connect(&echo, concurrent, TOPIC, shape).await;
+    let echo = Rc::new(call("connecting to the echo", echo)?);
+    let produce = async || {
+        cluster.fresh(TOPIC, PARTITIONS).await?;
+        let caller = Rc::new(cluster.producer(TOPIC, concurrent, shape).await?);
         // The logs are made by the first append, which is not what is measured.
-        let cpu = bench.cluster.cpu();
-        let first = Until::Calls(concurrent as u64);
-        drive::closed(&caller, concurrent, first, cpu, bench.stop).await?;
-        let produce = async || {
-            let until = Until::Calls(calls);
-            drive::closed(&caller, concurrent, until, cpu, bench.stop).await
-        };
-        let all = calls * (records * bytes) as u64;
-        bare.carry(bench, calls, turn > 0).await?;
-        let (slot, raw) = if turn % 2 == 0 {
-            let raw = disk::write_seconds(bench.place.path(), all)?;
-            (produce().await?, raw)
-        } else {
-            let slot = produce().await?;
-            (slot, disk::write_seconds(bench.place.path(), all)?)
-        };
-        if turn > 0 {
-            let raw_rate = all as f64 / raw;
-            ratios.push(slot.bytes_per_s() / raw_rate);
-            raws.push(raw_rate);
-            produces.push(slot);
-        }
-    }
-    let mut told = slots(&produces);
+        drive(&caller, concurrent as u64, cluster.cpu()).await?;
+        let bare = drive(&echo, calls, &Cpu::of(vec![bench.own_echo.pid()])).await?;
+        Ok((bare, drive(&caller, calls, cluster.cpu()).await?))
+    };
+    let (path, all) = (
+        bench.place.path().join("bandwidth"),
+        calls * (records * bytes) as u64,
+    );
+    let raw = async || Ok(disk::bandwidth(None, Some(&path), all)?);
+    let (raws, produces) = bench.turns().of_pair(name, raw, produce).await?;
+    let (bares, produces): (Vec<_>, Vec<_>) = produces.into_iter().unzip();
+    let [carried, stored] = [&bares, &produces].map(|side| each(side, Slot::bytes_per_s));
+    let (mut told, shares) = (slots(&produces), ratios(&stored, &raws));
     told["raw_bytes_per_s"] = json!(Pairs::of(&raws));
-    told["share_of_raw"] = json!(Pairs::of(&ratios));
-    let carried: Vec<f64> = bare.slots.iter().map(Slot::bytes_per_s).collect();
-    let share = |of: &[f64]| -> Vec<f64> { carried.iter().zip(of).map(|(c, o)| c / o).collect() };
-    told["bare_calls_share_of_raw"] = json!(Pairs::of(&share(&raws)));
-    let stored: Vec<f64> = produces.iter().map(Slot::bytes_per_s).collect();
-    told["bare_calls_over_produce"] = json!(Pairs::of(&share(&stored)));
-    told["bare_calls"] = slots(&bare.slots);
+    told["share_of_raw"] = json!(Pairs::of(&shares));
+    told["bare_calls_share_of_raw"] = json!(Pairs::of(&ratios(&carried, &raws)));
+    told["bare_calls_over_produce"] = json!(Pairs::of(&ratios(&carried, &stored)));
+    told["bare_calls"] = slots(&bares);
     figures.insert(format!("{records}_x_{bytes}"), told);
     let is_bar = bytes == RECORD_BYTES;
-    Ok(is_bar.then(|| Bar::paired(name, &ratios, Bound::AtLeast(DISK_SHARE))))
-}
-
-/// The same calls to a process that answers them and stores nothing: what a node could pass on to the disk at most, with
-/// the clients on this machine.
-struct Bare {
-    caller: Rc<ProduceCaller>,
-    concurrent: usize,
-    cpu: Cpu,
-    slots: Vec<Slot>,
-}
-
-impl Bare {
-    async fn connect(
-        bench: &Bench<'_>,
-        shape: (usize, usize),
-        concurrent: usize,
-    ) -> Result<Self, RigError> {
-        let addr = [bench.own_echo.addr().to_owned()];
-        let caller = ProduceCaller::connect(&addr, concurrent, TOPIC, shape).await;
-        Ok(Self {
-            caller: Rc::new(call("connecting to the echo", caller)?),
-            concurrent,
-            cpu: Cpu::of(vec![bench.own_echo.pid()]),
-            slots: Vec::new(),
-        })
-    }
-
-    async fn carry(&mut self, bench: &Bench<'_>, calls: u64, counts: bool) -> Result<(), RigError> {
-        let until = Until::Calls(calls);
-        let slot =
-            drive::closed(&self.caller, self.concurrent, until, &self.cpu, bench.stop).await?;
-        if counts {
-            self.slots.push(slot);
-        }
-        Ok(())
-    }
-}
-
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let values: Vec<f64> = values.collect();
-    Pairs::of(&values).map_or(0.0, |pairs| pairs.median)
+    Ok(is_bar.then(|| Bar::paired(name, &shares, Bound::AtLeast(DISK_SHARE))))
 }

@@ -1,12 +1,13 @@
 //! Produce over HTTP against the same calls over Cap'n Proto. Bodies are text and are made beforehand.
 
 use super::{Bench, PARTITIONS, TOPIC};
+use crate::error::RigError;
 use crate::http::Http;
 use crate::limits::RECORD_BYTES;
 use crate::report::bars::{Bar, Bound};
-use crate::rig::callers::{Caller, ProduceCaller};
-use crate::rig::drive::{self, Until, slots};
-use crate::rig::{RigError, call};
+use crate::rig::callers::Caller;
+use crate::rig::drive::{self, Slot, Until, slots};
+use crate::rig::turns::{compare, each};
 use hyper::body::Bytes;
 use narad_wire::error::WireError;
 use serde_json::{Map, Value, json};
@@ -66,7 +67,6 @@ pub(super) async fn bars(
                 continue;
             }
         };
-        eprintln!("measuring: {name}");
         let (route, body) = match records {
             1 => ("produce", payload.clone()),
             _ => (
@@ -80,40 +80,25 @@ pub(super) async fn bars(
             body: body.into(),
             records: records as u64,
         });
-        let rpc = Rc::new(call(
-            "connecting",
-            ProduceCaller::connect(
-                bench.cluster.servers(),
-                connections,
-                TOPIC,
-                (records, RECORD_BYTES),
-            )
-            .await,
-        )?);
-        let (until, cpu) = (Until::Time(bench.args.slot()), bench.cluster.cpu());
-        let (mut over_http, mut over_rpc) = (Vec::new(), Vec::new());
-        for turn in 0..=bench.args.pairs {
-            bench.cluster.fresh(TOPIC, PARTITIONS).await?;
-            for side in [turn, turn + 1] {
-                match side % 2 {
-                    0 => over_http
-                        .push(drive::closed(&http, connections, until, cpu, bench.stop).await?),
-                    _ => over_rpc
-                        .push(drive::closed(&rpc, connections, until, cpu, bench.stop).await?),
-                }
+        let (cluster, until) = (bench.cluster, Until::Time(bench.args.slot()));
+        let rpc = Rc::new(
+            cluster
+                .producer(TOPIC, connections, (records, RECORD_BYTES))
+                .await?,
+        );
+        let sides = bench.turns().of_two(name, async |side| {
+            cluster.fresh(TOPIC, PARTITIONS).await?;
+            match side {
+                0 => drive::closed(&http, connections, until, cluster.cpu(), bench.stop).await,
+                _ => drive::closed(&rpc, connections, until, cluster.cpu(), bench.stop).await,
             }
-        }
-        // The first pair warms up.
-        let ratios: Vec<f64> = over_http
-            .iter()
-            .zip(&over_rpc)
-            .skip(1)
-            .map(|(http, rpc)| http.records_per_s() / rpc.records_per_s())
-            .collect();
-        bars.push(Bar::paired(name, &ratios, Bound::AtLeast(least)));
+        });
+        let [over_http, over_rpc] = &sides.await?;
+        let rates = [over_http, over_rpc].map(|side| each(side, Slot::records_per_s));
+        compare(&mut bars, name, rates, Bound::AtLeast(least));
         figures.insert(
             format!("http_{records}"),
-            json!({ "http": slots(&over_http[1..]), "capnp": slots(&over_rpc[1..]) }),
+            json!({ "http": slots(over_http), "capnp": slots(over_rpc) }),
         );
     }
     Ok(bars)

@@ -5,12 +5,11 @@
 //! fixed rate, from when each call was due.
 
 use super::{Bench, PARTITIONS, TOPIC};
+use crate::error::RigError;
 use crate::limits::RECORD_BYTES;
 use crate::report::bars::Pairs;
 use crate::report::{render, table};
-use crate::rig::callers::ProduceCaller;
 use crate::rig::drive::{self, Until};
-use crate::rig::{RigError, call};
 use serde::Serialize;
 use std::rc::Rc;
 
@@ -59,10 +58,10 @@ pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigErr
         for batch in BATCHES {
             eprintln!("measuring: {nodes} nodes, {concurrent} clients, batches of {batch}");
             bench.cluster.fresh(TOPIC, partitions).await?;
-            let servers = bench.cluster.servers();
-            let shape = (batch, RECORD_BYTES);
-            let caller = ProduceCaller::connect(servers, concurrent, TOPIC, shape).await;
-            let caller = Rc::new(call("connecting", caller)?);
+            let caller = bench
+                .cluster
+                .producer(TOPIC, concurrent, (batch, RECORD_BYTES));
+            let caller = Rc::new(caller.await?);
             let cpu = bench.cluster.cpu();
             let until = Until::Time(bench.args.slot());
             let mut slots = Vec::new();

@@ -1,17 +1,16 @@
 //! Where records go: keys over many partitions, and records without a key over nodes.
 
 use super::{Bench, TOPIC};
+use crate::cpu::Cpu;
+use crate::error::{RigError, call};
 use crate::limits::{PAIRS_MIN, RECORD_BYTES};
 use crate::peers::jobs::Workers;
 use crate::report::bars::{Bar, Bound, Pairs};
-use crate::rig::callers::{Marks, ProduceCaller, SharedCaller};
-use crate::rig::cpu::Cpu;
+use crate::rig::callers::{Marks, SharedCaller};
 use crate::rig::disk::scattered_seconds;
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::turns::{compare, in_turns};
-use crate::rig::{RigError, call};
+use crate::rig::turns::{Turns, compare, each, ratios};
 use serde_json::{Map, Value, json};
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -44,21 +43,20 @@ pub(super) async fn keyed(
     for (records, name) in KEYED.into_iter().filter(|row| bench.args.wants(row.1)) {
         // This machine's disk says nothing about that of other nodes.
         let has_bare = records == 1 && bench.args.cluster.server.is_empty();
-        let bare = RefCell::new(Vec::new());
-        let sides = in_turns(name, async |side| {
-            if has_bare && side == 0 {
-                let slot = bare_files(bench).await?;
-                bare.borrow_mut().push(slot);
-            }
-            let marks = [Marks::Keys(u64::MAX), Marks::None][side];
-            produce_slot(bench, KEYED_PARTITIONS, records, marks).await
-        })
-        .await?;
-        let bare: Vec<_> = bare.take().into_iter().skip(1).collect();
+        let mut bare = Vec::new();
+        let sides = Turns::USUAL
+            .of_two(name, async |side| {
+                if has_bare && side == 0 {
+                    bare.push(bare_files(bench).await?);
+                }
+                let marks = [Marks::Keys(u64::MAX), Marks::None][side];
+                produce_slot(bench, KEYED_PARTITIONS, records, marks).await
+            })
+            .await?;
+        let bare: Vec<_> = bare.into_iter().skip(1).collect();
         let other = if records == 1 { &bare } else { &sides[1] };
         if !other.is_empty() {
-            let rates =
-                [&sides[0], other].map(|side| side.iter().map(Slot::records_per_s).collect());
+            let rates = [&sides[0], other].map(|side| each(side, Slot::records_per_s));
             let bound = if has_bare { Bound::None } else { KEYED_SHARE };
             compare(&mut bars, name, rates, bound);
         }
@@ -73,7 +71,7 @@ pub(super) async fn keyed(
         let name =
             format!("keys over {partitions} partitions, one record a call: share of one partition");
         if bench.args.wants(&name) {
-            let rates = in_turns(&name, async |side| {
+            let rates = Turns::USUAL.of_two(&name, async |side| {
                 let slot = produce_slot(bench, [partitions, 1][side], 1, Marks::Keys(u64::MAX));
                 Ok(slot.await?.records_per_s())
             });
@@ -92,8 +90,8 @@ async fn produce_slot(
 ) -> Result<Slot, RigError> {
     let cluster = bench.cluster;
     cluster.fresh(TOPIC, partitions).await?;
-    let caller = ProduceCaller::connect(cluster.servers(), CLIENTS, TOPIC, (records, RECORD_BYTES));
-    let caller = Rc::new(call("connecting", caller.await)?.with_marks(marks));
+    let caller = cluster.producer(TOPIC, CLIENTS, (records, RECORD_BYTES));
+    let caller = Rc::new(caller.await?.with_marks(marks));
     let drive = |time| {
         drive::closed(
             &caller,
@@ -125,18 +123,18 @@ async fn bare_files(bench: &Bench<'_>) -> Result<Slot, RigError> {
 /// What the disk alone keeps of its speed when the bytes of all clients go to a file for each partition, and not to one.
 async fn bare_share(bench: &Bench<'_>, round_bytes: usize) -> Result<Option<Pairs>, RigError> {
     const ROUNDS: u64 = 20;
-    let [many, one] = in_turns("the bare disk with many files", async |side| {
-        let files = [KEYED_PARTITIONS as usize, 1][side];
-        Ok(scattered_seconds(
-            &bench.args.cluster.dir,
-            files,
-            round_bytes,
-            ROUNDS,
-        )?)
-    })
-    .await?;
-    let shares: Vec<f64> = one.iter().zip(many).map(|(one, many)| one / many).collect();
-    Ok(Pairs::of(&shares))
+    let [many, one] = Turns::USUAL
+        .of_two("the bare disk with many files", async |side| {
+            let files = [KEYED_PARTITIONS as usize, 1][side];
+            Ok(scattered_seconds(
+                &bench.args.cluster.dir,
+                files,
+                round_bytes,
+                ROUNDS,
+            )?)
+        })
+        .await?;
+    Ok(Pairs::of(&ratios(&one, &many)))
 }
 
 /// Tasks share one producer, and wait for one record each.

@@ -87,6 +87,11 @@ impl Pairs {
     }
 }
 
+/// The median; 0 without one.
+pub(crate) fn median(values: &[f64]) -> f64 {
+    Pairs::of(values).map_or(0.0, |pairs| pairs.median)
+}
+
 /// A figure and its bound.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Bar {

@@ -3,9 +3,10 @@
 //! Invariants: topics that a run makes are its own and are deleted; a cluster of its own is
 //! ended with the run.
 
-use super::cpu::Cpu;
+use super::callers::ProduceCaller;
 use super::place::temp_dir_in;
-use super::{RigError, call};
+use crate::cpu::Cpu;
+use crate::error::{RigError, call};
 use crate::link::Link;
 use crate::node::{Cluster, certificates};
 use narad_core::access::Principal;
@@ -44,7 +45,7 @@ impl ClusterArgs {
         if self.server.is_empty() {
             return Ok(());
         }
-        Err(RigError::Usage(
+        Err(RigError::Failed(
             "this benchmark starts its own nodes; leave out --server".into(),
         ))
     }
@@ -208,6 +209,17 @@ impl Measured {
     #[must_use]
     pub fn dir(&self) -> Option<&Path> {
         self.own.as_ref().map(Cluster::dir)
+    }
+
+    /// Connections that produce to a topic, so many records of so many bytes a call.
+    pub(crate) async fn producer(
+        &self,
+        topic: &'static str,
+        connections: usize,
+        shape: (usize, usize),
+    ) -> Result<ProduceCaller, RigError> {
+        let caller = ProduceCaller::connect(&self.servers, connections, topic, shape);
+        call("connecting", caller.await)
     }
 
     /// Makes a topic anew: what it held before is gone.

@@ -3,11 +3,12 @@
 //! Invariants: at a wanted rate the time of a call counts from when it was due, not from
 //! when there was room to send it, so a server that stalls cannot hide it by being asked less often.
 
-use super::RigError;
 use super::callers::Caller;
-use super::cpu::Cpu;
-use crate::cpu::Ticks;
+use crate::cpu::{Cpu, Ticks};
+use crate::error::RigError;
 use crate::report::bars::Pairs;
+use crate::report::{histogram, record_since};
+use crate::rig::turns::each;
 use crate::stop::Stop;
 use hdrhistogram::Histogram;
 use narad_wire::error::WireError;
@@ -97,7 +98,7 @@ impl Tally {
             records: Cell::new(0),
             failed: Cell::new(0),
             last: RefCell::default(),
-            times: RefCell::new(Histogram::new(3).expect("three digits are allowed")),
+            times: RefCell::new(histogram()),
         })
     }
 
@@ -106,11 +107,7 @@ impl Tally {
             Ok(records) => {
                 self.calls.set(self.calls.get() + 1);
                 self.records.set(self.records.get() + records);
-                let us = u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX);
-                self.times
-                    .borrow_mut()
-                    .record(us.max(1))
-                    .expect("the histogram grows");
+                record_since(&mut self.times.borrow_mut(), since);
             }
             Err(error) => {
                 self.failed.set(self.failed.get() + 1);
@@ -127,11 +124,9 @@ impl Tally {
     ) -> Result<Slot, RigError> {
         let (calls, failed) = (self.calls.get(), self.failed.get());
         if failed > 0 || calls == 0 {
-            return Err(RigError::Calls {
-                failed,
-                calls: calls + failed,
-                last: self.last.borrow().clone(),
-            });
+            let (calls, last) = (calls + failed, self.last.borrow());
+            let why = format!("{failed} of {calls} calls failed, the last one with: {last}");
+            return Err(RigError::Failed(why));
         }
         Ok(Slot {
             calls,
@@ -148,7 +143,7 @@ impl Tally {
 /// Keeps `concurrent` calls under way, each over a connection of its own as far as there are so many.
 ///
 /// # Errors
-/// [`RigError::Calls`] when one failed, [`RigError::Stopped`].
+/// [`RigError::Failed`] when one failed, [`RigError::Stopped`].
 pub async fn closed<C: Caller + 'static>(
     caller: &Rc<C>,
     concurrent: usize,
@@ -184,9 +179,7 @@ pub async fn closed<C: Caller + 'static>(
         task.await;
     }
     let seconds = began.elapsed().as_secs_f64();
-    if stop.wanted() {
-        return Err(RigError::Stopped);
-    }
+    stop.check()?;
     tally.slot(caller.record_bytes(), seconds, (before, cpu.seconds()))
 }
 
@@ -241,9 +234,7 @@ pub async fn open_while<C: Caller + 'static>(
     }
     let all = u32::try_from(OPEN_IN_FLIGHT).expect("it fits");
     let _ended = room.acquire_many(all).await;
-    if stop.wanted() {
-        return Err(RigError::Stopped);
-    }
+    stop.check()?;
     let seconds = began.elapsed().as_secs_f64();
     tally.slot(caller.record_bytes(), seconds, (before, cpu.seconds()))
 }
@@ -251,10 +242,7 @@ pub async fn open_while<C: Caller + 'static>(
 /// Measurements of one kind, for programs.
 #[must_use]
 pub fn slots(slots: &[Slot]) -> Value {
-    let of = |figure: &dyn Fn(&Slot) -> f64| {
-        let values: Vec<f64> = slots.iter().map(figure).collect();
-        json!(Pairs::of(&values))
-    };
+    let of = |figure: &dyn Fn(&Slot) -> f64| Pairs::of(&each(slots, figure));
     let cpus: Option<Vec<f64>> = slots.iter().map(Slot::cpu_s_per_million).collect();
     json!({
         "calls_per_s": of(&Slot::calls_per_s),

@@ -1,16 +1,10 @@
 //! A disk in memory: ext4 on a loop device. Without a real disk in the way, a run shows what processor and link allow.
 
+use crate::error::{RigError, cannot};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
-
-/// Why there is none.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "cannot make a disk in memory: {0}; run as root, with room in /dev/shm, or leave out --in-memory"
-)]
-pub struct MemoryDiskError(io::Error);
 
 /// Unmounted when dropped, which frees its memory.
 pub(crate) struct MemoryDisk(TempDir);
@@ -31,11 +25,13 @@ impl MemoryDisk {
         dir: &mut PathBuf,
         is_wanted: bool,
         bytes: u64,
-    ) -> Result<Option<Self>, MemoryDiskError> {
+    ) -> Result<Option<Self>, RigError> {
         if !is_wanted {
             return Ok(None);
         }
-        let disk = Self::mount(dir, bytes.saturating_add(2 << 30)).map_err(MemoryDiskError)?;
+        let advice = "run as root, with room in /dev/shm, or leave out --in-memory";
+        let disk = Self::mount(dir, bytes.saturating_add(2 << 30))
+            .map_err(cannot("make a disk in memory", advice))?;
         *dir = disk.path().to_owned();
         Ok(Some(disk))
     }

@@ -1,174 +1,284 @@
-//! Moving all partitions of a topic at once, and waiting for that, as any client can.
+//! Ordering moves and waiting for them, as any client can.
 //!
-//! Invariants: what is told of a move is what its target says; a move that does not end, or
-//! that ends without a new owner, is an error and no figure.
+//! Invariants: what is told of a move is what its target says; a move that does not end is an error that says where it
+//! stands; what is refused for a moment, because an old copy is still being reclaimed, is ordered again.
 
-use super::bench_cluster::Measured;
-use super::{RigError, call};
+use crate::error::{RigError, call};
+use crate::servers::Servers;
+use crate::stop::Stop;
+use futures::TryFutureExt as _;
 use narad_core::ids::PartitionIndex;
 use narad_launch::http;
-use narad_wire::client::{Client, MoveView};
+use narad_wire::client::{MemberView, MoveView};
 use narad_wire::error::ErrorCode;
-use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+/// Between two looks. Each asks every node, which costs them what the moves should get.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The same for a single move, which its target times and whose freeze a look may disturb.
+const LOOK_AT_ONE_EVERY: Duration = Duration::from_millis(100);
 /// Moves that have not ended by then never will.
 const MOVED_WITHIN: Duration = Duration::from_secs(300);
+/// A single move may also take this many times as long as its bytes need at B.
+const PATIENCE: f64 = 40.0;
+/// What B is at least where no throttle sets it.
+const SLOWEST_BYTES_PER_S: u64 = 32_000_000;
 /// How long the old copies of moves before may still lie at the targets.
 const RECLAIMED_WITHIN: Duration = Duration::from_secs(60);
 /// The metric that counts them.
 const HELD_COPIES: &str = "narad_held_copies";
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Moves that were ordered together.
-#[derive(Clone, Debug)]
-pub struct Ordered {
-    ids: BTreeSet<u64>,
-    /// When the first of them was.
-    pub began: Instant,
-    /// Orders that had to wait until an old copy was reclaimed; the clock ran meanwhile.
-    pub waited: usize,
+/// Which node a partition moves to. A target that leads saves the freeze a round trip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Route {
+    /// The node after its owner.
+    Next,
+    /// The next one that does not lead.
+    Follower,
+    /// The one that leads.
+    Leader,
 }
 
-/// Orders each partition of a topic to the node after its owner.
-///
-/// # Errors
-/// [`RigError`].
-pub async fn order(cluster: &Measured, topic: &str) -> Result<Ordered, RigError> {
-    let client = cluster.client();
-    let members = call("asking for the members", client.members().await)?.members;
-    let view = call("describing a topic", client.describe_topic(topic).await)?;
-    let mut ordered = Ordered {
-        ids: BTreeSet::new(),
-        began: Instant::now(),
-        waited: 0,
-    };
-    for partition in &view.partitions {
-        let at = members.iter().position(|one| one.id == partition.owner);
-        let next = &members[at.map_or(0, |at| at + 1) % members.len()];
-        if next.id == partition.owner {
-            return Err(RigError::Usage("there is one node only".into()));
+/// Moves that were ordered together, and have all flipped.
+pub(crate) struct Moved {
+    pub(crate) moves: Vec<MoveView>,
+    /// From the first order until the last end was seen.
+    pub(crate) seconds: f64,
+    /// Orders that had to wait until an old copy was reclaimed; the clock ran meanwhile.
+    pub(crate) waited: usize,
+}
+
+/// Fails unless a finished move has a new owner.
+pub(crate) fn check_flipped(one: &MoveView) -> Result<(), RigError> {
+    match one.outcome.as_str() {
+        "flipped" => Ok(()),
+        outcome => Err(RigError::Failed(format!(
+            "the move of {}/{} ended as {outcome:?}: {}",
+            one.topic, one.partition, one.last_error
+        ))),
+    }
+}
+
+/// A cluster and what is needed to move its partitions.
+pub(crate) struct Mover {
+    pub(crate) servers: Rc<Servers>,
+    pub(crate) stop: Stop,
+    nodes: Vec<MemberView>,
+}
+
+impl Mover {
+    /// Of a cluster that is up.
+    pub(crate) async fn new(addresses: &[String], stop: &Stop) -> Result<Self, RigError> {
+        let (servers, stop) = (Rc::new(Servers::new(addresses)), stop.clone());
+        let mut nodes = call("looking at the members", servers.next().members().await)?.members;
+        nodes.retain(|one| one.status == "alive" && !one.draining);
+        if let count @ ..2 = nodes.len() {
+            let why = format!("the cluster has {count} node(s); a move needs two that live");
+            return Err(RigError::Failed(why));
         }
-        let index = PartitionIndex(partition.index);
-        let asked = Instant::now();
-        let mut refused = false;
-        let (tried, id) = loop {
-            let tried = Instant::now();
-            match client.move_to(topic, index, &next.id).await {
+        Ok(Self {
+            servers,
+            stop,
+            nodes,
+        })
+    }
+
+    /// The limit on copies, in bytes/s (0: none) and whether it adapts; `Some` sets it first.
+    pub(crate) async fn throttle(&self, set: Option<(u64, bool)>) -> Result<(u64, bool), RigError> {
+        call(
+            "calling the throttle",
+            self.servers.next().copy_limit(set).await,
+        )
+    }
+
+    async fn pause(&self, set: Option<bool>) -> Result<bool, RigError> {
+        let paused = self.servers.next().pause_rebalance(set).await;
+        call("calling the controller", paused)
+    }
+
+    /// Lifts the throttle, and pauses the controller, whose own moves would share B with those that are measured.
+    pub(crate) async fn take_over(&self) -> Result<(), RigError> {
+        self.pause(Some(true)).await?;
+        self.throttle(Some((0, false))).await.map(drop)
+    }
+
+    /// Takes over for some work, and leaves the throttle and the controller as they were, also after a failure.
+    pub(crate) async fn borrow<T>(
+        &self,
+        work: impl Future<Output = Result<T, RigError>>,
+    ) -> Result<T, RigError> {
+        let (limit, paused) = (self.throttle(None).await?, self.pause(None).await?);
+        let result = self.take_over().and_then(|()| work).await;
+        self.pause(Some(paused)).await?;
+        self.throttle(Some(limit)).await?;
+        result
+    }
+
+    /// Who owns the first partition of a topic, and how many records the topic shows.
+    pub(crate) async fn owner(&self, topic: &str) -> Result<(String, Option<u64>), RigError> {
+        let view = self.servers.next().describe_topic(topic).await;
+        let view = call("looking at the topic", view)?;
+        let partition = &view.partitions[0];
+        let hwm = view
+            .partitions
+            .iter()
+            .map(|one| one.known.then_some(one.hwm))
+            .sum();
+        Ok((partition.owner.clone(), hwm))
+    }
+
+    /// Bytes that the only partition of a topic has on its disk; 0 when its owner does not say.
+    pub(crate) async fn log_bytes(&self, topic: &str) -> Result<u64, RigError> {
+        let view = self.servers.next().describe_topic(topic).await;
+        Ok(call("looking at the topic", view)?.partitions[0].bytes)
+    }
+
+    /// Where clients should call to reach a node first.
+    pub(crate) fn addr(&self, node: &str) -> Option<&str> {
+        let found = self.nodes.iter().find(|one| one.id == node);
+        found.map(|one| one.addr.as_str())
+    }
+
+    /// The node that a route leads to from an owner; `None` when it leads to the owner itself.
+    fn target(&self, owner: &str, route: Route, leader: &str) -> Option<&str> {
+        let at = self.nodes.iter().position(|one| one.id == owner);
+        let after = self.nodes.iter().cycle().skip(at.map_or(0, |at| at + 1));
+        let ids = after.take(self.nodes.len()).map(|one| one.id.as_str());
+        ids.filter(|id| *id != owner).find(|id| match route {
+            Route::Next => true,
+            Route::Follower => *id != leader,
+            Route::Leader => *id == leader,
+        })
+    }
+
+    /// Returns the move's id, when the order that counted was sent, and whether others were refused before it.
+    async fn order(
+        &self,
+        topic: &str,
+        partition: u32,
+        target: &str,
+    ) -> Result<(u64, Instant, bool), RigError> {
+        let (began, mut was_refused) = (Instant::now(), false);
+        loop {
+            let (client, sent) = (self.servers.next(), Instant::now());
+            match client
+                .move_to(topic, PartitionIndex(partition), target)
+                .await
+            {
                 Err(error)
                     if error.code() == Some(ErrorCode::Refused)
-                        && asked.elapsed() < RECLAIMED_WITHIN =>
+                        && began.elapsed() < RECLAIMED_WITHIN =>
                 {
-                    refused = true;
+                    was_refused = true;
+                    self.stop.check()?;
                     glommio::timer::sleep(LOOK_EVERY).await;
                 }
-                id => break (tried, call("ordering a move", id)?),
+                id => return Ok((call("ordering a move", id)?, sent, was_refused)),
             }
+        }
+    }
+
+    /// Waits until these moves have ended, in whatever way.
+    async fn ended(
+        &self,
+        ids: &[u64],
+        within: Duration,
+        look_every: Duration,
+    ) -> Result<Vec<MoveView>, RigError> {
+        let began = Instant::now();
+        loop {
+            let mut view = call("looking at the moves", self.servers.next().moves().await)?;
+            view.finished.retain(|one| ids.contains(&one.move_id));
+            let has_ended = |id: &u64| view.finished.iter().any(|one| one.move_id == *id);
+            let Some(id) = ids.iter().find(|id| !has_ended(id)) else {
+                return Ok(view.finished);
+            };
+            self.stop.check()?;
+            if began.elapsed() > within {
+                let running = view.moves.into_iter().find(|one| one.move_id == *id);
+                let (running, after_s) = (running.unwrap_or_default(), within.as_secs());
+                return Err(RigError::Failed(format!(
+                    "move {id} is still in phase '{}' after {after_s} s ({}); --keep leaves the nodes' logs",
+                    running.phase, running.last_error
+                )));
+            }
+            glommio::timer::sleep(look_every).await;
+        }
+    }
+
+    /// Moves the first partition of a topic and waits until that is over; `bytes` at `bandwidth` (0: unthrottled) say how
+    /// long it may take. Also says when the order was answered.
+    pub(crate) async fn once(
+        &self,
+        topic: &str,
+        route: Route,
+        bytes: u64,
+        bandwidth: u64,
+    ) -> Result<(Instant, MoveView), RigError> {
+        let target = async || {
+            let (owner, _) = self.owner(topic).await?;
+            let members = call(
+                "looking at the members",
+                self.servers.next().members().await,
+            )?;
+            Ok::<_, RigError>(self.target(&owner, route, &members.leader))
         };
-        if ordered.ids.is_empty() {
-            ordered.began = tried;
+        // A partition has to leave the leader before it can move there.
+        if route == Route::Leader && target().await?.is_none() {
+            Box::pin(self.once(topic, Route::Next, bytes, bandwidth)).await?;
         }
-        ordered.waited += usize::from(refused);
-        ordered.ids.insert(id);
+        let Some(target) = target().await? else {
+            let why = "the leader has changed or is gone; --keep leaves the nodes' logs";
+            return Err(RigError::Failed(why.into()));
+        };
+        let (id, ..) = self.order(topic, 0, target).await?;
+        let speed = Some(bandwidth)
+            .filter(|set| *set > 0)
+            .unwrap_or(SLOWEST_BYTES_PER_S);
+        let within = MOVED_WITHIN + Duration::from_secs_f64(PATIENCE * bytes as f64 / speed as f64);
+        let answered = Instant::now();
+        let mut ended = self.ended(&[id], within, LOOK_AT_ONE_EVERY).await?;
+        Ok((answered, ended.remove(0)))
     }
-    Ok(ordered)
-}
 
-/// What moves that were ordered together came to.
-pub struct Done {
-    /// They have all flipped.
-    pub moves: Vec<MoveView>,
-    /// From the first order until the last end was seen.
-    pub seconds: f64,
-    /// As in [`Ordered`].
-    pub waited: usize,
-}
+    /// Moves each partition of a topic to the node after its owner, all at once.
+    pub(crate) async fn all(&self, topic: &str) -> Result<Moved, RigError> {
+        let view = self.servers.next().describe_topic(topic).await;
+        let (mut ids, mut began, mut waited) = (Vec::new(), None, 0);
+        for partition in call("looking at the topic", view)?.partitions {
+            let target = self.target(&partition.owner, Route::Next, "");
+            let target = target.expect("there are two nodes");
+            let (id, sent, was_refused) = self.order(topic, partition.index, target).await?;
+            ids.push(id);
+            began.get_or_insert(sent);
+            waited += usize::from(was_refused);
+        }
+        let moves = self.ended(&ids, MOVED_WITHIN, LOOK_EVERY).await?;
+        moves.iter().try_for_each(check_flipped)?;
+        let seconds = began.map_or(0.0, |began| began.elapsed().as_secs_f64());
+        Ok(Moved {
+            moves,
+            seconds,
+            waited,
+        })
+    }
 
-/// Moves each partition of a topic to the node after its owner.
-///
-/// # Errors
-/// [`RigError`].
-pub async fn all(cluster: &Measured, topic: &str) -> Result<Done, RigError> {
-    let ordered = order(cluster, topic).await?;
-    let (moves, seconds) = ended(cluster.client(), &ordered).await?;
-    Ok(Done {
-        moves,
-        seconds,
-        waited: ordered.waited,
-    })
-}
-
-/// Waits until no old copy of moves before is left at any node: their removal costs others something, and a move back
-/// has to wait for it. A node that does not tell is not waited for.
-///
-/// # Errors
-/// [`RigError`].
-pub async fn reclaimed(cluster: &Measured) -> Result<(), RigError> {
-    let members = cluster.client().members().await;
-    let members = call("asking for the members", members)?.members;
-    let until = Instant::now() + RECLAIMED_WITHIN;
-    for member in members {
-        while Instant::now() < until {
-            let addr = member.http_addr.clone();
-            let ask = move || http::request(&addr, None, "GET /metrics", "", "");
-            let answer = glommio::executor().spawn_blocking(ask).await;
-            if !answer.is_ok_and(|(_, metrics)| http::metric(&metrics, HELD_COPIES) > Some(0)) {
-                break;
+    /// Waits until no old copy of moves before is left at any node: their removal costs others something, and a move back
+    /// has to wait for it. A node that does not tell is not waited for.
+    pub(crate) async fn reclaimed(&self) {
+        let until = Instant::now() + RECLAIMED_WITHIN;
+        for node in &self.nodes {
+            while Instant::now() < until {
+                let addr = node.http_addr.clone();
+                let ask = move || http::request(&addr, None, "GET /metrics", "", "");
+                let answer = glommio::executor().spawn_blocking(ask).await;
+                if !answer.is_ok_and(|(_, metrics)| http::metric(&metrics, HELD_COPIES) > Some(0)) {
+                    break;
+                }
+                glommio::timer::sleep(LOOK_EVERY).await;
             }
-            glommio::timer::sleep(LOOK_EVERY).await;
         }
-    }
-    Ok(())
-}
-
-/// The moves, and the seconds from the first order until the last end was seen.
-pub type Ended = glommio::Task<Result<(Vec<MoveView>, f64), RigError>>;
-
-/// Waits for them beside what the caller does; the flag says when that is over.
-pub fn watch(client: &Client, ordered: Ordered) -> (Rc<Cell<bool>>, Ended) {
-    let over = Rc::new(Cell::new(false));
-    let (client, told) = (client.clone(), over.clone());
-    let waiter = glommio::spawn_local(async move {
-        let moved = ended(&client, &ordered).await;
-        told.set(true);
-        moved
-    });
-    (over, waiter)
-}
-
-/// Waits until they have all flipped; the moves, and the seconds from the first order until the last end
-/// was seen.
-///
-/// # Errors
-/// [`RigError`].
-async fn ended(client: &Client, ordered: &Ordered) -> Result<(Vec<MoveView>, f64), RigError> {
-    loop {
-        let view = call("asking for the moves", client.moves().await)?;
-        let seconds = ordered.began.elapsed().as_secs_f64();
-        let ours = view.finished.into_iter();
-        let ours: Vec<MoveView> = ours
-            .filter(|one| ordered.ids.contains(&one.move_id))
-            .collect();
-        if let Some(other) = ours.iter().find(|one| one.outcome != "flipped") {
-            return Err(RigError::Usage(format!(
-                "the move of {}/{} ended as {:?}: {}",
-                other.topic, other.partition, other.outcome, other.last_error
-            )));
-        }
-        if ours.len() == ordered.ids.len() {
-            return Ok((ours, seconds));
-        }
-        if ordered.began.elapsed() > MOVED_WITHIN {
-            return Err(RigError::Usage(format!(
-                "{} of {} moves have not ended within {} s",
-                ordered.ids.len() - ours.len(),
-                ordered.ids.len(),
-                MOVED_WITHIN.as_secs()
-            )));
-        }
-        glommio::timer::sleep(LOOK_EVERY).await;
     }
 }

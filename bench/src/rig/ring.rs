@@ -1,262 +1,199 @@
-//! The measure: a plain io_uring loop on an O_DIRECT file, with nothing in it but requests.
+//! A plain io_uring and its buffers, with nothing in it but requests.
 //!
-//! Invariants: every request is whole or the run fails; a buffer outlives its requests,
-//! because every call waits for all that it has submitted before it returns, failed or not.
+//! Invariants: every request is whole or the run fails; a buffer outlives its requests, because every call waits for all
+//! that it has submitted before it returns, failed or not.
 
+use glommio::io::DmaBuffer;
 use io_uring::{IoUring, opcode, squeue, types};
-use std::fs::{File, OpenOptions};
+use narad_storage::limits::HUGE_PAGES_FROM_BYTES;
+use std::fs::File;
 use std::io;
+use std::ops::{Deref, DerefMut, Range};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
 
+/// Bytes of one large request: the most that the product sends.
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Requests in flight at once, at most.
-pub const RING_ENTRIES: u32 = 64;
-/// Alignment of buffers and positions: the largest logical block of any disk.
-pub const ALIGN: usize = 4096;
-/// Written at once when space is prepared.
-const FILL_BYTES: usize = 1 << 20;
+const RING_ENTRIES: usize = 64;
+/// Large requests in flight at once: enough to see what a disk can do.
+const DEPTH: usize = 4;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// In which state the space is that a loop writes to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Space {
-    /// Reserved with the file's length, never written.
-    Preallocated,
-    /// Written before, and synced.
-    Written,
+const _: () = assert!(CHUNK_BYTES <= HUGE_PAGE_BYTES && HUGE_PAGE_BYTES <= HUGE_PAGES_FROM_BYTES);
+
+/// Puts memory on huge pages, as the product's is, and fills it, because a virtual disk may take zeros for no data. With
+/// small pages a request of 1 MiB has 256 pieces, which fill the queue of such a disk.
+fn fill_huge_pages(bytes: &mut [u8]) {
+    /// Linux 6.1 has it; the bindings name it only for glibc.
+    const MADV_COLLAPSE: i32 = 25;
+    let advise = |bytes: &mut [u8], advice| {
+        // SAFETY: the memory is borrowed, and this advice changes no content.
+        unsafe { nix::libc::madvise(bytes.as_mut_ptr().cast(), bytes.len(), advice) }
+    };
+    advise(bytes, nix::libc::MADV_HUGEPAGE);
+    let pattern: [u8; 251] = std::array::from_fn(|n| n as u8);
+    for part in bytes.chunks_mut(pattern.len()) {
+        part.copy_from_slice(&pattern[..part.len()]);
+    }
+    // Memory that the allocator has used before keeps its small pages until it is collapsed.
+    advise(bytes, MADV_COLLAPSE);
 }
 
-/// Bytes at an aligned address.
-#[derive(Debug)]
-pub struct Aligned {
-    bytes: Vec<u8>,
-    from: usize,
-    len: usize,
-}
+/// A buffer that O_DIRECT takes.
+pub(crate) struct Aligned(Vec<u8>, Range<usize>);
 
 impl Aligned {
-    /// `len` bytes with a pattern that no disk takes for zeros.
-    #[must_use]
-    pub fn new(len: usize) -> Self {
-        let bytes: Vec<u8> = (0..len + ALIGN).map(|i| (i % 251) as u8).collect();
-        let from = bytes.as_ptr().align_offset(ALIGN);
-        Self { bytes, from, len }
+    pub(crate) fn new(len: usize) -> Self {
+        let whole = len.next_multiple_of(HUGE_PAGE_BYTES);
+        let mut bytes = vec![0; whole + HUGE_PAGE_BYTES];
+        let from = bytes.as_ptr().align_offset(HUGE_PAGE_BYTES);
+        fill_huge_pages(&mut bytes[from..from + whole]);
+        Self(bytes, from..from + len)
     }
 
-    /// The bytes.
-    #[must_use]
-    pub fn get(&self) -> &[u8] {
-        &self.bytes[self.from..self.from + self.len]
-    }
-
-    fn get_mut(&mut self) -> &mut [u8] {
-        &mut self.bytes[self.from..self.from + self.len]
+    /// The buffers of [`Ring::stream`].
+    pub(crate) fn chunks() -> [Self; DEPTH] {
+        std::array::from_fn(|_| Self::new(CHUNK_BYTES))
     }
 }
 
-/// An O_DIRECT file and a ring of its own.
-pub struct RawFile {
-    file: File,
-    ring: IoUring,
+impl Deref for Aligned {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0[self.1.clone()]
+    }
 }
 
-impl RawFile {
-    /// Makes a file of `len` bytes whose space is in this state.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn create(path: &Path, space: Space, len: u64) -> io::Result<Self> {
-        let mut raw = Self::open_with(path, true)?;
-        nix::fcntl::fallocate(
-            &raw.file,
-            nix::fcntl::FallocateFlags::empty(),
-            0,
-            i64::try_from(len).map_err(io::Error::other)?,
-        )?;
-        if space == Space::Written {
-            let fill = Aligned::new(FILL_BYTES);
-            let mut at = 0;
-            while at < len {
-                let part = (len - at).min(FILL_BYTES as u64) as usize;
-                raw.write_at_once(&[(&fill.get()[..part], at)])?;
-                at += part as u64;
-            }
-        }
-        raw.file.sync_all()?;
-        Ok(raw)
+impl DerefMut for Aligned {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.0[self.1.clone()]
+    }
+}
+
+/// As [`Aligned`], for the executor's writes of a chunk.
+pub(crate) fn huge_buffer() -> DmaBuffer {
+    // The program's allocator aligns a block of this size to a huge page. Only its first one is touched.
+    let mut buffer = glommio::allocate_dma_buffer_global(HUGE_PAGES_FROM_BYTES);
+    fill_huge_pages(&mut buffer.as_bytes_mut()[..HUGE_PAGE_BYTES]);
+    buffer.trim_to_size(CHUNK_BYTES);
+    buffer
+}
+
+fn fd(file: &File) -> types::Fd {
+    types::Fd(file.as_raw_fd())
+}
+
+fn write(file: &File, bytes: &[u8], at: u64) -> squeue::Entry {
+    let entry = opcode::Write::new(fd(file), bytes.as_ptr(), bytes.len() as u32);
+    entry.offset(at).build()
+}
+
+pub(crate) struct Ring(IoUring);
+
+impl Ring {
+    pub(crate) fn new() -> io::Result<Self> {
+        IoUring::new(RING_ENTRIES as u32).map(Self)
     }
 
-    /// Opens an existing file.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Self::open_with(path, false)
+    /// Writes all pieces at once, each to its file and position, and waits for all.
+    pub(crate) fn write<'a>(
+        &mut self,
+        pieces: impl IntoIterator<Item = (&'a File, &'a [u8], u64)>,
+    ) -> io::Result<()> {
+        let request = |(file, bytes, at): (_, &[u8], _)| (write(file, bytes, at), bytes.len());
+        // SAFETY: the pieces are borrowed until this function returns.
+        unsafe { self.submit(pieces.into_iter().map(request).collect()) }
     }
 
-    fn open_with(path: &Path, create: bool) -> io::Result<Self> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(create)
-            .custom_flags(nix::libc::O_DIRECT)
-            .open(path)?;
-        Ok(Self {
-            file,
-            ring: IoUring::new(RING_ENTRIES)?,
-        })
+    /// Makes what was written to these files durable (fdatasync).
+    pub(crate) fn sync<'a>(&mut self, files: impl IntoIterator<Item = &'a File>) -> io::Result<()> {
+        let request = |file| {
+            opcode::Fsync::new(fd(file))
+                .flags(types::FsyncFlags::DATASYNC)
+                .build()
+        };
+        // SAFETY: the requests refer to no memory.
+        unsafe { self.submit(files.into_iter().map(|file| (request(file), 0)).collect()) }
     }
 
-    fn fd(&self) -> types::Fd {
-        types::Fd(self.file.as_raw_fd())
-    }
-
-    /// Writes all pieces at once and waits for all.
-    ///
-    /// # Errors
-    /// The system's; a short write is one.
-    ///
-    /// # Panics
-    /// With more pieces than [`RING_ENTRIES`].
-    pub fn write_at_once(&mut self, pieces: &[(&[u8], u64)]) -> io::Result<()> {
-        assert!(pieces.len() <= RING_ENTRIES as usize, "more than the ring");
-        let fd = self.fd();
-        let requests = pieces.iter().map(|(bytes, at)| {
-            let entry = opcode::Write::new(fd, bytes.as_ptr(), bytes.len() as u32).offset(*at);
-            (entry.build(), bytes.len() as i32)
-        });
-        let requests: Vec<_> = requests.collect();
-        // SAFETY: the pieces are borrowed until this function returns, and `submit` waits for every
-        // request before it does.
-        unsafe { submit(&mut self.ring, &requests) }
-    }
-
-    /// Makes what was written durable (fdatasync).
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn sync(&mut self) -> io::Result<()> {
-        let entry = opcode::Fsync::new(self.fd()).flags(types::FsyncFlags::DATASYNC);
-        // SAFETY: the request refers to no memory.
-        unsafe { submit(&mut self.ring, &[(entry.build(), 0)]) }
-    }
-
-    /// Reads `len` bytes from the start, with one request in flight for each buffer at any time.
-    ///
-    /// # Errors
-    /// The system's; a short read is one.
-    ///
-    /// # Panics
-    /// With more buffers than [`RING_ENTRIES`].
-    pub fn read_through(&mut self, len: u64, buffers: &mut [Aligned]) -> io::Result<()> {
-        let depth = buffers.len();
-        assert!(depth <= RING_ENTRIES as usize, "more than the ring");
-        let mut next = 0_u64;
-        let (mut flying, mut failed) = (0_usize, None);
-        let mut free: Vec<usize> = (0..depth).collect();
-        while flying > 0 || (next < len && failed.is_none()) {
-            while failed.is_none() && next < len {
-                let Some(slot) = free.pop() else { break };
-                let part = (len - next).min(buffers[slot].len as u64) as usize;
-                let target = &mut buffers[slot].get_mut()[..part];
-                let entry = opcode::Read::new(self.fd(), target.as_mut_ptr(), part as u32)
-                    .offset(next)
-                    .build()
-                    .user_data((slot as u64) << 32 | part as u64);
-                // SAFETY: a slot's buffer is used by one request at a time, and the loop ends only
-                // when no request is in flight.
-                unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
-                next += part as u64;
+    /// Reads the first `len` bytes of one file, writes those of another, or copies them. Each buffer has one request in
+    /// flight at any time.
+    pub(crate) fn stream(
+        &mut self,
+        (from, to): (Option<&File>, Option<&File>),
+        len: u64,
+        buffers: &mut [Aligned; DEPTH],
+    ) -> io::Result<()> {
+        let mut chunks = (0..len).step_by(CHUNK_BYTES);
+        let part = |at: u64| (len - at).min(CHUNK_BYTES as u64) as usize;
+        // The position of each buffer's chunk, and whether it is still to be written.
+        let (mut held, mut idle) = ([(0, false); DEPTH], Vec::from_iter(0..DEPTH));
+        let (mut flying, mut result) = (0, Ok(()));
+        loop {
+            for slot in idle.drain(..).filter(|_| result.is_ok()) {
+                let (at, from) = match held[slot] {
+                    (at, true) => (at, None),
+                    _ => match chunks.next() {
+                        Some(at) => (at, from),
+                        None => continue,
+                    },
+                };
+                let bytes = &mut buffers[slot][..part(at)];
+                let entry = match from {
+                    Some(from) => {
+                        opcode::Read::new(fd(from), bytes.as_mut_ptr(), bytes.len() as u32)
+                            .offset(at)
+                            .build()
+                    }
+                    None => write(to.expect("a stream has a file"), bytes, at),
+                };
+                held[slot] = (at, from.is_some() && to.is_some());
+                // SAFETY: one request at a time uses a buffer, and the loop ends only when none is in flight.
+                unsafe { self.push(entry, slot) };
                 flying += 1;
             }
-            wait(&self.ring, 1);
-            for done in self.ring.completion() {
+            if flying == 0 {
+                return result;
+            }
+            wait(&self.0, 1);
+            for done in self.0.completion() {
+                let slot = done.user_data() as usize;
+                result = result.and(whole(done.result(), part(held[slot].0)));
+                idle.push(slot);
                 flying -= 1;
-                let (slot, part) = (done.user_data() >> 32, done.user_data() as u32);
-                free.push(slot as usize);
-                if let Err(error) = whole(done.result(), part as i32) {
-                    failed.get_or_insert(error);
-                }
-            }
-        }
-        failed.map_or(Ok(()), Err)
-    }
-}
-
-/// Logs in space that was written before. Each record goes to one of them by chance, as a key would lead it.
-pub(crate) struct Scattered {
-    ring: IoUring,
-    files: Vec<File>,
-    buffer: Aligned,
-    rounds: usize,
-}
-
-impl Scattered {
-    /// The room of each log for one round, and the rounds after which it begins anew.
-    const ROUND_BYTES: usize = 64 << 10;
-    const ROUNDS: usize = 4;
-
-    pub(crate) fn create(dir: &Path, files: usize) -> io::Result<Self> {
-        let (dir, len) = (
-            tempfile::tempdir_in(dir)?,
-            (Self::ROUNDS * Self::ROUND_BYTES) as u64,
-        );
-        let create = |n: usize| {
-            Ok(RawFile::create(&dir.path().join(n.to_string()), Space::Written, len)?.file)
-        };
-        Ok(Self {
-            ring: IoUring::new(files as u32)?,
-            files: (0..files).map(create).collect::<io::Result<_>>()?,
-            buffer: Aligned::new(Self::ROUND_BYTES),
-            rounds: 0,
-        })
-    }
-
-    /// Writes all logs at once. They share one flush, as a node's do where the disk allows it.
-    pub(crate) fn append(&mut self, records: usize, record_bytes: usize) -> io::Result<()> {
-        let mut lengths = vec![0; self.files.len()];
-        (0..records).for_each(|_| lengths[rand::random_range(0..self.files.len())] += record_bytes);
-        self.rounds += 1;
-        let at = (self.rounds % Self::ROUNDS * Self::ROUND_BYTES) as u64;
-        let touched = self.files.iter().zip(lengths).filter(|(_, len)| *len > 0);
-        let writes = touched.map(|(file, len)| {
-            let bytes = &self.buffer.get()[..len.next_multiple_of(ALIGN)];
-            let entry = opcode::Write::new(
-                types::Fd(file.as_raw_fd()),
-                bytes.as_ptr(),
-                bytes.len() as u32,
-            );
-            (entry.offset(at).build(), bytes.len() as i32)
-        });
-        let writes: Vec<_> = writes.collect();
-        // SAFETY: the buffer outlives this call, and `submit` waits for every request.
-        unsafe { submit(&mut self.ring, &writes) }?;
-        self.files[0].sync_data()
-    }
-}
-
-/// Submits requests and waits for all of them; each has to return its number.
-///
-/// # Safety
-/// Memory that the requests refer to lives until this returns.
-unsafe fn submit(ring: &mut IoUring, requests: &[(squeue::Entry, i32)]) -> io::Result<()> {
-    for (at, (entry, _)) in requests.iter().enumerate() {
-        let entry = entry.clone().user_data(at as u64);
-        // SAFETY: the caller's promise; every one pushed is waited for below.
-        unsafe { ring.submission().push(&entry) }.map_err(io::Error::other)?;
-    }
-    let (mut left, mut failed) = (requests.len(), None);
-    while left > 0 {
-        wait(ring, left);
-        for done in ring.completion() {
-            left -= 1;
-            let wanted = requests[done.user_data() as usize].1;
-            if let Err(error) = whole(done.result(), wanted) {
-                failed.get_or_insert(error);
             }
         }
     }
-    failed.map_or(Ok(()), Err)
+
+    /// # Safety
+    /// Memory that the request refers to lives until its completion.
+    unsafe fn push(&mut self, entry: squeue::Entry, number: usize) {
+        // SAFETY: the caller's promise.
+        let pushed = unsafe { self.0.submission().push(&entry.user_data(number as u64)) };
+        pushed.expect("the ring has room");
+    }
+
+    /// Submits requests and waits for all of them; each has to return its number.
+    ///
+    /// # Safety
+    /// Memory that the requests refer to lives until this returns.
+    unsafe fn submit(&mut self, requests: Vec<(squeue::Entry, usize)>) -> io::Result<()> {
+        assert!(requests.len() <= RING_ENTRIES, "more than the ring");
+        for (number, (entry, _)) in requests.iter().enumerate() {
+            // SAFETY: the caller's promise; every request is waited for below.
+            unsafe { self.push(entry.clone(), number) };
+        }
+        let (mut left, mut result) = (requests.len(), Ok(()));
+        while left > 0 {
+            wait(&self.0, left);
+            for done in self.0.completion() {
+                result = result.and(whole(done.result(), requests[done.user_data() as usize].1));
+                left -= 1;
+            }
+        }
+        result
+    }
 }
 
 /// Submits, and waits for `count` requests.
@@ -275,10 +212,10 @@ fn wait(ring: &IoUring, count: usize) {
     }
 }
 
-fn whole(result: i32, wanted: i32) -> io::Result<()> {
+fn whole(result: i32, wanted: usize) -> io::Result<()> {
     match result {
-        n if n == wanted => Ok(()),
         n if n < 0 => Err(io::Error::from_raw_os_error(-n)),
+        n if n as usize == wanted => Ok(()),
         n => Err(io::Error::other(format!(
             "only {n} of {wanted} bytes were transferred"
         ))),

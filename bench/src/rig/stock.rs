@@ -4,7 +4,7 @@
 //! records than it says.
 
 use super::callers::value;
-use super::{RigError, call};
+use crate::error::{RigError, call};
 use crate::stop::Stop;
 use narad_core::defaults::{CONFIGURABLE_LEASES_MAX, VISIBILITY_MAX_MS, WAITING_RECORDS_MAX};
 use narad_core::ids::PartitionIndex;
@@ -101,7 +101,7 @@ impl Stock {
         }
         if began.elapsed() > WITHIN {
             let (topic, seconds) = (self.topic, WITHIN.as_secs());
-            return Err(RigError::Usage(format!(
+            return Err(RigError::Failed(format!(
                 "{topic}: waited {seconds} s for {wanted}"
             )));
         }

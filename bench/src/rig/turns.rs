@@ -1,25 +1,105 @@
-//! Two sides that are measured in turns, and the bar of their ratio.
+//! Sides that are measured in turns, and the bar of their ratio.
 //!
-//! Invariants: whatever else the machine does meets both sides alike.
+//! Invariants: whatever else the machine does meets all sides alike, because each turn has another side go first.
 
-use super::RigError;
+use crate::error::RigError;
 use crate::limits::PAIRS_MIN;
 use crate::report::bars::{Bar, Bound, Pairs};
 
-/// The results of the sides 0 and 1, which take turns in going first. The first pair warms up and is left out.
-pub(crate) async fn in_turns<T>(
-    what: &str,
-    measure: impl AsyncFn(usize) -> Result<T, RigError>,
-) -> Result<[Vec<T>; 2], RigError> {
-    let mut sides = [Vec::new(), Vec::new()];
-    for turn in 0..=PAIRS_MIN {
-        eprintln!("measuring: {what}, pair {turn} of {PAIRS_MIN}");
-        for side in [turn % 2, 1 - turn % 2] {
-            let result = measure(side).await?;
-            sides[side].extend((turn > 0).then_some(result));
+/// How often each side is measured.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Turns {
+    counted: usize,
+    /// The turns before those, which warm up and are left out.
+    warm_ups: usize,
+}
+
+impl Turns {
+    /// The fewest that make a bar.
+    pub(crate) const USUAL: Self = Self::warm(PAIRS_MIN);
+
+    pub(crate) const fn warm(counted: usize) -> Self {
+        Self {
+            counted,
+            warm_ups: 1,
         }
     }
-    Ok(sides)
+
+    /// For sides that need no warm-up, or have their own.
+    pub(crate) const fn cold(counted: usize) -> Self {
+        Self {
+            counted,
+            warm_ups: 0,
+        }
+    }
+
+    /// Refuses a number that this flag has asked for, if it makes no bar.
+    pub(crate) fn check(flag: &str, counted: usize) -> Result<(), RigError> {
+        match counted {
+            PAIRS_MIN.. => Ok(()),
+            _ => Err(RigError::Failed(format!(
+                "{flag} {counted} is too few for a median that one disturbance does not move; use {PAIRS_MIN} or more"
+            ))),
+        }
+    }
+
+    /// The results of so many sides, by side and turn.
+    pub(crate) async fn of_many<T>(
+        self,
+        what: &str,
+        sides: usize,
+        mut measure: impl AsyncFnMut(usize) -> Result<T, RigError>,
+    ) -> Result<Vec<Vec<T>>, RigError> {
+        let mut results: Vec<_> = (0..sides).map(|_| Vec::new()).collect();
+        for turn in 0..self.warm_ups + self.counted {
+            let number = turn + 1 - self.warm_ups;
+            eprintln!("measuring: {what}, turn {number} of {}", self.counted);
+            for side in (turn..turn + sides).map(|at| at % sides) {
+                let result = measure(side).await?;
+                results[side].extend((turn >= self.warm_ups).then_some(result));
+            }
+        }
+        Ok(results)
+    }
+
+    /// The results of the sides 0 and 1.
+    pub(crate) async fn of_two<T>(
+        self,
+        what: &str,
+        measure: impl AsyncFnMut(usize) -> Result<T, RigError>,
+    ) -> Result<[Vec<T>; 2], RigError> {
+        let mut results = self.of_many(what, 2, measure).await?;
+        Ok([results.remove(0), results.remove(0)])
+    }
+
+    /// As [`Self::of_two`], for sides that do different work.
+    pub(crate) async fn of_pair<A, B>(
+        self,
+        what: &str,
+        mut one: impl AsyncFnMut() -> Result<A, RigError>,
+        mut other: impl AsyncFnMut() -> Result<B, RigError>,
+    ) -> Result<(Vec<A>, Vec<B>), RigError> {
+        let (mut ones, mut others) = (Vec::new(), Vec::new());
+        let measure = async |side| match side {
+            0 => one().await.map(|result| ones.push(result)),
+            _ => other().await.map(|result| others.push(result)),
+        };
+        self.of_two(what, measure).await?;
+        Ok((
+            ones.split_off(self.warm_ups),
+            others.split_off(self.warm_ups),
+        ))
+    }
+}
+
+/// One side's figures over the other's, turn by turn.
+pub(crate) fn ratios(one: &[f64], other: &[f64]) -> Vec<f64> {
+    one.iter().zip(other).map(|(a, b)| a / b).collect()
+}
+
+/// One figure of each turn.
+pub(crate) fn each<T>(results: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
+    results.iter().map(figure).collect()
 }
 
 /// Adds the bar of side 0 over side 1, and returns the figures of both.
@@ -29,7 +109,28 @@ pub(crate) fn compare(
     sides: [Vec<f64>; 2],
     bound: Bound,
 ) -> [Option<Pairs>; 2] {
-    let ratios: Vec<f64> = sides[0].iter().zip(&sides[1]).map(|(a, b)| a / b).collect();
-    bars.push(Bar::paired(name, &ratios, bound));
+    bars.push(Bar::paired(name, &ratios(&sides[0], &sides[1]), bound));
     sides.map(|side| Pairs::of(&side))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Turns;
+    use futures::FutureExt as _;
+    use std::cell::Cell;
+
+    #[test]
+    fn each_side_goes_first_in_turn_and_a_warm_up_is_not_counted() {
+        let calls = Cell::new(0);
+        let number = async || Ok(calls.replace(calls.get() + 1));
+        let three = Turns::cold(3).of_many("three", 3, async |_| number().await);
+        let three = three.now_or_never().unwrap().unwrap();
+        assert_eq!(three, [[0, 5, 7], [1, 3, 8], [2, 4, 6]]);
+        calls.set(0);
+        let two = Turns::warm(2).of_pair("two", number, number);
+        assert_eq!(
+            two.now_or_never().unwrap().unwrap(),
+            (vec![3, 4], vec![2, 5])
+        );
+    }
 }

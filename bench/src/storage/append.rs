@@ -5,20 +5,23 @@
 //! making them, the one copy and the checksum that a node pays when it takes records out of a message, is
 //! measured as a figure of its own.
 
-use super::pairs::{Sample, Turns, Watch, median, take_turns};
+use super::Figures;
 use super::place::{Place, records};
-use super::{Figures, StorageBenchError};
-use crate::report::bars::{Bar, Bound, Pairs};
-use crate::rig::raw::{Aligned, RawFile, Space};
+use super::sample::{Sample, Watch, shares, sides};
+use crate::error::RigError;
+use crate::report::bars::{Bar, Bound, Pairs, median};
+use crate::rig::disk::{self, Space};
+use crate::rig::ring::{Aligned, Ring};
+use crate::rig::turns::{Turns, each, ratios};
 use futures::future::try_join_all;
 use narad_storage::{AppendError, Batch, Log, Options, Record};
 use serde_json::json;
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Bytes of a record.
-pub const RECORD_BYTES: usize = 1024;
+pub(super) const RECORD_BYTES: usize = 1024;
 /// What runs behind an append (zeros, the list) ends before the other side's turn.
 const REST: Duration = Duration::from_millis(25);
 /// Appends of one turn of the latency.
@@ -32,19 +35,19 @@ const APPENDS_EACH: usize = 20;
 
 /// A bandwidth that is measured.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub(super) struct Shape {
     /// Its name.
-    pub name: &'static str,
+    pub(super) name: &'static str,
     /// Bytes of a batch.
-    pub batch: usize,
+    pub(super) batch: usize,
     /// Batches that wait together.
-    pub depth: usize,
+    pub(super) depth: usize,
     /// Bytes of one turn.
-    pub turn_bytes: usize,
+    pub(super) turn_bytes: usize,
 }
 
 /// 64 KiB and 1 MiB batches, one at a time: each is one write and one sync for the raw loop.
-pub const BARS: [Shape; 2] = [
+pub(super) const BARS: [Shape; 2] = [
     Shape {
         name: "append 64 KiB",
         batch: 64 << 10,
@@ -60,7 +63,7 @@ pub const BARS: [Shape; 2] = [
 ];
 
 /// The same, four at a time: the raw loop writes four at once and syncs once. For comparison only.
-pub const FIGURES: [Shape; 2] = [
+pub(super) const FIGURES: [Shape; 2] = [
     Shape {
         name: "append 64 KiB x 4",
         batch: 64 << 10,
@@ -86,65 +89,53 @@ const SHARED: Bound = Bound::AtLeast(16.0);
 ///
 /// # Errors
 /// Of the disk.
-pub async fn bandwidth(
+pub(super) async fn bandwidth(
     place: &Place,
     shape: &Shape,
-    space: Space,
     pairs: usize,
     figures: &mut Figures,
-) -> Result<Bar, StorageBenchError> {
+) -> Result<Bar, RigError> {
     let log = place.log(&Options::default()).await?;
     let path = place.dir().join("raw");
-    let turns = pairs as u64 + 1;
-    let mut raw = RawFile::create(&path, space, turns * shape.turn_bytes as u64)?;
-    let buffers: Vec<Aligned> = (0..shape.depth)
+    let len = (pairs + 1) * shape.turn_bytes;
+    let (file, mut ring) = (
+        disk::create(&path, Space::Preallocated, len as u64)?,
+        Ring::new()?,
+    );
+    let buffers: Vec<_> = (0..shape.depth)
         .map(|_| Aligned::new(shape.batch))
         .collect();
-    let at = Cell::new(0_u64);
-    let seed = Cell::new(0_u64);
-    let makings = RefCell::new(Vec::new());
-    let before = log.stats();
-    let measured = take_turns(
-        pairs,
-        || {
-            seed.set(seed.get() + 1);
-            append_all(log.clone(), *shape, seed.get(), &makings)
-        },
-        || {
-            let watch = Watch::start();
-            for _ in 0..shape.turn_bytes / (shape.batch * shape.depth) {
-                let pieces: Vec<_> = buffers
-                    .iter()
-                    .map(|buffer| {
-                        let pos = at.replace(at.get() + shape.batch as u64);
-                        (buffer.get(), pos)
-                    })
-                    .collect();
-                raw.write_at_once(&pieces)?;
-                raw.sync()?;
-            }
-            Ok(watch.stop(shape.turn_bytes as u64))
-        },
-    );
-    let measured: Turns = measured.await?;
-    let stats = log.stats();
-    // The first turn warms up.
-    let making = makings.into_inner().split_off(1);
-    let with_making = with_making(&measured, &making);
-    let making = Turns {
-        log: making,
-        raw: Vec::new(),
+    let (mut positions, mut seed, before) = ((0..).step_by(shape.batch), 0, log.stats());
+    let raw = async || {
+        let watch = Watch::start();
+        for _ in 0..shape.turn_bytes / (shape.batch * shape.depth) {
+            let pieces = buffers.iter().zip(&mut positions);
+            ring.write(pieces.map(|(buffer, at)| (&file, &**buffer, at)))?;
+            ring.sync([&file])?;
+        }
+        Ok(watch.stop(shape.turn_bytes as u64))
     };
-    let making = making.sides();
-    let name = format!("{}, {}", shape.name, space_name(space));
-    figures.add(
-        &name,
+    let append = async || {
+        seed += 1;
+        append_all(log.clone(), *shape, seed).await
+    };
+    let (raw, ours) = Turns::warm(pairs).of_pair(shape.name, raw, append).await?;
+    let stats = log.stats();
+    let with_making = |(log, making): &(Sample, Sample)| Sample {
+        seconds: log.seconds + making.seconds,
+        ..*log
+    };
+    let with_making: Vec<_> = ours.iter().map(with_making).collect();
+    let (ours, making): (Vec<_>, Vec<_>) = ours.into_iter().unzip();
+    let name = format!("{}, preallocated", shape.name);
+    figures.insert(
+        name.clone(),
         json!({
-            "sides": measured.sides(),
-            "bandwidth": Pairs::of(&measured.bandwidth()),
-            "making_mib_s": making.log_mib_s,
-            "making_cpu_s_gib": making.log_cpu_s_gib,
-            "bandwidth_with_making_batches": Pairs::of(&with_making.bandwidth()),
+            "sides": sides(&ours, &raw),
+            "bandwidth": Pairs::of(&shares(&ours, &raw)),
+            "making_mib_s": median(&each(&making, Sample::mib_per_s)),
+            "making_cpu_s_gib": median(&each(&making, Sample::cpu_s_per_gib)),
+            "bandwidth_with_making_batches": Pairs::of(&shares(&with_making, &raw)),
             "writes": stats.writes - before.writes,
             "syncs": stats.syncs - before.syncs,
             "written_bytes": stats.written_bytes - before.written_bytes,
@@ -159,35 +150,11 @@ pub async fn bandwidth(
     } else {
         LARGE_BANDWIDTH
     };
-    Ok(Bar::paired(name, &measured.bandwidth(), bound))
+    Ok(Bar::paired(name, &shares(&ours, &raw), bound))
 }
 
-/// The log's turns as if making the batches belonged to them.
-fn with_making(turns: &Turns, making: &[Sample]) -> Turns {
-    let log = turns.log.iter().zip(making).map(|(log, making)| Sample {
-        seconds: log.seconds + making.seconds,
-        cpu_seconds: log.cpu_seconds + making.cpu_seconds,
-        ..*log
-    });
-    Turns {
-        log: log.collect(),
-        raw: turns.raw.clone(),
-    }
-}
-
-const fn space_name(space: Space) -> &'static str {
-    match space {
-        Space::Preallocated => "preallocated",
-        Space::Written => "written",
-    }
-}
-
-async fn append_all(
-    log: Log,
-    shape: Shape,
-    seed: u64,
-    makings: &RefCell<Vec<Sample>>,
-) -> Result<Sample, StorageBenchError> {
+/// The appends of one turn, and the making of their batches.
+async fn append_all(log: Log, shape: Shape, seed: u64) -> Result<(Sample, Sample), RigError> {
     let batches = shape.turn_bytes / shape.batch;
     let made: Vec<Vec<Record>> = (0..batches as u64)
         .map(|n| records(seed << 16 | n, shape.batch / RECORD_BYTES, RECORD_BYTES))
@@ -206,9 +173,8 @@ async fn append_all(
         .collect();
     try_join_all(lanes.into_iter().map(|lane| appender(log.clone(), lane))).await?;
     let sample = watch.stop(shape.turn_bytes as u64);
-    makings.borrow_mut().push(making);
     glommio::timer::sleep(REST).await;
-    Ok(sample)
+    Ok((sample, making))
 }
 
 async fn appender(log: Log, batches: Vec<Batch>) -> Result<(), AppendError> {
@@ -222,15 +188,17 @@ async fn appender(log: Log, batches: Vec<Batch>) -> Result<(), AppendError> {
 ///
 /// # Errors
 /// Of the disk.
-pub async fn single(
+pub(super) async fn single(
     place: &Place,
-    space: Space,
     pairs: usize,
     figures: &mut Figures,
-) -> Result<Bar, StorageBenchError> {
+) -> Result<Bar, RigError> {
     let log = place.log(&Options::default()).await?;
     let path = place.dir().join("raw");
-    let mut raw = RawFile::create(&path, space, SINGLE_SPACE_BYTES)?;
+    let (file, mut ring) = (
+        disk::create(&path, Space::Written, SINGLE_SPACE_BYTES)?,
+        Ring::new()?,
+    );
     // The log's own size of such a write, in whole blocks: found, not assumed.
     let before = log.stats();
     log.append(records(0, 1, RECORD_BYTES), None).await?;
@@ -240,34 +208,35 @@ pub async fn single(
     log.append(records(0, 1, RECORD_BYTES), None).await?;
     let len = log.stats().written_bytes - second.written_bytes;
     assert!(len > 0 && len < first_block, "an append writes its blocks");
-    let buffer = Aligned::new(len as usize);
-    let at = Cell::new(0_u64);
-    let measured = take_turns(
-        pairs,
-        || append_one_by_one(log.clone()),
-        || {
-            let watch = Watch::start();
-            let mut times = Vec::with_capacity(SINGLE_APPENDS);
-            for _ in 0..SINGLE_APPENDS {
-                let began = Instant::now();
-                raw.write_at_once(&[(buffer.get(), at.get())])?;
-                raw.sync()?;
-                times.push(began.elapsed().as_secs_f64() * 1e6);
-                at.set((at.get() + len) % (SINGLE_SPACE_BYTES - len));
-            }
-            Ok(Sample {
-                each_us: median(&mut times),
-                ..watch.stop((SINGLE_APPENDS * RECORD_BYTES) as u64)
-            })
-        },
-    );
-    let measured: Turns = measured.await?;
+    let (buffer, mut at) = (Aligned::new(len as usize), 0);
+    let raw = async || {
+        one_by_one(0..SINGLE_APPENDS, async |_| {
+            ring.write([(&file, &*buffer, at)])?;
+            at = (at + len) % (SINGLE_SPACE_BYTES - len);
+            Ok(ring.sync([&file])?)
+        })
+        .await
+    };
+    let append = async || {
+        let ready: Vec<_> = (0..SINGLE_APPENDS as u64)
+            .map(|n| records(n, 1, RECORD_BYTES))
+            .collect();
+        let sample = one_by_one(ready, async |batch| {
+            Ok(log.append(batch, None).await.map(drop)?)
+        })
+        .await;
+        glommio::timer::sleep(REST).await;
+        sample
+    };
+    let (raw, ours) = Turns::warm(pairs)
+        .of_pair("one 1 KiB append", raw, append)
+        .await?;
     let stats = log.stats();
-    let name = format!("one 1 KiB append, {}", space_name(space));
-    figures.add(
-        &name,
+    let name = "one 1 KiB append, written".to_owned();
+    figures.insert(
+        name.clone(),
         json!({
-            "sides": measured.sides(),
+            "sides": sides(&ours, &raw),
             "bytes_a_write": len,
             "writes": stats.writes,
             "syncs": stats.syncs,
@@ -277,39 +246,39 @@ pub async fn single(
     );
     place.remove(log).await?;
     std::fs::remove_file(&path)?;
-    Ok(Bar::paired(name, &measured.latency(), LATENCY))
+    let [ours, raw] = [ours, raw].map(|side| each(&side, |one| one.each_us));
+    Ok(Bar::paired(name, &ratios(&ours, &raw), LATENCY))
 }
 
-async fn append_one_by_one(log: Log) -> Result<Sample, StorageBenchError> {
-    let ready: Vec<_> = (0..SINGLE_APPENDS as u64)
-        .map(|n| records(n, 1, RECORD_BYTES))
-        .collect();
-    let mut times = Vec::with_capacity(SINGLE_APPENDS);
-    let watch = Watch::start();
-    for batch in ready {
+/// Times one durable write for each item.
+async fn one_by_one<T>(
+    items: impl IntoIterator<Item = T>,
+    mut write: impl AsyncFnMut(T) -> Result<(), RigError>,
+) -> Result<Sample, RigError> {
+    let (mut times, watch) = (Vec::with_capacity(SINGLE_APPENDS), Watch::start());
+    for item in items {
         let began = Instant::now();
-        log.append(batch, None).await?;
+        write(item).await?;
         times.push(began.elapsed().as_secs_f64() * 1e6);
     }
-    let sample = Sample {
-        each_us: median(&mut times),
-        ..watch.stop((SINGLE_APPENDS * RECORD_BYTES) as u64)
-    };
-    glommio::timer::sleep(REST).await;
-    Ok(sample)
+    Ok(Sample {
+        each_us: median(&times),
+        ..watch.stop((times.len() * RECORD_BYTES) as u64)
+    })
 }
 
 /// How many appends of 64 concurrent appenders share one fdatasync.
 ///
 /// # Errors
 /// Of the disk.
-pub async fn shared(
+pub(super) async fn shared(
     place: &Place,
     pairs: usize,
     figures: &mut Figures,
-) -> Result<Bar, StorageBenchError> {
+) -> Result<Bar, RigError> {
     let log = place.log(&Options::default()).await?;
-    let mut each = Vec::with_capacity(pairs);
+    eprintln!("measuring: appenders");
+    let mut per_sync = Vec::with_capacity(pairs);
     let done = Rc::new(Cell::new(0_u64));
     let mut rates = Vec::with_capacity(pairs);
     for turn in 0..pairs as u64 {
@@ -332,7 +301,8 @@ pub async fn shared(
         try_join_all(appenders).await?;
         rates.push((APPENDERS * APPENDS_EACH) as f64 / began.elapsed().as_secs_f64());
         let after = log.stats();
-        each.push((after.appends - before.appends) as f64 / (after.syncs - before.syncs) as f64);
+        per_sync
+            .push((after.appends - before.appends) as f64 / (after.syncs - before.syncs) as f64);
     }
     assert_eq!(
         done.get(),
@@ -340,7 +310,7 @@ pub async fn shared(
         "what was acked is visible, and nothing else"
     );
     let name = format!("{APPENDERS} appenders, appends a sync");
-    figures.add(&name, json!({"appends_per_s": median(&mut rates)}));
+    figures.insert(name.clone(), json!({"appends_per_s": median(&rates)}));
     place.remove(log).await?;
-    Ok(Bar::median(name, "appends/sync", &each, SHARED))
+    Ok(Bar::median(name, "appends/sync", &per_sync, SHARED))
 }

@@ -3,9 +3,10 @@
 //! Invariants: both have an active segment of the same length that nothing describes yet;
 //! what is counted is what recovery itself says it has read.
 
+use super::Figures;
 use super::append::RECORD_BYTES;
 use super::place::{Place, records};
-use super::{Figures, StorageBenchError};
+use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
 use crate::stop::Stop;
 use narad_storage::{Log, Options, RecoveryReport};
@@ -23,13 +24,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// Of the disk.
-pub async fn growth(
+pub(super) async fn growth(
     place: &Place,
     small: u64,
     large: u64,
     stop: &Stop,
     figures: &mut Figures,
-) -> Result<Vec<Bar>, StorageBenchError> {
+) -> Result<Vec<Bar>, RigError> {
+    eprintln!("measuring: opening");
     let options = Options::default();
     let copy = place.copy();
     let mut log = Log::create(place.dir(), copy, &options).await?;
@@ -43,8 +45,8 @@ pub async fn growth(
         let began = Instant::now();
         let (again, report) = Log::open(place.dir(), copy, &options).await?;
         times.push(began.elapsed().as_secs_f64() * 1e3);
-        figures.add(
-            &format!("opening {} MiB", bytes >> 20),
+        figures.insert(
+            format!("opening {} MiB", bytes >> 20),
             json!({
                 "bytes": again.stats().bytes,
                 "segments": report.segments,
@@ -75,14 +77,12 @@ pub async fn growth(
 }
 
 /// Appends until the log is that large and its active segment has the agreed length.
-async fn fill(log: &Log, bytes: u64, stop: &Stop) -> Result<(), StorageBenchError> {
+async fn fill(log: &Log, bytes: u64, stop: &Stop) -> Result<(), RigError> {
     let segments = bytes / Options::default().segment_bytes;
     let mut n = log.hwm().0;
     let mut active = 0;
     while (log.stats().segments as u64) <= segments || active < ACTIVE_BATCHES {
-        if stop.wanted() {
-            return Err(StorageBenchError::Stopped);
-        }
+        stop.check()?;
         let before = log.stats().segments;
         let batch = records(n, BATCH_BYTES / RECORD_BYTES, RECORD_BYTES);
         n += batch.len() as u64;
@@ -96,7 +96,7 @@ async fn fill(log: &Log, bytes: u64, stop: &Stop) -> Result<(), StorageBenchErro
 }
 
 /// Waits until the list names every sealed segment, which happens in the background.
-async fn listed(log: &Log) -> Result<(), StorageBenchError> {
+async fn listed(log: &Log) -> Result<(), RigError> {
     let file = log.dir().join("segments.list");
     let sealed = log.stats().segments as u64 - 1;
     while std::fs::metadata(&file).map_or(0, |m| m.len()) < 64 + 96 * sealed {

@@ -3,16 +3,18 @@
 //! Invariants: both sides read the same segment files; the log has nothing of them in
 //! memory, checks every frame and hands out every record; both see every byte.
 
+use super::Figures;
 use super::append::RECORD_BYTES;
-use super::pairs::{Sample, Turns, Watch, take_turns};
 use super::place::{Place, records};
-use super::{Figures, StorageBenchError};
+use super::sample::{Sample, Watch, shares, sides};
+use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
-use crate::rig::raw::{Aligned, RawFile};
+use crate::rig::disk;
+use crate::rig::ring::{Aligned, Ring};
+use crate::rig::turns::Turns;
 use narad_core::ids::Offset;
 use narad_storage::{Batch, Log, Options};
 use serde_json::json;
-use std::path::PathBuf;
 
 /// Least share of the raw loop's bandwidth.
 const BANDWIDTH: Bound = Bound::AtLeast(0.85);
@@ -24,19 +26,16 @@ const FRAME_RECORDS: usize = 256;
 const READ_RECORDS: usize = 2_000;
 /// Bytes of one read.
 const READ_BYTES: usize = 1 << 20;
-/// Requests of the raw loop, bytes and how many at once: the largest that the log would use.
-const RAW_REQUEST_BYTES: usize = 1 << 20;
-const RAW_DEPTH: usize = 4;
 
 /// Bandwidth of reading a log from its start.
 ///
 /// # Errors
 /// Of the disk.
-pub async fn sequential(
+pub(super) async fn sequential(
     place: &Place,
     pairs: usize,
     figures: &mut Figures,
-) -> Result<Bar, StorageBenchError> {
+) -> Result<Bar, RigError> {
     let log = place.log(&Options::default()).await?;
     let copy = log.copy();
     for n in 0..RECORDS / FRAME_RECORDS as u64 {
@@ -45,42 +44,26 @@ pub async fn sequential(
     }
     log.close().await?;
     let (log, _) = Log::open(place.dir(), copy, &Options::default()).await?;
-    let manifest = log.manifest();
-    let segments: Vec<(PathBuf, u64)> = manifest
-        .segments
-        .iter()
-        .filter_map(|s| Some((log.segment_path(s.id)?, s.durable_len)))
-        .collect();
-    // Rings and buffers are made, and given back, outside the turns.
-    let mut raw = Vec::with_capacity(segments.len());
-    for (path, len) in &segments {
-        raw.push((RawFile::open(path)?, *len));
+    let (mut files, mut ring, mut buffers) = (Vec::new(), Ring::new()?, Aligned::chunks());
+    for (path, len) in log.durable_files() {
+        files.push((disk::open(&path)?, len));
     }
-    let mut buffers: Vec<Aligned> = (0..RAW_DEPTH)
-        .map(|_| Aligned::new(RAW_REQUEST_BYTES))
-        .collect();
-    let measured = take_turns(
-        pairs,
-        || read_all(log.clone()),
-        || {
-            let watch = Watch::start();
-            let mut bytes = 0;
-            for (file, len) in &mut raw {
-                file.read_through(*len, &mut buffers)?;
-                bytes += *len;
-            }
-            Ok(watch.stop(bytes))
-        },
-    );
-    let measured: Turns = measured.await?;
-    let name = "sequential read";
-    figures.add(name, json!({"sides": measured.sides()}));
+    let raw = async || {
+        let watch = Watch::start();
+        for (file, len) in &files {
+            ring.stream((Some(file), None), *len, &mut buffers)?;
+        }
+        Ok(watch.stop(files.iter().map(|(_, len)| len).sum()))
+    };
+    let (name, read) = ("sequential read", async || read_all(log.clone()).await);
+    let (raw, ours) = Turns::warm(pairs).of_pair(name, raw, read).await?;
+    figures.insert(name.into(), json!({"sides": sides(&ours, &raw)}));
     place.remove(log).await?;
-    Ok(Bar::paired(name, &measured.bandwidth(), BANDWIDTH))
+    Ok(Bar::paired(name, &shares(&ours, &raw), BANDWIDTH))
 }
 
 /// Bytes a second of a log that appends batches of 1 MiB and then reads them, each as its bar does.
-pub(crate) async fn with_appending(place: &Place) -> Result<f64, StorageBenchError> {
+pub(crate) async fn with_appending(place: &Place) -> Result<f64, RigError> {
     let log = place.log(&Options::default()).await?;
     let some = records(0, READ_BYTES / RECORD_BYTES, RECORD_BYTES);
     let batches: Vec<Batch> = (0..RECORDS as usize / some.len())
@@ -98,7 +81,7 @@ pub(crate) async fn with_appending(place: &Place) -> Result<f64, StorageBenchErr
     Ok(read.bytes as f64 / (appended.seconds + read.seconds))
 }
 
-async fn read_all(log: Log) -> Result<Sample, StorageBenchError> {
+async fn read_all(log: Log) -> Result<Sample, RigError> {
     let watch = Watch::start();
     let (mut next, mut seen, mut bytes) = (Offset(0), 0, 0);
     loop {

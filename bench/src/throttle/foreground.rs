@@ -6,11 +6,12 @@
 //! record counts, and a slot ends only when every acknowledged record has been delivered.
 
 use super::{CONNECTIONS, FOREGROUND};
+use crate::error::{RigError, call};
 use crate::limits::CALL_DEADLINE;
+use crate::report::histogram;
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{CONSUME_ROUND, Caller};
 use crate::rig::drive::{self, Slot};
-use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use hdrhistogram::Histogram;
 use narad_wire::client::calls::{self, Settle};
@@ -73,10 +74,6 @@ pub(super) struct Running {
     load: Rc<Foreground>,
     consumers: Vec<glommio::Task<()>>,
     rate: f64,
-}
-
-fn histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("three digits are allowed")
 }
 
 impl Running {
@@ -198,9 +195,7 @@ impl Foreground {
     async fn all_delivered(&self, count: u64, stop: &Stop) -> Result<Histogram<u64>, RigError> {
         self.seen.borrow_mut().last = Instant::now();
         loop {
-            if stop.wanted() {
-                return Err(RigError::Stopped);
-            }
+            stop.check()?;
             if let Some(error) = self.failure.take() {
                 return call("consuming", Err(error));
             }
@@ -210,7 +205,7 @@ impl Foreground {
                     return Ok(seen.times.clone());
                 }
                 if seen.last.elapsed() > STALLED_AFTER {
-                    return Err(RigError::Usage(format!(
+                    return Err(RigError::Failed(format!(
                         "{} of {count} acknowledged records were delivered, and no more came for {} s",
                         seen.delivered,
                         STALLED_AFTER.as_secs()

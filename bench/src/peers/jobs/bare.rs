@@ -3,7 +3,7 @@
 //! It keeps no queue, so it shows what loopback, the disk and the workers leave for any server that syncs.
 
 use super::BODY;
-use crate::raw::Circle;
+use crate::rig::disk::Circle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

@@ -1,8 +1,8 @@
 //! Workers that wait for the jobs of a separate producer.
 
 use super::{BODY, Protocol, Worker, Workers};
+use crate::error::RigError;
 use crate::limits::{CALL_DEADLINE, RECORD_BYTES, TOPIC};
-use crate::rig::RigError;
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{Caller, wrong};
 use narad_core::ids::PartitionIndex;
