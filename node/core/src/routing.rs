@@ -118,6 +118,14 @@ impl StickyPartition {
     }
 }
 
+impl Topic {
+    /// Whether each record without a key goes to the next partition. A partition has only its share of a `max_rate`, so
+    /// a backlog in one of them would be delivered at a fraction of the rate.
+    pub fn spreads_unkeyed_records(&self) -> bool {
+        self.settings.max_rate.is_some() && self.partitions.len() > 1
+    }
+}
+
 /// An open partition of this node, and its shard.
 pub type OpenLocalPartition = (PartitionIndex, ShardIndex);
 
@@ -196,7 +204,9 @@ impl RouteContext<'_> {
         match affinity {
             PartitionAffinity::Pinned(partition) => self.pinned(partition),
             PartitionAffinity::Keyed(key) => self.keyed(key),
-            PartitionAffinity::Any => self.any(bytes, sticky),
+            PartitionAffinity::Any => self
+                .in_turn(sticky)
+                .unwrap_or_else(|| self.any(bytes, sticky)),
         }
     }
 
@@ -277,6 +287,30 @@ impl RouteContext<'_> {
                 pinned: false,
             },
         }
+    }
+
+    /// The next partition on any node, if the topic [spreads its records](Topic::spreads_unkeyed_records).
+    fn in_turn(&self, sticky: &mut StickyPartition) -> Option<RecordDestination> {
+        if !self.topic.spreads_unkeyed_records() {
+            return None;
+        }
+        let first = sticky.at.map_or(self.shard.0, |last| last.0 + 1);
+        self.all().find_map(|step| {
+            let partition = PartitionIndex((first + step.0) % self.partitions());
+            let owner = &self.topic.partitions[partition.0 as usize].owner;
+            let route = if self.is_open(partition) {
+                RecordDestination::Append(partition)
+            } else if owner != self.node && self.state.is_alive(owner) {
+                RecordDestination::Wal {
+                    partition,
+                    pinned: false,
+                }
+            } else {
+                return None;
+            };
+            sticky.stick_to(partition);
+            Some(route)
+        })
     }
 
     fn any(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {

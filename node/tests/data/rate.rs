@@ -246,3 +246,21 @@ mod long {
         workers_get_the_rate(2_000, Duration::from_secs(5));
     }
 }
+
+#[test]
+fn one_batch_fills_every_partition_of_a_topic_with_a_rate() {
+    let cluster = started("rate-spread", 3, &["--shards", "2"]);
+    let addrs = cluster.addrs();
+    run(&addrs[0], "topic create t --partitions 6");
+    run(&addrs[0], "topic alter t --max-rate 5/s");
+    with_client(addrs[..1].to_vec(), async move |client| {
+        let produced = client.produce_once("t", &vec![text("job"); 60], None).await;
+        assert!(produced.unwrap().iter().all(Result::is_ok));
+        eventually(async || {
+            let partitions = client.describe_topic("t").await.unwrap().partitions;
+            let ends = Vec::from_iter(partitions.iter().map(|partition| partition.hwm));
+            only_if(ends, |ends| *ends == [10; 6])
+        })
+        .await;
+    });
+}

@@ -348,3 +348,26 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
     fixture.world.kill(2);
     assert_eq!(routes(&fixture), [stays; 3]);
 }
+
+#[test]
+fn a_topic_with_a_rate_spreads_single_records_over_the_partitions_that_can_take_them() {
+    let mut fixture = Fixture::new();
+    Arc::make_mut(&mut fixture.topic).settings.max_rate = crate::meta::Rate::parse("5/s").unwrap();
+    let mut sticky = StickyPartition::default();
+    let mut next_four =
+        |fixture: &Fixture| [(); 4].map(|()| fixture.route(PartitionAffinity::Any, &mut sticky));
+    let here = |index| RecordDestination::Append(PartitionIndex(index));
+    assert_eq!(
+        next_four(&fixture),
+        [here(0), wal(1, false), here(2), wal(3, false)]
+    );
+    fixture.closed.insert(PartitionIndex(4));
+    assert_eq!(
+        next_four(&fixture),
+        [wal(5, false), here(0), wal(1, false), here(2)]
+    );
+    fixture.world.kill(2);
+    assert_eq!(next_four(&fixture), [here(0), here(2), here(0), here(2)]);
+    fixture.closed.extend([0, 2].map(PartitionIndex));
+    assert_eq!(next_four(&fixture), [wal(2, false); 4]);
+}

@@ -30,7 +30,7 @@ pub(super) fn route_records_to_partitions(
         let unkeyed = batch.iter().filter(|record| record.key.is_none());
         unkeyed.map(|record| record.bytes()).sum::<usize>()
     };
-    let mut any = None;
+    let (mut any, spreads) = (None, topic.spreads_unkeyed_records());
     let route_record = |record: RecordRef<'_>| {
         // Such a record cannot be rerouted: another partition would know neither its dedup id nor its key's earlier
         // records.
@@ -42,6 +42,7 @@ pub(super) fn route_records_to_partitions(
         ) {
             (Some(home), _) => route(PartitionAffinity::Pinned(home), 0),
             (None, Some(key)) => route(PartitionAffinity::Keyed(key), 0),
+            (None, None) if spreads => route(PartitionAffinity::Any, record.bytes()),
             (None, None) => {
                 *any.get_or_insert_with(|| route(PartitionAffinity::Any, unkeyed_bytes()))
             }
@@ -53,7 +54,7 @@ pub(super) fn route_records_to_partitions(
             batch.len(),
             Some(route(PartitionAffinity::Pinned(named), 0)),
         ),
-        None if batch.has_keys() || batch.has_ids() => {
+        None if spreads || batch.has_keys() || batch.has_ids() => {
             routes.extend(batch.iter().map(route_record).map(Some))
         }
         None => routes.resize(
