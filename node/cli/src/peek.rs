@@ -13,6 +13,7 @@ use crate::topic::check_partition_exists;
 use crate::totals::ThroughputTotals;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::plural::count_with_noun;
+use narad_core::record::header;
 use narad_text::units;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{FullJobView, FullRecord, JobState, JobsQuery, TopicView};
@@ -213,7 +214,10 @@ fn jobs_table(jobs: &[FullJobView<FullRecord>], state: JobState) -> String {
         row.push(match &job.reason {
             Some(reason) => excerpt(reason.as_bytes(), REASON_CHARS),
             None if job.reason_lost => "(not kept)".into(),
-            None => String::new(),
+            None => {
+                let reason = job.record.extras.as_ref().header(header::REASON);
+                excerpt(reason.unwrap_or_default(), REASON_CHARS)
+            }
         });
         row
     });

@@ -95,7 +95,14 @@ impl LeaseTable {
         let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
         entries.flat_map(move |entry| {
             let (job, unseen) = match entry {
-                UnfinishedEntry::Job(job, since) => (Some(listed(job, since, now)), 0..0),
+                UnfinishedEntry::Job(job, since) => {
+                    let mut job = listed(job, since, now);
+                    // A lowered limit can exhaust a record in the middle of its backoff.
+                    if self.exhausted.get(job.offset).is_some() {
+                        job.state = JobState::Waiting;
+                    }
+                    (Some(job), 0..0)
+                }
                 UnfinishedEntry::Unseen(run) => {
                     (None, run.from.max(within.from).0..run.to.min(within.to).0)
                 }

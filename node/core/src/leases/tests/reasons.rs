@@ -169,3 +169,23 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
         assert_eq!(t.memory_bytes(), 0, "seed {seed}");
     }
 }
+
+#[test]
+fn a_retry_that_a_lower_limit_exhausts_is_not_listed_as_delayed() {
+    let mut t = table();
+    fail(&mut t, 1, |_| "why".into());
+    let all = OffsetRange {
+        from: Offset(0),
+        to: Offset(1),
+    };
+    let state = |t: &LeaseTable| t.list_unfinished_jobs(all, true, NOW).next().unwrap().state;
+    assert_eq!(state(&t), JobState::Delayed);
+    t.set_policy(DeliveryPolicy {
+        max_deliveries: Some(1),
+        ..t.policy
+    });
+    assert_eq!(
+        (state(&t), t.failure_reason(Offset(0))),
+        (JobState::Waiting, text("why"))
+    );
+}
