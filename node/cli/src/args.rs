@@ -120,7 +120,7 @@ pub enum TopicCommand {
     Discard(RecordLocationArgs),
     /// Move the records of a dead-letter topic back
     Redrive(crate::redrive::RedriveArgs),
-    /// Move one record of a dead-letter topic back; narad peek --ready shows partitions and offsets
+    /// Move one record of a dead-letter topic back; narad peek --ready lists them
     RedriveOne(RecordLocationArgs),
     /// Delete a topic and all its records; says first which other topics are affected
     Delete(crate::removal::TopicRemovalArgs),
@@ -131,7 +131,7 @@ pub enum TopicCommand {
 pub struct TopicCreateArgs {
     /// Name of the new topic
     pub name: String,
-    /// Number of partitions (default: 1 with --max-rate, else 3, or as its parent)
+    /// Number of partitions (default: 3 or the parent's; 1 with a rate)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub partitions: Option<u32>,
     /// Topic that feeds this one

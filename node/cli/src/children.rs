@@ -25,8 +25,8 @@ pub struct FeedArgs {
     /// Wait so long after the parent stored a record: 1s to 365d
     #[arg(long, value_name = "TIME", requires = "parent", value_parser = units::parse_ms::<u64>)]
     pub delay: Option<u64>,
-    /// Where the child begins (default: tail)
-    #[arg(long, value_name = "WHERE", requires = "parent")]
+    /// Begin at the parent's tail (the default), or at its start
+    #[arg(long, value_name = "WHERE", requires = "parent", hide_possible_values = true)]
     pub from: Option<ChildStartPosition>,
 }
 
