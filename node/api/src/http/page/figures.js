@@ -12,7 +12,7 @@ const JOINED_MS = 30_000;
 const RATE_MIN_MS = 1_000;
 // A topic that deletes what is acked stays under this a partition, unless a record holds it back.
 const PINNED_BYTES = 64 * 1024 ** 2;
-const SERIES = ["unfinished", "inFlight", "producedPerS", "ackedPerS", "failedPerS"];
+const SERIES = ["unfinished", "inFlight", "producedPerS", "finishedPerS", "failedPerS"];
 export const ALL_TOPICS = "all";
 const BLOCKS = {
   key: "by earlier records of their keys",
@@ -74,7 +74,7 @@ let last = { atMs: 0, topics: new Map() };
 let base = last;
 let histories = new Map();
 
-// The next figures of this topic are not compared with the last, since a purge would look like a burst of acks.
+// The next figures of this topic are not compared with the last, since a purge would look like a burst of finished records.
 export const skipRates = (id) => [last, base].forEach((one) => one.topics.delete(id));
 
 // Counters are in doubt where the owner has changed or they have gone back. They may catch up until the next sample.
@@ -101,16 +101,16 @@ function withFigures(topic, seconds, delayedInParent) {
     bytes: known.length ? sum(known, (one) => one.bytes) : null,
     unavailable: partitions.filter((one) => !one.known || one.failure).length,
     producedPerS: rate((one) => one.hwm),
-    ackedPerS: rate(settled),
+    finishedPerS: rate(settled),
     failedPerS: hasFailureRate ? (topic.failures - old.failures) / seconds : null,
   };
 }
 
 // A sum that lacks a partition would look like a drop, so it is a gap.
-function point({ partitions, unfinished, inFlight, producedPerS, ackedPerS, failedPerS }) {
+function point({ partitions, unfinished, inFlight, producedPerS, finishedPerS, failedPerS }) {
   return {
     ...(partitions.every((one) => one.known && !one.isInDoubt) && { unfinished, inFlight }),
-    ...(partitions.every((one) => one.isComparable) && { producedPerS, ackedPerS, failedPerS }),
+    ...(partitions.every((one) => one.isComparable) && { producedPerS, finishedPerS, failedPerS }),
   };
 }
 
@@ -172,10 +172,10 @@ export function charts(id) {
   if (!points) return null;
   const watchedMs = points.at(-1).atMs - points[0].atMs;
   const minutes = Math.max(1, Math.ceil(watchedMs / MINUTE_MS));
-  const hasGap = points.slice(1).some((one, index) => one.ackedPerS == null || one.atMs - points[index].atMs > JOINED_MS);
+  const hasGap = points.slice(1).some((one, index) => one.finishedPerS == null || one.atMs - points[index].atMs > JOINED_MS);
   return [
     chart("Records", points, minutes, [["unfinished", "unfinished"], ["inFlight", "in flight"]]),
-    chart("Records a second", points, minutes, [["producedPerS", "produced"], ["ackedPerS", "acked"], ["failedPerS", "failed"]]),
+    chart("Records a second", points, minutes, [["producedPerS", "produced"], ["finishedPerS", "finished"], ["failedPerS", "failed"]]),
     note([
       watchedMs < HISTORY_MS - JOINED_MS && `The history is short: this tab has watched for ${
         counted(Math.round(watchedMs / 1_000), "second")}, and keeps ${duration(HISTORY_MS)}. `,

@@ -131,7 +131,7 @@ function topicRow(topic) {
     duration(hasDueRecords(topic) ? state.ages.get(topic.id)?.ms : null),
     duration(topic.inFlight ? topic.oldestLeaseMs : null),
     count(topic.producedPerS),
-    count(topic.ackedPerS),
+    count(topic.finishedPerS),
     element("span", { class: failedPerS ? "bad" : "muted" }, count(failedPerS)),
     size(topic.bytes),
   ];
@@ -147,7 +147,7 @@ function showTopics() {
   state.page = Math.max(0, Math.min(state.page, last));
   const first = state.page * ROWS_MAX;
   state.shown = found.slice(first, first + ROWS_MAX);
-  const heads = ["Topic", ...STATE_HEADS, ">Oldest due", ">Oldest lease", ">Produced/s", ">Acked/s", ">Failed/s", ">Size"];
+  const heads = ["Topic", ...STATE_HEADS, ">Oldest due", ">Oldest lease", ">Produced/s", ">Finished/s", ">Failed/s", ">Size"];
   if (found.length) show("topics", table(heads, state.shown.map(topicRow)));
   else if (state.topics.length) show("topics", note("No topic matches the filter."));
   else show("topics", note("No topics yet. Create one:"), element("pre", {}, "narad topic create orders"));
@@ -185,7 +185,7 @@ function showSummary() {
     tile("Topics", count(topics.length),
       unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
     tile("Unfinished records", atLeast(total("unfinished"), unavailable), statesText(states(topics.flatMap((one) => one.partitions)))),
-    tile("Produced/s", count(total("producedPerS")), `${count(total("ackedPerS"))} acked/s, ${count(total("failedPerS"))} failed/s`));
+    tile("Produced/s", count(total("producedPerS")), `${count(total("finishedPerS"))} finished/s, ${count(total("failedPerS"))} failed/s`));
 }
 
 // --- Refreshing
