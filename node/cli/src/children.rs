@@ -26,7 +26,12 @@ pub struct FeedArgs {
     #[arg(long, value_name = "TIME", requires = "parent", value_parser = units::parse_ms::<u64>)]
     pub delay: Option<u64>,
     /// Begin at the parent's tail (the default), or at its start
-    #[arg(long, value_name = "WHERE", requires = "parent", hide_possible_values = true)]
+    #[arg(
+        long,
+        value_name = "WHERE",
+        requires = "parent",
+        hide_possible_values = true
+    )]
     pub from: Option<ChildStartPosition>,
 }
 

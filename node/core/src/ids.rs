@@ -112,10 +112,10 @@ number!(
 );
 
 impl Offset {
-    /// The offset `count` records later.
+    /// The offset `count` records later. It stops at the largest one, which a caller may name and no log reaches.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
-        Self(self.0 + count)
+        Self(self.0.saturating_add(count))
     }
 }
 

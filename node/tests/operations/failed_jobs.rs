@@ -219,8 +219,17 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
         "topic alter t --dead-letter dead --max-deliveries 1",
     );
     take(node, "dead");
-    for (offset, why) in [(0, "in flight"), (1, "is done"), (3, "does not exist")] {
+    for (offset, why) in [
+        (0, "in flight"),
+        (1, "is done"),
+        (3, "does not exist"),
+        (u64::MAX, "does not exist"),
+    ] {
         says(&refusal(offset), &[why]);
+    }
+    for command in ["give-back", "dead-letter", "discard"] {
+        let line = format!("topic {command} dead --partition 0 --offset {}", u64::MAX);
+        says(&fails(&server, &words(&line)), &["has no record"]);
     }
     assert_eq!(post(node, "dead/redrive-one?partition=1&offset=0").0, 404);
     assert_eq!(
