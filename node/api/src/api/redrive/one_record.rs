@@ -77,7 +77,7 @@ impl Api {
         }
         let claim = Claim::new(from.id, place).ok_or_else(|| {
             let message = format!("{} is on its way back already", record_name(&from, place));
-            refused(message, "nothing more is needed")
+            refused(message, "its topic's owner has not answered yet; send it again only if it is still a dead letter in a minute")
         })?;
         let letter = self.read_dead_letter(&from, place).await?;
         let (to, request) = self.way_back(&from, place, letter)?;
@@ -87,15 +87,30 @@ impl Api {
         let api = self.clone();
         task::finish_even_if_cancelled("a redrive of one record", async move {
             let _claim = claim;
-            let placed = api.produce(request).await?.pop();
-            match placed.expect("a produce has one outcome for each record") {
-                ProducedRecordOutcome::Refused(fault) => Err(*fault),
-                ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
-                    api.ack_dead_letter(&from, place, &to).await.map(|()| to)
-                }
+            let sent = api.store_and_ack(request, &from, place, &to).await;
+            // The caller may have stopped waiting.
+            if let Err(fault) = &sent {
+                tracing::warn!(record = record_name(&from, place), to, %fault, "a dead letter has not gone back");
             }
+            sent.map(|()| to)
         })
         .await
+    }
+
+    async fn store_and_ack(
+        &self,
+        request: ParsedProduceRequest,
+        from: &Topic,
+        place: RecordPosition,
+        to: &str,
+    ) -> Result<(), WireFault> {
+        let placed = self.produce(request).await?.pop();
+        match placed.expect("a produce has one outcome for each record") {
+            ProducedRecordOutcome::Refused(fault) => Err(*fault),
+            ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
+                self.ack_dead_letter(from, place, to).await
+            }
+        }
     }
 
     /// Reads a record that is unfinished and that no consumer holds.
