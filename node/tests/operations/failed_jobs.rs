@@ -244,3 +244,15 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
         [1, 1]
     );
 }
+
+#[test]
+fn a_job_that_an_operator_sets_aside_keeps_its_reason() {
+    let (cluster, server) = with_topic("failed-ordered", "--max-deliveries 9");
+    produce(&server, "t", &["job".into()]);
+    settle_next(&cluster.nodes[1], "t", "nack", "delay=1h&reason=421");
+    run(&server, "topic dead-letter t --partition 0 --offset 0");
+    let table = wait_for("it is dead", || {
+        Some(run(&server, "peek dead --ready")).filter(|table| table.contains("ordered"))
+    });
+    says(&table, &["after: 421"]);
+}

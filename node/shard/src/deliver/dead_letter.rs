@@ -14,7 +14,7 @@ use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::task;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
-use narad_core::leases::{OffsetRange, UnfinishedJob};
+use narad_core::leases::{FailureReason, OffsetRange, UnfinishedJob};
 use narad_core::meta::Topic;
 use narad_core::record::DeadLetterHeaders;
 use narad_storage::Record;
@@ -138,7 +138,11 @@ impl Shard {
     ) -> Result<(), WireFault> {
         let sent = async {
             let topics = self.dead_letter_route(partition)?;
-            let failure = |_| Some((job.deliveries, Some(format!("ordered by {by}"))));
+            let reason = match partition.leases.borrow().failure_reason(job.offset) {
+                Some(FailureReason::Text(last)) => format!("ordered by {by}, after: {last}"),
+                Some(FailureReason::NotKept) | None => format!("ordered by {by}"),
+            };
+            let failure = |_| Some((job.deliveries, Some(reason.clone())));
             let (runs, tells_story) = (
                 vec![OffsetRange::single_offset(job.offset)],
                 self.may_tell_stories().await?,
