@@ -2,6 +2,7 @@
 
 use narad_core::meta::{BadRate, Rate, Setting};
 use narad_text::units::{normalize_backoff_text, parse_ms, parse_size};
+use narad_text::user_input::number::parse_integer;
 use narad_wire::view::Settings;
 
 fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
@@ -11,7 +12,12 @@ fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 }
 
 fn rate(text: &str) -> Result<String, BadRate> {
-    Rate::parse(text).map(|_| text.into())
+    // The count may be written as any other number on the command line.
+    let plain = text
+        .split_once('/')
+        .and_then(|(count, unit)| Some(format!("{}/{unit}", parse_integer::<u64>(count).ok()?)));
+    let text = plain.unwrap_or_else(|| text.into());
+    Rate::parse(&text).map(|_| text)
 }
 
 /// A boolean flag: `--flag` turns the setting on, and `--flag=false` turns it off.
@@ -35,7 +41,7 @@ macro_rules! parser {
         rate
     };
     (N, $sent:ty) => {
-        narad_text::user_input::number::parse_integer::<$sent>
+        parse_integer::<$sent>
     };
     (BOOL, $sent:ty) => {
         clap::builder::BoolishValueParser::new()

@@ -17,8 +17,6 @@ pub enum RateUnit {
 }
 
 impl RateUnit {
-    const ALL: [Self; 3] = [Self::Second, Self::Minute, Self::Hour];
-
     /// The unit's length.
     pub const fn ms(self) -> u64 {
         match self {
@@ -66,15 +64,20 @@ impl core::error::Error for BadRate {}
 impl Rate {
     /// Reads a rate. `off` and the empty text mean none. `0` is refused, since it could mean no limit or no delivery.
     pub fn parse(text: &str) -> Result<Option<Self>, BadRate> {
-        if matches!(text.trim(), "" | "off") {
+        let text = text.trim().to_ascii_lowercase();
+        if matches!(&*text, "" | "off") {
             return Ok(None);
         }
         let (count, symbol) = text.split_once('/').ok_or(BadRate)?;
-        let mut units = RateUnit::ALL.into_iter();
-        let per = units.find(|unit| unit.symbol() == symbol.trim());
+        let per = match symbol.trim() {
+            "s" | "sec" | "second" => RateUnit::Second,
+            "m" | "min" | "minute" => RateUnit::Minute,
+            "h" | "hour" => RateUnit::Hour,
+            _ => return Err(BadRate),
+        };
         let rate = Self {
             count: count.trim().parse().map_err(|_| BadRate)?,
-            per: per.ok_or(BadRate)?,
+            per,
         };
         rate.check_range().map(|()| Some(rate))
     }
@@ -101,8 +104,11 @@ mod tests {
         for text in ["1/s", "1000000/s", "5/min", "60/min", "2/h"] {
             assert_eq!(Rate::parse(text).unwrap().unwrap().to_string(), text);
         }
-        assert_eq!([Rate::parse("off"), Rate::parse("")], [Ok(None); 2]);
-        for text in "0 0/s 100 1.5/s -1/s 1000001/s 5/m 5/ /s 5/s/s".split(' ') {
+        for (text, shown) in [("5/m", "5/min"), ("5 / Sec", "5/s"), ("5/hour", "5/h")] {
+            assert_eq!(Rate::parse(text).unwrap().unwrap().to_string(), shown);
+        }
+        assert_eq!([Rate::parse("OFF"), Rate::parse("")], [Ok(None); 2]);
+        for text in "0 0/s 100 1.5/s -1/s 1000001/s 5/ms 5/ /s 5/s/s".split(' ') {
             assert_eq!(Rate::parse(text), Err(BadRate), "{text}");
         }
     }

@@ -61,7 +61,7 @@ def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...]
 
 
 def has_max_rate(settings: Fields) -> bool:
-    return str(settings.get("maxRate", "")).strip() not in ("", "off")
+    return str(settings.get("maxRate", "")).strip().lower() not in ("", "off")
 
 
 def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
