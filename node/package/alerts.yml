@@ -128,8 +128,8 @@ groups:
 
       - alert: NaradJobsFailing
         expr: |
-          sum by (job, topic) (rate(narad_failures_total[5m]))
-          / sum by (job, topic) (rate(narad_failures_total[5m]) + rate(narad_topic_acked_records_total[5m])) > 0.1
+          sum by (job, topic) (rate(narad_topic_failures_total[5m]))
+          / sum by (job, topic) (rate(narad_topic_failures_total[5m]) + rate(narad_topic_acked_records_total[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:

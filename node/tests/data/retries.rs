@@ -118,7 +118,7 @@ fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
         .await;
         assert_eq!(client.full_describe_topic("t").await.unwrap().failures, 3);
     });
-    let counted = || cluster.nodes[0].metric("narad_failures_total{topic=\"t\"");
+    let counted = || cluster.nodes[0].metric("narad_topic_failures_total{topic=\"t\"");
     wait_for("the metric", || counted().filter(|count| *count == 3));
 }
 

@@ -61,13 +61,13 @@ tests:
   - name: failures are told when they last and are many, counted over all nodes
     interval: 1m
     input_series:
-      - {series: 'narad_failures_total{job="narad",instance="a",topic="broken"}', values: 0+30x30}
+      - {series: 'narad_topic_failures_total{job="narad",instance="a",topic="broken"}', values: 0+30x30}
       - {series: 'narad_topic_acked_records_total{job="narad",instance="a",topic="broken"}', values: 0+90x30}
-      - {series: 'narad_failures_total{job="narad",instance="a",topic="few"}', values: 0+30x30}
+      - {series: 'narad_topic_failures_total{job="narad",instance="a",topic="few"}', values: 0+30x30}
       - {series: 'narad_topic_acked_records_total{job="narad",instance="a",topic="few"}', values: 0+90x30}
-      - {series: 'narad_failures_total{job="narad",instance="b",topic="few"}', values: 0x30}
+      - {series: 'narad_topic_failures_total{job="narad",instance="b",topic="few"}', values: 0x30}
       - {series: 'narad_topic_acked_records_total{job="narad",instance="b",topic="few"}', values: 0+900x30}
-      - {series: 'narad_failures_total{job="narad",instance="a",topic="once"}', values: 0x8 500x21}
+      - {series: 'narad_topic_failures_total{job="narad",instance="a",topic="once"}', values: 0x8 500x21}
       - {series: 'narad_topic_acked_records_total{job="narad",instance="a",topic="once"}', values: 0x30}
     alert_rule_test:
       - {alertname: NaradJobsFailing, eval_time: 10m, exp_alerts: []}

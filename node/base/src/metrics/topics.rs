@@ -126,7 +126,7 @@ const COUNTERS: [(&str, &str); 6] = [
         "Unfinished records that retention has deleted",
     ),
     (
-        "failures",
+        "topic_failures",
         "Deliveries that were nacked or rejected, or whose lease expired",
     ),
 ];
