@@ -35,6 +35,7 @@ mod founding;
 mod goodbye;
 mod job_control;
 mod load;
+mod logs;
 mod once;
 mod package;
 mod queues;
