@@ -21,6 +21,7 @@ use crate::rig::disk;
 use crate::rig::memory::MemoryDisk;
 use crate::rig::moves::Mover;
 use crate::rig::place::program;
+use crate::rig::ring::Aligned;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use bare::{Copied, Way};
@@ -225,7 +226,8 @@ async fn one_round(
         disk::settle(dir)?;
         bare::copy(source, &target, size, streams, way).await
     };
-    let disk = |from, to| disk::settle(dir).and_then(|()| disk::bandwidth(from, to, size));
+    let disk =
+        |from, to| disk::settle(dir).and_then(|()| disk::bandwidth(from, to, size, Aligned::huge));
     Ok(Round {
         splice: splice.copy().await?,
         bare_splice: bare(Way::Splice).await?,

@@ -70,13 +70,13 @@ impl Sender {
     fn new(way: Way) -> io::Result<Self> {
         match way {
             Way::Splice => {}
-            Way::ReadSend => return Ok(Self::ReadSend(Aligned::new(CHUNK_BYTES))),
+            Way::ReadSend => return Ok(Self::ReadSend(Aligned::huge(CHUNK_BYTES))),
             Way::Tls(certificates) => {
                 let config = certificates.server.clone().expect("a node's certificate");
                 let mut session =
                     rustls::ServerConnection::new(config).map_err(io::Error::other)?;
                 session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
-                return Ok(Self::Tls(Aligned::new(CHUNK_BYTES), Box::new(session)));
+                return Ok(Self::Tls(Aligned::huge(CHUNK_BYTES), Box::new(session)));
             }
         }
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
@@ -278,7 +278,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
             let mut out = TcpStream::connect(addr)?;
             let (mut inward, _) = listener.accept()?;
             threads.push(scope.spawn(move || {
-                let buffer = Aligned::new(CHUNK_BYTES);
+                let buffer = Aligned::huge(CHUNK_BYTES);
                 let mut left = each;
                 while left > 0 {
                     let len = left.min(CHUNK_BYTES as u64) as usize;
@@ -288,7 +288,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
                 Ok(())
             }));
             threads.push(scope.spawn(move || {
-                let mut buffer = Aligned::new(CHUNK_BYTES);
+                let mut buffer = Aligned::huge(CHUNK_BYTES);
                 while inward.read(&mut buffer)? > 0 {}
                 Ok(())
             }));
@@ -302,7 +302,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
 /// Seconds of processor time that the checksum of a GiB takes.
 pub(super) fn checksum() -> f64 {
     const PARTS: u32 = 256;
-    let buffer = Aligned::new(CHUNK_BYTES);
+    let buffer = Aligned::huge(CHUNK_BYTES);
     let before = cpu::thread();
     let mut sum = 0;
     for _ in 0..PARTS {

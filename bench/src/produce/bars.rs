@@ -11,6 +11,7 @@ use crate::report::bars::{Bar, Bound, Pairs, median};
 use crate::rig::callers::{EchoCaller, ProduceCaller, SharedCaller};
 use crate::rig::disk;
 use crate::rig::drive::{self, Slot, Until, slots};
+use crate::rig::ring::Aligned;
 use crate::rig::turns::{compare, each, ratios};
 use serde_json::{Map, Value, json};
 use std::rc::Rc;
@@ -228,7 +229,7 @@ async fn against_disk(
         bench.place.path().join("bandwidth"),
         calls * (records * bytes) as u64,
     );
-    let raw = async || Ok(disk::bandwidth(None, Some(&path), all)?);
+    let raw = async || Ok(disk::bandwidth(None, Some(&path), all, Aligned::new)?);
     let (raws, produces) = bench.turns().of_pair(name, raw, produce).await?;
     let (bares, produces): (Vec<_>, Vec<_>) = produces.into_iter().unzip();
     let [carried, stored] = [&bares, &produces].map(|side| each(side, Slot::bytes_per_s));

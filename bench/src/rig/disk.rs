@@ -3,7 +3,7 @@
 //! Invariants: files are read and written past the page cache, as the product's are; written bytes are synced before the
 //! clock stops; a measurement removes what it has written.
 
-use super::ring::{Aligned, CHUNK_BYTES, Ring};
+use super::ring::{Aligned, CHUNK_BYTES, Ring, chunks};
 use crate::report::{histogram, record_since};
 use hdrhistogram::Histogram;
 use rand::prelude::{RngCore, SeedableRng, SmallRng};
@@ -75,13 +75,18 @@ pub(crate) fn settle(dir: &Path) -> io::Result<()> {
 }
 
 /// Bytes a second of reading the file `from`, of writing the file `to` with one sync at the end, or of a copy.
-pub(crate) fn bandwidth(from: Option<&Path>, to: Option<&Path>, bytes: u64) -> io::Result<f64> {
+pub(crate) fn bandwidth(
+    from: Option<&Path>,
+    to: Option<&Path>,
+    bytes: u64,
+    buffer: fn(usize) -> Aligned,
+) -> io::Result<f64> {
     let whole = bytes.next_multiple_of(CHUNK_BYTES as u64);
     let source = from.map(open).transpose()?;
     let target = to
         .map(|to| create(to, Space::Preallocated, whole))
         .transpose()?;
-    let (mut ring, mut buffers, began) = (Ring::new()?, Aligned::chunks(), Instant::now());
+    let (mut ring, mut buffers, began) = (Ring::new()?, chunks(buffer), Instant::now());
     ring.stream((source.as_ref(), target.as_ref()), whole, &mut buffers)?;
     ring.sync(&target)?;
     let bytes_per_s = whole as f64 / began.elapsed().as_secs_f64();
@@ -143,7 +148,7 @@ impl Circle {
     pub(crate) fn create(path: &Path, pages: usize) -> io::Result<Self> {
         Ok(Self {
             file: create(path, Space::Written, (pages * PAGE_BYTES) as u64)?,
-            buffer: Aligned::new(pages * PAGE_BYTES),
+            buffer: Aligned::huge(pages * PAGE_BYTES),
             at: 0,
         })
     }
@@ -212,10 +217,12 @@ mod tests {
         let ends = (Some(&files[0]), Some(&files[1]));
         Ring::new()
             .unwrap()
-            .stream(ends, len as u64, &mut Aligned::chunks())
+            .stream(ends, len as u64, &mut chunks(Aligned::huge))
             .unwrap();
         assert!(std::fs::read(&to).unwrap() == std::fs::read(&from).unwrap()[..len]);
-        assert!(bandwidth(Some(&from), None, 2 * len as u64).is_err());
-        assert!(bandwidth(None, Some(&to), len as u64).unwrap() > 0.0 && !to.exists());
+        assert!(bandwidth(Some(&from), None, 2 * len as u64, Aligned::new).is_err());
+        assert!(
+            bandwidth(None, Some(&to), len as u64, Aligned::new).unwrap() > 0.0 && !to.exists()
+        );
     }
 }

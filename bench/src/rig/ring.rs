@@ -5,7 +5,7 @@
 
 use glommio::io::DmaBuffer;
 use io_uring::{IoUring, opcode, squeue, types};
-use narad_storage::limits::HUGE_PAGES_FROM_BYTES;
+use narad_storage::limits::{HUGE_PAGES_FROM_BYTES, PAGE_BYTES};
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut, Range};
@@ -21,8 +21,14 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 const _: () = assert!(CHUNK_BYTES <= HUGE_PAGE_BYTES && HUGE_PAGE_BYTES <= HUGE_PAGES_FROM_BYTES);
 
-/// Puts memory on huge pages, as the product's is, and fills it, because a virtual disk may take zeros for no data. With
-/// small pages a request of 1 MiB has 256 pieces, which fill the queue of such a disk.
+/// A virtual disk may take zeros for no data.
+fn fill(bytes: &mut [u8]) {
+    let pattern: [u8; 251] = std::array::from_fn(|n| n as u8);
+    for part in bytes.chunks_mut(pattern.len()) {
+        part.copy_from_slice(&pattern[..part.len()]);
+    }
+}
+
 fn fill_huge_pages(bytes: &mut [u8]) {
     /// Linux 6.1 has it; the bindings name it only for glibc.
     const MADV_COLLAPSE: i32 = 25;
@@ -31,30 +37,38 @@ fn fill_huge_pages(bytes: &mut [u8]) {
         unsafe { nix::libc::madvise(bytes.as_mut_ptr().cast(), bytes.len(), advice) }
     };
     advise(bytes, nix::libc::MADV_HUGEPAGE);
-    let pattern: [u8; 251] = std::array::from_fn(|n| n as u8);
-    for part in bytes.chunks_mut(pattern.len()) {
-        part.copy_from_slice(&pattern[..part.len()]);
-    }
+    fill(bytes);
     // Memory that the allocator has used before keeps its small pages until it is collapsed.
     advise(bytes, MADV_COLLAPSE);
 }
 
-/// A buffer that O_DIRECT takes.
+/// A buffer that O_DIRECT takes. A bare loop needs the same kind of pages as what it is compared with: on small ones, a
+/// request of 1 MiB has 256 pieces, which fill the queue of a virtual disk.
 pub(crate) struct Aligned(Vec<u8>, Range<usize>);
 
 impl Aligned {
+    /// On small pages, as the buffers of a log.
     pub(crate) fn new(len: usize) -> Self {
-        let whole = len.next_multiple_of(HUGE_PAGE_BYTES);
-        let mut bytes = vec![0; whole + HUGE_PAGE_BYTES];
-        let from = bytes.as_ptr().align_offset(HUGE_PAGE_BYTES);
-        fill_huge_pages(&mut bytes[from..from + whole]);
-        Self(bytes, from..from + len)
+        Self::on_pages(len, PAGE_BYTES as usize, fill)
     }
 
-    /// The buffers of [`Ring::stream`].
-    pub(crate) fn chunks() -> [Self; DEPTH] {
-        std::array::from_fn(|_| Self::new(CHUNK_BYTES))
+    /// On huge pages where the system gives them, as the buffers of a move.
+    pub(crate) fn huge(len: usize) -> Self {
+        Self::on_pages(len, HUGE_PAGE_BYTES, fill_huge_pages)
     }
+
+    fn on_pages(len: usize, page_bytes: usize, fill: fn(&mut [u8])) -> Self {
+        let whole = len.next_multiple_of(page_bytes);
+        let mut bytes = vec![0; whole + page_bytes];
+        let from = bytes.as_ptr().align_offset(page_bytes);
+        fill(&mut bytes[from..from + whole]);
+        Self(bytes, from..from + len)
+    }
+}
+
+/// The buffers of [`Ring::stream`].
+pub(crate) fn chunks(new: fn(usize) -> Aligned) -> [Aligned; DEPTH] {
+    [CHUNK_BYTES; DEPTH].map(new)
 }
 
 impl Deref for Aligned {
@@ -71,7 +85,7 @@ impl DerefMut for Aligned {
     }
 }
 
-/// As [`Aligned`], for the executor's writes of a chunk.
+/// As [`Aligned::huge`], for the executor's writes of a chunk.
 pub(crate) fn huge_buffer() -> DmaBuffer {
     // The program's allocator aligns a block of this size to a huge page. Only its first one is touched.
     let mut buffer = glommio::allocate_dma_buffer_global(HUGE_PAGES_FROM_BYTES);

@@ -10,7 +10,7 @@ use super::sample::{Sample, Watch, shares, sides};
 use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::disk;
-use crate::rig::ring::{Aligned, Ring};
+use crate::rig::ring::{Aligned, Ring, chunks};
 use crate::rig::turns::Turns;
 use narad_core::ids::Offset;
 use narad_storage::{Batch, Log, Options};
@@ -44,7 +44,7 @@ pub(super) async fn sequential(
     }
     log.close().await?;
     let (log, _) = Log::open(place.dir(), copy, &Options::default()).await?;
-    let (mut files, mut ring, mut buffers) = (Vec::new(), Ring::new()?, Aligned::chunks());
+    let (mut files, mut ring, mut buffers) = (Vec::new(), Ring::new()?, chunks(Aligned::new));
     for (path, len) in log.durable_files() {
         files.push((disk::open(&path)?, len));
     }
