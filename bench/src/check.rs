@@ -96,7 +96,6 @@ pub struct Outcome {
 
 impl Outcome {
     /// Lost by any measure.
-    #[must_use]
     pub fn lost(&self) -> u64 {
         self.children
             .iter()
@@ -120,7 +119,6 @@ impl Outcome {
     }
 
     /// Whether no promise is broken, and nothing is unaccounted for.
-    #[must_use]
     pub fn is_good(&self) -> bool {
         let totals = &self.totals;
         self.lost() == 0
@@ -332,7 +330,6 @@ async fn watch_moves(
 
 impl Outcome {
     /// For programs.
-    #[must_use]
     pub fn json(&self) -> serde_json::Value {
         let mut told = json!({
             "records": self.totals,
@@ -422,7 +419,6 @@ impl Outcome {
     }
 
     /// For people; the last lines are `wrong: N`, `early: N`, `duplicates: N` and `lost: N`.
-    #[must_use]
     pub fn text(&self) -> String {
         let mut text = self.table();
         let mut duplicates = self.totals.duplicates;

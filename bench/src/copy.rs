@@ -141,9 +141,6 @@ async fn mover(cluster: &Cluster, stop: &Stop) -> Result<Mover, RigError> {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Box<dyn report::Outcome>, RigError> {
     let link = args.link.open(2)?;
     let mut disk = args.dir.clone();

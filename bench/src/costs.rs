@@ -142,9 +142,6 @@ impl Runs {
 }
 
 /// Runs everything; returns the report and its text.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
     args.cluster.own_only()?;
     let (machine, cases) = (Machine::of(&args.cluster.dir), args.cases()?);

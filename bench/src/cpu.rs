@@ -45,13 +45,11 @@ pub struct Cpu(Vec<u32>);
 
 impl Cpu {
     /// Of these processes; none: nothing is known.
-    #[must_use]
     pub fn of(pids: Vec<u32>) -> Self {
         Self(pids)
     }
 
     /// Seconds that they have used until now, together; `None` if one cannot be asked.
-    #[must_use]
     pub fn seconds(&self) -> Option<f64> {
         if self.0.is_empty() {
             return None;

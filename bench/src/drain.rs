@@ -225,7 +225,6 @@ fn bars(what: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {
 }
 
 /// For people.
-#[must_use]
 pub fn text(report: &BarReport) -> String {
     let fields = ["partitions", "seconds", "p99_before_ms", "p99_beside_ms"];
     let mut rows = table(&[

@@ -60,9 +60,6 @@ pub struct ExtrasArgs {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &ExtrasArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);

@@ -155,9 +155,6 @@ impl Consumers {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
     Turns::check("--pairs", args.pairs)?;
     let machine = Machine::of(&args.cluster.dir);
@@ -215,7 +212,6 @@ async fn over_rpc(
 }
 
 /// For people: the bar, and everything else as it is told to programs.
-#[must_use]
 pub fn text(report: &BarReport) -> String {
     let figures = serde_json::to_string_pretty(&report.figures);
     format!("{}\n\n{}", report.text(), figures.unwrap_or_default())

@@ -176,9 +176,6 @@ pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, RigError> {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let lines = text_lines(args.input.as_ref())?;
     let count = usize::from(args.nodes);

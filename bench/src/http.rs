@@ -135,9 +135,6 @@ impl Http {
     }
 
     /// The status and body of a successful POST.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn post(&self, path: &str, body: Bytes) -> Result<(u16, Bytes), WireError> {
         let mut request = hyper::Request::post(path).header("host", "narad");
         if let Some((user, secret)) = &self.credentials.login {

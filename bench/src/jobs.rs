@@ -47,9 +47,6 @@ pub struct JobsArgs {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &JobsArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);

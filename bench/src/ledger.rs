@@ -121,7 +121,6 @@ impl Ledger {
     ///
     /// # Panics
     /// When `run` holds a blank, which would make records ambiguous.
-    #[must_use]
     pub fn new(run: String) -> Self {
         assert!(
             !run.contains(char::is_whitespace),
@@ -241,19 +240,16 @@ impl Ledger {
     }
 
     /// Whether every acknowledged record has been delivered.
-    #[must_use]
     pub fn complete(&self) -> bool {
         self.acked == self.acked_delivered
     }
 
     /// Acknowledged so far, and how many of them were delivered.
-    #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         (self.acked, self.acked_delivered)
     }
 
     /// Numbers of lost records, the first `most` of them.
-    #[must_use]
     pub fn lost_numbers(&self, most: usize) -> Vec<usize> {
         let lost = |entry: &Entry| entry.sent == Sent::Acked && entry.delivered == 0;
         let numbers = self
@@ -265,7 +261,6 @@ impl Ledger {
     }
 
     /// Adds everything up. `replayed`: whether the logs were read with [`Ledger::logged`].
-    #[must_use]
     pub fn totals(&self, replayed: bool) -> Totals {
         let mut totals = Totals {
             sent: self.entries.len() as u64,

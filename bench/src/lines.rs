@@ -19,9 +19,6 @@ pub struct Lines {
 
 impl Lines {
     /// Loads a file, or the Rust and text files below a directory, up to [`TEXT_MAX_BYTES`].
-    ///
-    /// # Errors
-    /// [`RigError`].
     pub fn load(path: &Path) -> Result<Self, RigError> {
         let mut text = Vec::new();
         let read = match path.is_dir() {

@@ -122,13 +122,11 @@ fn us_since(began: Instant) -> u64 {
 
 impl Load {
     /// A load on a topic; `run` is the name of the run in every record.
-    #[must_use]
     pub fn new(topic: &str, partition: Option<u32>, run: String) -> Rc<Self> {
         Self::shaped(topic, partition, run, Shape::default())
     }
 
     /// As [`Load::new`], of another shape.
-    #[must_use]
     pub fn shaped(topic: &str, partition: Option<u32>, run: String, shape: Shape) -> Rc<Self> {
         Rc::new(Self {
             topic: topic.to_owned(),
@@ -172,7 +170,6 @@ impl Load {
     }
 
     /// Whether the run cannot go on.
-    #[must_use]
     pub fn failed(&self) -> bool {
         self.failure.borrow().is_some()
     }

@@ -121,9 +121,6 @@ fn flood(node: (&str, &Path), time: Duration, stop: &Stop) -> Result<Slot, RigEr
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);

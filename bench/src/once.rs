@@ -57,9 +57,6 @@ impl OnceArgs {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &OnceArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);

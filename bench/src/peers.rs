@@ -91,9 +91,6 @@ impl PeersArgs {
 }
 
 /// Runs everything; returns the report and its text.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);

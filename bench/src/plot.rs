@@ -64,9 +64,6 @@ fn fonts() {
 
 impl Chart {
     /// Writes `DIR/NAME.svg` and `DIR/NAME.png`; a chart without points is not drawn.
-    ///
-    /// # Errors
-    /// [`RigError`].
     pub fn save(&self, dir: &Path, name: &str) -> Result<(), RigError> {
         if self.points().next().is_none() {
             return Ok(());

@@ -52,14 +52,12 @@ pub struct ProduceArgs {
 
 impl ProduceArgs {
     /// Whether this part is asked for.
-    #[must_use]
     pub fn wants(&self, name: &str) -> bool {
         let only = self.only.as_ref();
         only.is_none_or(|text| name.contains(text.as_str()))
     }
 
     /// Length of one measurement.
-    #[must_use]
     pub fn slot(&self) -> Duration {
         Duration::from_millis(self.slot_ms)
     }
@@ -75,7 +73,6 @@ pub struct Outcome {
 
 impl Outcome {
     /// For people.
-    #[must_use]
     pub fn text(&self) -> String {
         let mut text = self.report.text();
         if !self.rows.is_empty() {
@@ -109,9 +106,6 @@ impl Bench<'_> {
 }
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
     Turns::check("--pairs", args.pairs)?;
     let place = temp_dir_in(&args.cluster.dir)?;

@@ -42,7 +42,6 @@ pub struct Spread {
 
 impl Spread {
     /// Of these values.
-    #[must_use]
     pub fn of(values: impl IntoIterator<Item = u64>) -> Self {
         let mut histogram = histogram();
         for value in values {
@@ -104,7 +103,6 @@ pub struct MoveFigures {
 
 impl MoveFigures {
     /// Of finished moves.
-    #[must_use]
     pub fn of(finished: &[MoveView]) -> Self {
         let flipped: Vec<&MoveView> = finished
             .iter()
@@ -137,7 +135,6 @@ impl MoveFigures {
 }
 
 /// A table; heads that begin with `>` are set to the right.
-#[must_use]
 pub fn table(heads: &[&str]) -> Table {
     let mut table = Table::new();
     table
@@ -155,14 +152,12 @@ pub fn table(heads: &[&str]) -> Table {
 }
 
 /// A table as text, without blanks at the ends of lines.
-#[must_use]
 pub fn render(table: &Table) -> String {
     let lines = table.lines().map(|line| line.trim_end().to_owned());
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Microseconds as milliseconds with two digits, or `-`.
-#[must_use]
 pub fn ms(us: u64, samples: u64) -> String {
     if samples == 0 {
         return "-".to_owned();
@@ -171,7 +166,6 @@ pub fn ms(us: u64, samples: u64) -> String {
 }
 
 /// p50 / p99 / max in milliseconds.
-#[must_use]
 pub fn spread_ms(spread: &Spread) -> String {
     let Spread {
         count,
@@ -202,9 +196,6 @@ pub trait Outcome {
     fn charts(&self) -> Vec<(&'static str, Chart)>;
 
     /// Writes all of it into `dir`, which is made where it is missing.
-    ///
-    /// # Errors
-    /// [`RigError`].
     fn save(&self, dir: &Path) -> Result<(), RigError> {
         let report = self.report();
         let write = |ending: &str, content: String| {
@@ -226,7 +217,6 @@ pub trait Outcome {
 }
 
 /// Bytes as MiB with one digit.
-#[must_use]
 pub fn mib(bytes: u64) -> String {
     format!("{:.1}", bytes as f64 / f64::from(1 << 20))
 }

@@ -27,7 +27,6 @@ impl Servers {
     ///
     /// # Panics
     /// When there is none.
-    #[must_use]
     pub fn new(addresses: &[String]) -> Self {
         Self::secure(addresses, &Credentials::default())
     }
@@ -82,7 +81,6 @@ impl Servers {
     }
 
     /// The preferred client, or the next one in turn.
-    #[must_use]
     pub fn next(&self) -> &Client {
         if let Some(preferred) = self.preferred.get() {
             return &self.clients[preferred];
@@ -93,9 +91,6 @@ impl Servers {
     }
 
     /// Produces a batch at the next node.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn produce(
         &self,
         topic: &str,
@@ -117,9 +112,6 @@ impl Servers {
     }
 
     /// Leases records at the next node, from all owners.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consume(
         &self,
         topic: &str,
@@ -141,9 +133,6 @@ impl Servers {
     }
 
     /// Acknowledges through the next node.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn ack(
         &self,
         topic: &str,

@@ -21,7 +21,6 @@ impl Stop {
     ///
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
-    #[must_use]
     pub fn install() -> Self {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGINT);
@@ -45,7 +44,6 @@ impl Stop {
     }
 
     /// Whether it was asked for.
-    #[must_use]
     pub fn wanted(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }

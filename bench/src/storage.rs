@@ -46,9 +46,6 @@ pub struct StorageArgs {
 type Figures = Map<String, Value>;
 
 /// Runs all bars.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError> {
     Turns::check("--pairs", args.pairs)?;
     let place = Place::new(&args.dir)?;

@@ -88,9 +88,6 @@ struct Measure {
 type Round = [Measure; 3];
 
 /// Runs everything.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError> {
     Turns::check("--turns", args.turns)?;
     if !(args.rate >= 50.0 && args.quiet >= 1.0) {

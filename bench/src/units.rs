@@ -3,9 +3,6 @@
 //! Invariants: a unit is never guessed; what is not understood is refused.
 
 /// Parses `4096`, `64KiB`, `16MiB`, `1GiB`, and rates as `2MiB/s`; bytes.
-///
-/// # Errors
-/// A sentence for the user.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let wrong = || format!("'{text}' is not understood; write 4096, 64KiB, 16MiB/s or 1GiB");
     let plain = text.strip_suffix("/s").unwrap_or(text);
@@ -18,9 +15,6 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
 }
 
 /// Parses `1Gbit/s`, `100Mbit/s`, or a rate as [`parse_bytes`] does; bytes/s.
-///
-/// # Errors
-/// A sentence for the user.
 pub fn parse_link_rate(text: &str) -> Result<u64, String> {
     let plain = text.strip_suffix("/s").unwrap_or(text);
     let bits = [("Mbit", 125_000), ("Gbit", 125_000_000)]

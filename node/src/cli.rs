@@ -27,7 +27,6 @@ use narad_cli::no_executor;
 use std::process::ExitCode;
 
 /// Runs the program with the arguments of the process.
-#[must_use]
 pub fn run() -> ExitCode {
     let matches = without_blank_variables(Cli::command()).try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {

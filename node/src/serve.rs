@@ -66,7 +66,6 @@ pub enum ServeError {
 
 impl ServeError {
     /// Exit code for the process: 2 for wrong usage, 1 for everything else.
-    #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_) => 2,

@@ -22,7 +22,6 @@ pub fn check(path: &Path) -> io::Result<()> {
 }
 
 /// A hint to append to the message of an error at `path`; empty unless access was refused.
-#[must_use]
 pub fn explain(path: &Path, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
         return " (look at the mount and the kernel's log; under systemd name the directory in ReadWritePaths=)".into();

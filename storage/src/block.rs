@@ -47,7 +47,6 @@ fn sector_of(device: &Path) -> u64 {
 }
 
 /// Whether a power cut may lose writes that the device with this major and minor number has completed. An unknown one may.
-#[must_use]
 pub fn has_volatile_cache(device: (u32, u32)) -> bool {
     queue_setting(&in_sysfs(device), "write_cache").is_none_or(|mode| mode != "write through")
 }

@@ -109,7 +109,6 @@ impl StorageError {
     }
 
     /// The operating system's error, if it caused this one.
-    #[must_use]
     pub fn os_error(&self) -> Option<&io::Error> {
         match self {
             Self::Io { source, .. } => Some(source),
@@ -118,7 +117,6 @@ impl StorageError {
     }
 
     /// Whether the disk or the quota is full.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.os_error().is_some_and(is_full)
     }

@@ -13,7 +13,6 @@ thread_local! {
 }
 
 /// Files that this executor's logs and copies hold open.
-#[must_use]
 pub fn open_files() -> u64 {
     OPEN.with(Cell::get)
 }

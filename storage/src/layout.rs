@@ -28,7 +28,6 @@ pub(crate) const LIST_FILE: &str = "segments.list";
 pub(crate) const META_FILE: &str = "meta";
 
 /// Directory of a real copy.
-#[must_use]
 pub fn partition_dir(root: &Path, copy: CopyId) -> PathBuf {
     partitions_root(root).join(format!(
         "t{}-p{}-e{}",
@@ -37,7 +36,6 @@ pub fn partition_dir(root: &Path, copy: CopyId) -> PathBuf {
 }
 
 /// Directory of a copy in progress.
-#[must_use]
 pub fn staging_dir(root: &Path, key: PartitionKey, move_id: MoveId) -> PathBuf {
     staging_root(root).join(format!("t{}-p{}-m{move_id}", key.topic, key.partition))
 }
@@ -146,9 +144,6 @@ pub async fn scan(root: &Path) -> Result<Inventory, StorageError> {
 }
 
 /// As [`scan`], without the real copies.
-///
-/// # Errors
-/// The disk's error.
 pub async fn scan_staged(root: &Path) -> Result<Inventory, StorageError> {
     let base = root.to_path_buf();
     disk::blocking("scan", root, move || {
@@ -254,9 +249,6 @@ fn scan_staged_blocking(root: &Path, mut found: Inventory) -> Result<Inventory, 
 }
 
 /// Durably deletes a partition's stagings that were set aside. Call it once the owner serves again.
-///
-/// # Errors
-/// The disk's error.
 pub async fn delete_asides(root: &Path, key: PartitionKey) -> Result<(), StorageError> {
     let dir = root.join(ASIDE);
     let prefix = format!("t{}-p{}-m", key.topic, key.partition);
@@ -325,9 +317,6 @@ pub async fn set_copy_aside(root: &Path, copy: CopyId) -> Result<PathBuf, Storag
 }
 
 /// Makes a closed copy that of a later epoch. It can be repeated after a crash. Acks beyond the frontier are dropped.
-///
-/// # Errors
-/// The disk's error.
 pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyId, StorageError> {
     let dir = partition_dir(root, copy);
     let path = dir.join(META_FILE);
@@ -358,9 +347,6 @@ pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyI
 }
 
 /// Durably deletes a copy in progress, if it exists.
-///
-/// # Errors
-/// The disk's error.
 pub async fn delete_staging(
     root: &Path,
     key: PartitionKey,
@@ -388,9 +374,6 @@ async fn delete_via_trash(path: &Path, trash: &Path) -> Result<(), StorageError>
 }
 
 /// Finishes deletions that a crash has interrupted; call once at start.
-///
-/// # Errors
-/// The disk's error.
 pub async fn finish_deletions(root: &Path) -> Result<(), StorageError> {
     let dir = root.join("deleting");
     for name in disk::list_dir(&dir).await? {

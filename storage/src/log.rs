@@ -44,7 +44,6 @@ pub struct PendingAppend {
 
 impl PendingAppend {
     /// The offsets assigned to the records.
-    #[must_use]
     pub const fn range(&self) -> AppendedRange {
         self.appended
     }
@@ -129,7 +128,6 @@ impl Log {
     }
 
     /// The identity of this copy.
-    #[must_use]
     pub fn copy(&self) -> CopyId {
         CopyId {
             key: self.key(),
@@ -145,7 +143,6 @@ impl Log {
     }
 
     /// The copy's directory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.0.dir
     }
@@ -185,43 +182,36 @@ impl Log {
     }
 
     /// The high-watermark: the exclusive bound of the readable offsets.
-    #[must_use]
     pub fn hwm(&self) -> Offset {
         self.0.state.borrow().hwm()
     }
 
     /// Retention's lower bound: the first offset that may be read.
-    #[must_use]
     pub fn start(&self) -> Offset {
         self.0.state.borrow().meta.start()
     }
 
     /// The consumers' committed offset.
-    #[must_use]
     pub fn frontier(&self) -> Offset {
         self.0.state.borrow().meta.frontier()
     }
 
     /// Offset after the last durable record, hidden ones included.
-    #[must_use]
     pub fn end(&self) -> Offset {
         self.0.state.borrow().meta.durable()
     }
 
     /// The offset of the next append: [`Self::end`] plus the records queued or in flight.
-    #[must_use]
     pub fn next(&self) -> Offset {
         self.0.state.borrow().queue.next()
     }
 
     /// The visibility fence, if any: records from `.0` up to `.1` are hidden.
-    #[must_use]
     pub fn fence(&self) -> Option<(Offset, Offset)> {
         self.0.state.borrow().meta.fence()
     }
 
     /// How this copy was installed, until [`Self::clear_install_mark`].
-    #[must_use]
     pub fn install_mark(&self) -> Option<InstallMark> {
         self.0.state.borrow().meta.install()
     }
@@ -236,19 +226,16 @@ impl Log {
 
     /// The ranges acked above the frontier, as the move that brought this copy told them. A lease table has
     /// the later ones.
-    #[must_use]
     pub fn acked(&self) -> Vec<OffsetRange> {
         self.0.state.borrow().acked.to_vec()
     }
 
     /// Whether a record is in one of the [acked ranges](Self::acked).
-    #[must_use]
     pub fn is_acked_ahead(&self, offset: Offset) -> bool {
         self.0.state.borrow().acked.contains(offset)
     }
 
     /// Whether changes wait for [`Self::persist_meta`].
-    #[must_use]
     pub fn meta_dirty(&self) -> bool {
         self.0.state.borrow().meta.is_dirty()
     }
@@ -265,7 +252,6 @@ impl Log {
     }
 
     /// Highest dispatched sequence of a WAL that was appended or is being appended; 0 when none.
-    #[must_use]
     pub fn mark(&self, wal: WalId) -> WalSeq {
         self.0.state.borrow().queue.mark(wal)
     }
@@ -273,9 +259,6 @@ impl Log {
     /// Reads visible records from `from`: at most `max_records`, and at most `max_bytes` of keys and values, but at
     /// least one record. An empty batch with `next == from` means that nothing is visible there yet. Damaged and
     /// deleted records are skipped and counted; those that compaction has removed are listed apart.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn read(
         &self,
         from: Offset,
@@ -302,9 +285,6 @@ impl Log {
 
     /// Continues after [`Self::read_skipping_bad_blocks`]: bad blocks that its read-ahead skipped are not retried. Any
     /// other read error is returned.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn read_without_retry(
         &self,
         from: Offset,
@@ -317,9 +297,6 @@ impl Log {
 
     /// First visible offset whose record has this time or a later one; the high-watermark when there is
     /// none.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn offset_at(&self, time: WallMs) -> Result<Offset, StorageError> {
         self.0.offset_at(time).await
     }
@@ -335,7 +312,6 @@ impl Log {
     }
 
     /// Describes the durable bytes. No I/O.
-    #[must_use]
     pub fn manifest(&self) -> Manifest {
         let state = self.0.state.borrow();
         let last = state.segments.len().wrapping_sub(1);
@@ -377,9 +353,6 @@ impl Log {
 
     /// Digest of the first `len` bytes of a segment, from the disk; `None` when there is no such segment
     /// or it is shorter.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn digest_prefix(
         &self,
         segment: SegmentId,
@@ -410,14 +383,12 @@ impl Log {
     }
 
     /// The last segment and its durable length.
-    #[must_use]
     pub fn last_segment(&self) -> Option<(SegmentId, u64)> {
         let state = self.0.state.borrow();
         state.segments.last().map(|last| (last.id, last.totals.len))
     }
 
     /// Path of a segment's file, for sending it below its durable length.
-    #[must_use]
     pub fn segment_path(&self, segment: SegmentId) -> Option<PathBuf> {
         let state = self.0.state.borrow();
         state.position_of(segment)?;
@@ -440,32 +411,27 @@ impl Log {
     }
 
     /// What a copy that ends with this segment and length lacks of the last segment, if that is in memory.
-    #[must_use]
     pub fn tail_after(&self, staged: (SegmentId, u64)) -> Option<BufferedLogTail> {
         let state = self.0.state.borrow();
         state.tail.after(staged, state.active_segment()?)
     }
 
     /// Sizes and counts of work.
-    #[must_use]
     pub fn stats(&self) -> LogStats {
         self.0.stats()
     }
 
     /// A counter that changes whenever the log appends, reads from the disk or writes its meta file.
-    #[must_use]
     pub fn activity(&self) -> u64 {
         self.0.activity()
     }
 
     /// Whether [`Self::trim`] would release open files, cached records or reserved space.
-    #[must_use]
     pub fn holds_resources(&self) -> bool {
         self.0.holds_resources()
     }
 
     /// The reason why the log takes no appends, if it has stopped or was closed.
-    #[must_use]
     pub fn failed(&self) -> Option<String> {
         self.0.state.borrow().closed.clone()
     }
@@ -487,15 +453,11 @@ impl Log {
 
     /// Releases the reserved space, memory and open files of an idle partition. Appends and reads may continue at any
     /// time.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn trim(&self) -> Result<(), StorageError> {
         self.0.trim().await
     }
 
     /// Whether the log holds any file open.
-    #[must_use]
     pub fn has_open_files(&self) -> bool {
         self.0.has_open_files()
     }

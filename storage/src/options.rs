@@ -44,7 +44,6 @@ impl Default for Options {
 
 impl Options {
     /// The settings with every value clamped to its valid range.
-    #[must_use]
     pub fn bounded(&self) -> Self {
         let page = limits::PAGE_BYTES;
         Self {

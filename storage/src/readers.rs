@@ -21,19 +21,16 @@ pub fn wal_identity(bytes: &[u8]) -> Result<WalId, FormatError> {
 }
 
 /// The bytes of the identity file of a WAL.
-#[must_use]
 pub fn wal_identity_bytes(id: WalId) -> Vec<u8> {
     wal::encode_identity(id)
 }
 
 /// Decodes a record of a WAL's log; `None` if it is not an entry.
-#[must_use]
 pub fn wal_entry(record: &Record) -> Option<WalEntry> {
     WalEntry::from_record(record.as_ref())
 }
 
 /// Encodes an entry as a record of a WAL's log.
-#[must_use]
 pub fn wal_record(entry: &WalEntry) -> Record {
     let batch = wal::entry_batch(std::slice::from_ref(entry), 0);
     batch.to_records().remove(0)

@@ -34,7 +34,6 @@ static REMOVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Bytes that this process has freed by removing whole copies. While the count grows, small writes are slower than
 /// usual.
-#[must_use]
 pub fn removed_bytes() -> u64 {
     REMOVED_BYTES.load(Ordering::Relaxed)
 }

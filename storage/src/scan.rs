@@ -53,7 +53,6 @@ pub enum ScanEvent {
 
 /// Finds the hole at which the tail of the newest segment is torn, given that all offsets below `durable` were synced.
 /// A torn tail was never acked and is cut off; an earlier hole is damage and stays.
-#[must_use]
 pub fn torn_tail(holes: &[Hole], durable: Offset) -> Option<Hole> {
     holes
         .iter()
@@ -113,7 +112,6 @@ pub struct FrameScanner {
 
 impl FrameScanner {
     /// Scans from the start of the segment.
-    #[must_use]
     pub fn new(ident: SegmentIdent) -> Self {
         Self {
             ident,
@@ -131,7 +129,6 @@ impl FrameScanner {
     }
 
     /// Resumes at `done`, a frame boundary that an earlier scan reached.
-    #[must_use]
     pub fn resume(ident: SegmentIdent, done: Totals) -> Self {
         let mut scanner = Self::new(ident);
         if done.len > 0 {
@@ -144,31 +141,26 @@ impl FrameScanner {
     }
 
     /// Bytes fed so far, including those before the point of resumption.
-    #[must_use]
     pub fn fed(&self) -> u64 {
         self.pos + self.carry.len() as u64
     }
 
     /// CRC32C of all bytes fed.
-    #[must_use]
     pub fn digest(&self) -> u32 {
         crc32c::crc32c_append(self.digest, &self.carry)
     }
 
     /// Offset after the last frame, intact or with at least an intact header.
-    #[must_use]
     pub const fn end(&self) -> Offset {
         self.edge.end
     }
 
     /// The totals up to the end of the last frame with an intact header.
-    #[must_use]
     pub const fn edge(&self) -> &Totals {
         &self.edge
     }
 
     /// The totals over all bytes fed, as if the segment ended here.
-    #[must_use]
     pub fn totals(&self) -> Totals {
         Totals {
             len: self.fed(),
@@ -178,25 +170,21 @@ impl FrameScanner {
     }
 
     /// Highest durable end that any intact header names.
-    #[must_use]
     pub const fn max_durable_end(&self) -> Offset {
         self.max_durable_end
     }
 
     /// Whether the segment header was unreadable, so that the given identity is unconfirmed.
-    #[must_use]
     pub const fn header_damaged(&self) -> bool {
         self.header_damaged
     }
 
     /// Whether the bytes fed end between two frames.
-    #[must_use]
     pub fn between_frames(&self) -> bool {
         matches!(self.state, State::Frames) && self.carry.is_empty() && self.hole_start.is_none()
     }
 
     /// Bytes that the current frame still needs; 0 between frames or inside a header.
-    #[must_use]
     pub const fn until_frame_end(&self) -> u64 {
         match self.state {
             State::Payload { left, pad, .. } => (left + pad) as u64,

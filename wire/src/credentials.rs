@@ -67,9 +67,6 @@ pub fn read_text(path: &Path) -> Result<String, TlsError> {
 }
 
 /// Reads a password or token from a file of exactly one line.
-///
-/// # Errors
-/// [`TlsError`].
 pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
     let text = read_text(path)?;
     let mut lines = text
@@ -87,9 +84,6 @@ pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
 impl Credentials {
     /// Loads credentials from `NARAD_CERTS_DIR`, `NARAD_TLS`, `NARAD_USER`, `NARAD_AS_NODE`, `NARAD_PASSWORD`,
     /// `NARAD_TOKEN`, and the last two with `_FILE`.
-    ///
-    /// # Errors
-    /// [`CredentialsError`].
     pub fn from_env() -> Result<Self, CredentialsError> {
         let path = |name| variable(name).map(PathBuf::from);
         let tls = variable("NARAD_TLS")
@@ -110,9 +104,6 @@ impl Credentials {
 
 impl Sources {
     /// Loads the certificates and secrets. `ask` may prompt for the password of a user who has no other credential.
-    ///
-    /// # Errors
-    /// [`CredentialsError`].
     pub fn load(
         &self,
         ask: impl FnOnce(&str) -> Option<Secret>,

@@ -47,7 +47,6 @@ pub fn parse_backoff(text: &str) -> Result<Option<Backoff>, String> {
 }
 
 /// Formats a retry backoff in the syntax that [`parse_backoff`] accepts.
-#[must_use]
 pub fn show_backoff(backoff: Backoff) -> String {
     let show = |ms| humantime::format_duration(Duration::from_millis(ms));
     format!("{}..{}", show(backoff.min_ms), show(backoff.max_ms)).replace(' ', "")

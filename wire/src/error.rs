@@ -47,7 +47,6 @@ pub mod denied {
 pub const GOODBYE: &str = "narad:goodbye";
 
 /// The name of an error code, as the Cap'n Proto schema spells it.
-#[must_use]
 pub fn code_name(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::Ok => "ok",
@@ -77,7 +76,6 @@ pub fn code_name(code: ErrorCode) -> &'static str {
 }
 
 /// Whether a call that failed with this code may still have taken effect.
-#[must_use]
 pub fn code_outcome_unknown(code: ErrorCode) -> bool {
     matches!(
         code,
@@ -86,7 +84,6 @@ pub fn code_outcome_unknown(code: ErrorCode) -> bool {
 }
 
 /// Whether a call that failed with this code may succeed if it is retried later or on another node.
-#[must_use]
 pub fn code_is_transient(code: ErrorCode) -> bool {
     match code {
         ErrorCode::Busy
@@ -147,7 +144,6 @@ impl fmt::Display for WireFault {
 
 impl WireFault {
     /// Creates an error response with a code and a message.
-    #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -160,7 +156,6 @@ impl WireFault {
     }
 
     /// The error response to a request that cannot be decoded.
-    #[must_use]
     pub fn malformed(error: impl Into<WireError>) -> Self {
         match error.into() {
             WireError::Fault(fault) => fault,
@@ -240,7 +235,6 @@ pub enum WireError {
 
 impl WireError {
     /// A timeout after `deadline`.
-    #[must_use]
     pub fn timeout(deadline: Duration) -> Self {
         Self::Timeout {
             after_ms: u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX),
@@ -248,7 +242,6 @@ impl WireError {
     }
 
     /// Whether the failed call may still have taken effect. Check the actual state before undoing anything.
-    #[must_use]
     pub fn outcome_unknown(&self) -> bool {
         match self {
             Self::Connect { .. } => false,
@@ -258,7 +251,6 @@ impl WireError {
     }
 
     /// Whether the same call may succeed later or at another node.
-    #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::Timeout { .. } | Self::Disconnected { .. } => true,
@@ -268,13 +260,11 @@ impl WireError {
     }
 
     /// Whether the connection that the call used is of no more use.
-    #[must_use]
     pub fn connection_lost(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Disconnected { .. })
     }
 
     /// The typed error, if the other side gave one.
-    #[must_use]
     pub fn fault(&self) -> Option<&WireFault> {
         match self {
             Self::Fault(fault) => Some(fault),
@@ -283,14 +273,12 @@ impl WireError {
     }
 
     /// The error code, if the peer sent a typed error.
-    #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         self.fault().map(|fault| fault.code)
     }
 
     /// Converts the error of a forwarded call into a response for the original caller. A timeout or a lost connection
     /// becomes an unknown outcome.
-    #[must_use]
     pub fn into_fault(self) -> WireFault {
         match self {
             Self::Fault(fault) => fault,

@@ -35,7 +35,6 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
         self.produce_salvaged_full(topic, records, partition).await
     }
-    #[must_use]
     pub fn spreader(&self, topic: &str) -> RoundRobinProducer<R> {
         self.round_robin_producer(topic)
     }
@@ -43,7 +42,6 @@ impl<R: Runtime> Client<R> {
 
 #[doc(hidden)]
 impl PeerPool<DefaultRuntime> {
-    #[must_use]
     pub fn of_control(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         Self::for_control_plane(my_id, my_incarnation)
     }
@@ -54,14 +52,12 @@ impl ConnectionState {
     pub fn allow(&self, bytes: Option<usize>) {
         self.set_unauthenticated_byte_limit(bytes);
     }
-    #[must_use]
     pub fn allowance(&self) -> Option<usize> {
         self.unauthenticated_bytes_left()
     }
     pub fn owe(&self, bytes: u64) {
         self.add_unsent_bytes(bytes);
     }
-    #[must_use]
     pub fn owed(&self) -> u64 {
         self.unsent_bytes()
     }
@@ -89,7 +85,6 @@ impl Certificates {
 
 #[doc(hidden)]
 impl MemberView {
-    #[must_use]
     pub fn holds_back(&self) -> Vec<&'static str> {
         self.features_awaiting_upgrade()
     }

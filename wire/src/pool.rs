@@ -39,7 +39,6 @@ impl<R: Runtime> Clone for PeerPool<R> {
 impl PeerPool<DefaultRuntime> {
     /// A pool for this thread's glommio executor. A connection runs in the task queue of its first caller, so call
     /// from a latency-sensitive queue.
-    #[must_use]
     pub fn new(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         Self::with(
             DefaultRuntime {},
@@ -50,7 +49,6 @@ impl PeerPool<DefaultRuntime> {
     }
 
     /// As [`Self::new`], but connects directly to each peer's control core (its Raft thread), bypassing the shards.
-    #[must_use]
     pub fn for_control_plane(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         let options = PoolOptions {
             door: Endpoint::Control,
@@ -62,7 +60,6 @@ impl PeerPool<DefaultRuntime> {
 
 impl<R: Runtime> PeerPool<R> {
     /// A pool with a custom runtime or timeouts.
-    #[must_use]
     pub fn with(
         runtime: R,
         options: PoolOptions,

@@ -18,7 +18,6 @@ pub struct Record {
 
 impl Record {
     /// Creates a record with this payload, and no key or timestamp.
-    #[must_use]
     pub fn new(value: impl Into<Vec<u8>>) -> Self {
         FullRecord::new(value).into()
     }
@@ -31,37 +30,31 @@ impl Record {
     }
 
     /// Adds a header to the record; see [`FullRecord::header`].
-    #[must_use]
     pub fn header(self, name: &str, value: impl AsRef<[u8]>) -> FullRecord {
         FullRecord::from(self).header(name, value)
     }
 
     /// Delays the record's delivery; see [`FullRecord::delay`].
-    #[must_use]
     pub fn delay(self, delay: Duration) -> FullRecord {
         FullRecord::from(self).delay(delay)
     }
 
     /// Sets the id by which duplicates of the record are dropped; see [`FullRecord::dedup_id`].
-    #[must_use]
     pub fn dedup_id(self, id: impl AsRef<[u8]>) -> FullRecord {
         FullRecord::from(self).dedup_id(id)
     }
 
     /// Schedules the record's delivery for a point in time; see [`FullRecord::at`].
-    #[must_use]
     pub fn at(self, time: WallMs) -> FullRecord {
         FullRecord::from(self).at(time)
     }
 
     /// Bytes of key and value.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.as_ref().bytes()
     }
 
     /// Borrows the record as a [`RecordRef`].
-    #[must_use]
     pub fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
             time: self.time,
@@ -84,13 +77,11 @@ pub struct RecordRef<'a> {
 
 impl RecordRef<'_> {
     /// Bytes of key and value.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         FullRecordRef::from(*self).bytes()
     }
 
     /// Copies the key and value into an owned record.
-    #[must_use]
     pub fn to_record(&self) -> Record {
         FullRecordRef::from(*self).to_record().into()
     }

@@ -27,7 +27,6 @@ const ENCODINGS: [(&str, usize, bool); 4] = [
 
 impl WideEncoding {
     /// The encoding that the first bytes of an input suggest. They may end inside a character.
-    #[must_use]
     pub fn of(start: &[u8]) -> Option<Self> {
         let sample = &start[..start.len().min(SAMPLE_BYTES)];
         let found = ENCODINGS
@@ -40,7 +39,6 @@ impl WideEncoding {
     }
 
     /// A hint that tells the user how to convert the input to UTF-8.
-    #[must_use]
     pub fn advice(self) -> String {
         format!("convert it with iconv -f {} -t UTF-8", self.name)
     }

@@ -69,20 +69,17 @@ fn provider() -> CryptoProvider {
 }
 
 /// The URI that identifies a node or user in its certificate.
-#[must_use]
 pub fn uri(holder: &Principal) -> String {
     format!("narad:{holder}")
 }
 
 /// The paths of a node's or user's certificate and key: `node.ID.crt` or `user.NAME.crt`, and `.key`.
-#[must_use]
 pub fn files_of(dir: &Path, holder: &Principal) -> [PathBuf; 2] {
     let stem = holder.to_string().replace(':', ".");
     ["crt", "key"].map(|end| dir.join(format!("{stem}.{end}")))
 }
 
 /// The node or user that a certificate names. The certificate is not verified here.
-#[must_use]
 pub fn holder(certificate: &CertificateDer<'_>) -> Principal {
     let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else {
         return Principal::Nobody;

@@ -100,13 +100,11 @@ pub struct PartitionView {
 
 impl PartitionView {
     /// The number of records that are not acked: ready, in flight, delayed, blocked and spent ones together.
-    #[must_use]
     pub const fn unfinished(&self) -> u64 {
         self.waiting().saturating_add(self.backlog.in_flight)
     }
 
     /// The number of records that are neither acked nor leased.
-    #[must_use]
     pub const fn waiting(&self) -> u64 {
         self.hwm
             .saturating_sub(self.frontier)
@@ -115,7 +113,6 @@ impl PartitionView {
     }
 
     /// The number of records that could be delivered to a consumer now.
-    #[must_use]
     pub const fn ready(&self) -> u64 {
         self.waiting()
             .saturating_sub(self.backlog.delayed)
@@ -165,7 +162,6 @@ pub struct TopicView {
 
 impl TopicView {
     /// The number of blocked records by cause. Records whose owner's release does not report a cause are left out.
-    #[must_use]
     pub fn blocked_by(&self) -> BTreeMap<Block, u64> {
         let paused = self.all_settings.paused.then_some(Block::Paused);
         let mut sums = BTreeMap::<_, u64>::new();
@@ -247,7 +243,6 @@ pub struct MemberView {
 
 impl MemberView {
     /// Whether the node is alive but refuses records because its disk is full.
-    #[must_use]
     pub fn is_disk_full(&self) -> bool {
         // A node that could not query its disk reports 0 for both free and used bytes.
         let free = self
@@ -258,7 +253,6 @@ impl MemberView {
     }
 
     /// Features that the cluster does not use until this member is upgraded.
-    #[must_use]
     pub fn features_awaiting_upgrade(&self) -> Vec<&'static str> {
         narad_core::features::Feature::unsupported_by_version(&self.version)
             .map(|(_, name)| name)
@@ -367,14 +361,12 @@ impl MoveView {
     }
 
     /// The bytes that the move has yet to copy; `None` until its target knows how much there is.
-    #[must_use]
     pub fn known_bytes_left(&self) -> Option<u64> {
         self.sized().then_some(self.bytes_left)
     }
 
     /// Share of the bytes that are at the target, 0 to 100; an empty partition counts as copied. `None` before it is
     /// known how much there is.
-    #[must_use]
     pub fn percent(&self) -> Option<u8> {
         let all = u128::from(self.bytes_done) + u128::from(self.bytes_left);
         if all == 0 {
@@ -384,7 +376,6 @@ impl MoveView {
     }
 
     /// Estimated time to the end of the copy, in ms; `None` unless the copy bandwidth exceeds the write rate.
-    #[must_use]
     pub fn eta_ms(&self) -> Option<u64> {
         if self.bytes_left == 0 {
             return self.sized().then_some(0);
@@ -450,7 +441,6 @@ pub struct PlanView {
 
 impl PlanView {
     /// Whether the leader has all reports, so that `total_bytes` is the whole size and not a lower bound.
-    #[must_use]
     pub fn are_all_sizes_known(&self) -> bool {
         let awaits = |note: &String| note.ends_with(narad_core::planner::AWAITS_REPORTS);
         !self.notes.iter().any(awaits)

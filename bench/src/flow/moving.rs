@@ -32,9 +32,6 @@ const BEFORE: Duration = Duration::from_secs(4);
 const PART: Duration = Duration::from_secs(1);
 
 /// Starts two nodes, fills, moves and measures.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
     let cluster = Measured::start(&args.cluster, 2).await?;
     eprintln!("measuring: others while {PARTITIONS} partitions move");

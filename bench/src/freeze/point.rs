@@ -74,7 +74,6 @@ impl Point {
     }
 
     /// W/B that was reached, by what the writer had acknowledged.
-    #[must_use]
     pub fn reached(&self) -> f64 {
         let (bytes, seconds) = self.written;
         match self.bandwidth {

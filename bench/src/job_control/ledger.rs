@@ -65,7 +65,6 @@ pub struct Report {
 
 impl Report {
     /// Whether no promise is broken.
-    #[must_use]
     pub fn is_good(&self) -> bool {
         self.lost == 0 && self.breaches.is_empty()
     }

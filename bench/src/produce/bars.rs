@@ -48,9 +48,6 @@ const GATHERED: &str = "p99 at a tenth of the peak: gathered, of calls of their 
 const TAIL: &str = "p99 at a tenth of the peak: of echo p99 + 3 raw durable writes";
 
 /// All of them that are asked for.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn all(
     bench: &Bench<'_>,
     figures: &mut Map<String, Value>,

@@ -48,9 +48,6 @@ pub struct Row {
 }
 
 /// Measures all cells on this cluster.
-///
-/// # Errors
-/// [`RigError`].
 pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigError> {
     let mut rows = Vec::new();
     let partitions = PARTITIONS * u32::try_from(nodes).unwrap_or(1);
@@ -96,7 +93,6 @@ pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigErr
 }
 
 /// For people.
-#[must_use]
 pub fn text(rows: &[Row]) -> String {
     let mut out = table(&[
         ">nodes",

@@ -24,7 +24,6 @@ pub enum Bound {
 
 impl Bound {
     /// Whether `value` keeps it.
-    #[must_use]
     pub fn holds(self, value: f64) -> bool {
         match self {
             Self::AtMost(most) => value <= most,
@@ -63,7 +62,6 @@ pub struct Pairs {
 
 impl Pairs {
     /// Of these values; `None` when there are none or one is no number.
-    #[must_use]
     pub fn of(values: &[f64]) -> Option<Self> {
         if values.is_empty() || values.iter().any(|v| !v.is_finite()) {
             return None;
@@ -111,7 +109,6 @@ pub struct Bar {
 
 impl Bar {
     /// A figure that was measured or counted once.
-    #[must_use]
     pub fn single(name: impl Into<String>, unit: &'static str, value: f64, bound: Bound) -> Self {
         let value = Some(value).filter(|v| v.is_finite());
         Self {
@@ -125,13 +122,11 @@ impl Bar {
     }
 
     /// The median of the ratios of pairs; not kept with fewer than [`PAIRS_MIN`] of them.
-    #[must_use]
     pub fn paired(name: impl Into<String>, ratios: &[f64], bound: Bound) -> Self {
         Self::median(name, "ratio", ratios, bound)
     }
 
     /// The median of several values in another unit; otherwise as [`Self::paired`].
-    #[must_use]
     pub fn median(
         name: impl Into<String>,
         unit: &'static str,
@@ -166,14 +161,12 @@ pub struct BarReport {
 
 impl BarReport {
     /// Whether every bar is kept; a report without bars is not good.
-    #[must_use]
     pub fn is_good(&self) -> bool {
         let is_kept = |bar: &Bar| bar.ok || bar.bound == Bound::None;
         !self.bars.is_empty() && self.bars.iter().all(is_kept)
     }
 
     /// For programs.
-    #[must_use]
     pub fn json(&self) -> Value {
         json!({
             "format": 1,
@@ -186,7 +179,6 @@ impl BarReport {
     }
 
     /// The bars and the machine, for people.
-    #[must_use]
     pub fn text(&self) -> String {
         let mut rows = table(&["bar", ">value", ">bound", "unit", ">q1 .. q3", ">pairs", ""]);
         for bar in &self.bars {

@@ -60,7 +60,6 @@ pub struct Disk {
 
 impl Machine {
     /// Of the machine that this process runs on, and of the disk under `dir`.
-    #[must_use]
     pub fn of(dir: &Path) -> Self {
         Self {
             host: line("/proc/sys/kernel/hostname"),
@@ -90,7 +89,6 @@ impl Machine {
     }
 
     /// Two lines for people.
-    #[must_use]
     pub fn text(&self) -> String {
         let disk = &self.disk;
         format!(
@@ -116,7 +114,6 @@ impl Machine {
 
 impl Disk {
     /// Of the disk under `dir`.
-    #[must_use]
     pub fn of(dir: &Path) -> Self {
         let unknown = Self {
             device: UNKNOWN.into(),

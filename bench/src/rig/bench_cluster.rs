@@ -63,9 +63,6 @@ pub struct Measured {
 
 impl Measured {
     /// Starts `count` nodes, or uses those that were named.
-    ///
-    /// # Errors
-    /// [`RigError`].
     pub async fn start(args: &ClusterArgs, count: usize) -> Result<Self, RigError> {
         Self::start_with(args, count, &[]).await
     }
@@ -188,25 +185,21 @@ impl Measured {
     }
 
     /// A client of it.
-    #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
     /// Its addresses.
-    #[must_use]
     pub fn servers(&self) -> &[String] {
         &self.servers
     }
 
     /// Its processor time, where the processes are known.
-    #[must_use]
     pub fn cpu(&self) -> &Cpu {
         &self.cpu
     }
 
     /// Where its data is, if it is one of this run.
-    #[must_use]
     pub fn dir(&self) -> Option<&Path> {
         self.own.as_ref().map(Cluster::dir)
     }

@@ -59,9 +59,6 @@ pub struct EchoCaller {
 
 impl EchoCaller {
     /// Over so many connections, with so many bytes a call.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn connect(addr: &str, count: usize, bytes: usize) -> Result<Self, WireError> {
         let links = links(&[addr.to_owned()], count).await?;
         let mut peers = Vec::with_capacity(count);
@@ -130,9 +127,6 @@ pub struct ProduceCaller {
 
 impl ProduceCaller {
     /// Over so many connections, spread over these nodes, with batches of this shape.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn connect(
         addrs: &[String],
         count: usize,
@@ -221,7 +215,6 @@ pub struct SharedCaller {
 
 impl SharedCaller {
     /// With the default options.
-    #[must_use]
     pub fn new(client: &narad_wire::client::Client, topic: &str, bytes: usize) -> Self {
         Self {
             producer: client.producer(topic, Default::default()),

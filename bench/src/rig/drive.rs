@@ -42,31 +42,26 @@ pub struct Slot {
 
 impl Slot {
     /// Calls a second.
-    #[must_use]
     pub fn calls_per_s(&self) -> f64 {
         self.calls as f64 / self.seconds
     }
 
     /// Records a second.
-    #[must_use]
     pub fn records_per_s(&self) -> f64 {
         self.records as f64 / self.seconds
     }
 
     /// Bytes a second.
-    #[must_use]
     pub fn bytes_per_s(&self) -> f64 {
         self.bytes as f64 / self.seconds
     }
 
     /// Processor seconds for a million records.
-    #[must_use]
     pub fn cpu_s_per_million(&self) -> Option<f64> {
         Some(self.cpu_seconds? * 1e6 / self.records as f64)
     }
 
     /// A quantile of the times, in µs.
-    #[must_use]
     pub fn us(&self, quantile: f64) -> u64 {
         self.times.value_at_quantile(quantile)
     }
@@ -240,7 +235,6 @@ pub async fn open_while<C: Caller + 'static>(
 }
 
 /// Measurements of one kind, for programs.
-#[must_use]
 pub fn slots(slots: &[Slot]) -> Value {
     let of = |figure: &dyn Fn(&Slot) -> f64| Pairs::of(&each(slots, figure));
     let cpus: Option<Vec<f64>> = slots.iter().map(Slot::cpu_s_per_million).collect();

@@ -71,7 +71,6 @@ pub enum EchoKind {
 
 impl EchoKind {
     /// By the program's argument.
-    #[must_use]
     pub fn of(bare: bool) -> Self {
         if bare { Self::Bare } else { Self::Own }
     }
@@ -134,9 +133,6 @@ pub struct EchoProcess {
 
 impl EchoProcess {
     /// Starts this program as an echo.
-    ///
-    /// # Errors
-    /// The system's.
     pub fn start(kind: EchoKind) -> io::Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .arg("echo")
@@ -159,13 +155,11 @@ impl EchoProcess {
     }
 
     /// Where it listens.
-    #[must_use]
     pub fn addr(&self) -> &str {
         &self.addr
     }
 
     /// Its process id.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }

@@ -86,9 +86,6 @@ const LATENCY: Bound = Bound::AtMost(1.3);
 const SHARED: Bound = Bound::AtLeast(16.0);
 
 /// Bandwidth of one shape.
-///
-/// # Errors
-/// Of the disk.
 pub(super) async fn bandwidth(
     place: &Place,
     shape: &Shape,
@@ -185,9 +182,6 @@ async fn appender(log: Log, batches: Vec<Batch>) -> Result<(), AppendError> {
 }
 
 /// Time of one durable append of 1 KiB against writing as many blocks to written space and syncing.
-///
-/// # Errors
-/// Of the disk.
 pub(super) async fn single(
     place: &Place,
     pairs: usize,
@@ -268,9 +262,6 @@ async fn one_by_one<T>(
 }
 
 /// How many appends of 64 concurrent appenders share one fdatasync.
-///
-/// # Errors
-/// Of the disk.
 pub(super) async fn shared(
     place: &Place,
     pairs: usize,

@@ -21,9 +21,6 @@ const ACTIVE_BATCHES: u64 = 24;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Opens a log of `small` bytes, grows it to `large`, and opens it again.
-///
-/// # Errors
-/// Of the disk.
 pub(super) async fn growth(
     place: &Place,
     small: u64,

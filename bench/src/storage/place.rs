@@ -20,9 +20,6 @@ pub struct Place {
 
 impl Place {
     /// Makes one below `parent`.
-    ///
-    /// # Errors
-    /// The system's.
     pub fn new(parent: &Path) -> io::Result<Self> {
         Ok(Self {
             dir: temp_dir_in(parent)?,
@@ -31,13 +28,11 @@ impl Place {
     }
 
     /// Its path.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// An identity that no other log of this run has.
-    #[must_use]
     pub fn copy(&self) -> CopyId {
         self.next.set(self.next.get() + 1);
         CopyId {
@@ -50,17 +45,11 @@ impl Place {
     }
 
     /// A new log.
-    ///
-    /// # Errors
-    /// The disk's.
     pub async fn log(&self, options: &Options) -> Result<Log, StorageError> {
         Log::create(self.dir.path(), self.copy(), options).await
     }
 
     /// Removes a partition with its log, so that the next measurement has the room.
-    ///
-    /// # Errors
-    /// The disk's.
     pub async fn remove(&self, log: Log) -> Result<(), StorageError> {
         let copy = log.copy();
         log.close().await?;
@@ -69,7 +58,6 @@ impl Place {
 }
 
 /// `count` records of `len` bytes, no two alike.
-#[must_use]
 pub fn records(seed: u64, count: usize, len: usize) -> Vec<Record> {
     let mut rng = SmallRng::seed_from_u64(seed);
     (0..count as u64)

@@ -28,9 +28,6 @@ const READ_RECORDS: usize = 2_000;
 const READ_BYTES: usize = 1 << 20;
 
 /// Bandwidth of reading a log from its start.
-///
-/// # Errors
-/// Of the disk.
 pub(super) async fn sequential(
     place: &Place,
     pairs: usize,

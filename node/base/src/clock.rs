@@ -15,7 +15,6 @@ pub use narad_text::wall_clock::wall_ms;
 ///
 /// # Panics
 /// When the kernel refuses the clock, which Linux has had since 2.6.39.
-#[must_use]
 pub fn mono_ms() -> MonoMs {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME is there on Linux");
     let seconds = u64::try_from(now.tv_sec()).unwrap_or(0);
@@ -24,7 +23,6 @@ pub fn mono_ms() -> MonoMs {
 }
 
 /// When the machine booted, as the wall clock has it now.
-#[must_use]
 pub fn boot_time() -> BootTime {
     BootTime::from_clocks(wall_ms(), mono_ms())
 }
@@ -42,7 +40,6 @@ impl Default for JumpGuardedClock {
 
 impl JumpGuardedClock {
     /// The current time, or `None` if the clock has jumped.
-    #[must_use]
     pub fn now(&self) -> Option<WallMs> {
         let now = wall_ms();
         self.trusted_boot_time()
@@ -52,7 +49,6 @@ impl JumpGuardedClock {
 
     /// The timestamp for a record: the later of the system time and the trusted time, so that a jump never shortens a
     /// delay.
-    #[must_use]
     pub fn timestamp_for_record(&self) -> WallMs {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
         if trusted.is_close_to(BootTime::from_clocks(now, mono)) {
@@ -64,14 +60,12 @@ impl JumpGuardedClock {
 
     /// Both clocks at one moment, for due times that outlive the process. After a jump, the wall time is derived from
     /// the trusted boot time.
-    #[must_use]
     pub fn mono_and_trusted_wall(&self) -> (MonoMs, WallMs) {
         let ClockSnapshot { mono, wall, .. } = self.time_for_lease_table();
         (mono, wall)
     }
 
     /// The trusted time, in the form that a partition's table of consumer leases takes.
-    #[must_use]
     pub fn time_for_lease_table(&self) -> ClockSnapshot {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
         let is_trusted = trusted.is_close_to(BootTime::from_clocks(now, mono));
@@ -87,7 +81,6 @@ impl JumpGuardedClock {
     }
 
     /// The trusted boot time, which is the offset between the monotonic and the wall clock.
-    #[must_use]
     pub fn trusted_boot_time(&self) -> BootTime {
         BootTime(self.0.load(Ordering::Relaxed))
     }

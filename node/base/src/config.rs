@@ -34,7 +34,6 @@ pub enum BootstrapMode {
 
 impl BootstrapMode {
     /// The addresses of all configured founding members, or of the members to join through.
-    #[must_use]
     pub fn addresses(&self) -> Vec<&str> {
         match self {
             Self::Found(founders) => founders.iter().map(|(_, addr)| addr.as_str()).collect(),
@@ -69,7 +68,6 @@ pub struct ClusterTimings {
 
 impl ClusterTimings {
     /// Interval of the Raft leader's own heartbeats, in ms: four fit into the shortest election.
-    #[must_use]
     pub fn raft_heartbeat_ms(&self) -> u64 {
         (self.election_min_ms / 4).max(10)
     }

@@ -50,7 +50,6 @@ impl<R> Clone for ExecutorRequestSender<R> {
 
 impl<R> ExecutorRequestSender<R> {
     /// Creates a handle and the executor's receiver, with room for `bound` queued requests.
-    #[must_use]
     pub fn channel(bound: usize) -> (Self, mpsc::Receiver<R>) {
         let (sender, receiver) = mpsc::channel(bound);
         (Self { sender }, receiver)
@@ -100,7 +99,6 @@ pub struct MoveLeaseExpiry {
 
 impl MoveLeaseExpiry {
     /// The last moment at which the lease holds.
-    #[must_use]
     pub fn valid_until(&self) -> MonoMs {
         MonoMs(self.until_ms.load(Ordering::SeqCst))
     }
@@ -146,7 +144,6 @@ pub struct StoredClusterId {
 
 impl StoredClusterId {
     /// Starts with the cluster id found in the data directory, if any.
-    #[must_use]
     pub fn new(noted: Option<ClusterId>) -> Self {
         let id = noted.map_or(0, |cluster| cluster.0);
         Self {
@@ -155,7 +152,6 @@ impl StoredClusterId {
     }
 
     /// The stored cluster id, if any.
-    #[must_use]
     pub fn get(&self) -> Option<ClusterId> {
         match self.id.load(Ordering::SeqCst) {
             0 => None,
@@ -242,7 +238,6 @@ impl NodeContext {
     }
 
     /// The cluster metadata that this node has applied so far.
-    #[must_use]
     pub fn applied_metadata(&self) -> Arc<MetaState> {
         self.meta.borrow().clone()
     }
@@ -253,7 +248,6 @@ impl NodeContext {
     }
 
     /// This node's cluster id, if known: from the data directory, or from the metadata until it is stored there.
-    #[must_use]
     pub fn known_cluster_id(&self) -> Option<ClusterId> {
         self.cluster.get().or_else(|| self.meta.borrow().cluster)
     }
@@ -292,14 +286,12 @@ impl NodeContext {
     }
 
     /// Which shard owns a partition on this node.
-    #[must_use]
     pub fn shard_index_for_partition(&self, key: PartitionKey) -> ShardIndex {
         let shards = u32::try_from(self.shards.len()).expect("shards fit u32");
         narad_core::routing::shard_for_partition(key, shards)
     }
 
     /// The handle of the shard that owns a partition on this node.
-    #[must_use]
     pub fn shard_for_partition(&self, key: PartitionKey) -> &ExecutorRequestSender<ShardRequest> {
         &self.shards[self.shard_index_for_partition(key).0 as usize]
     }

@@ -172,43 +172,36 @@ pub struct BoundTcpListeners {
 
 impl DataDir {
     /// The directory's path.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The id of the node that owns the directory.
-    #[must_use]
     pub fn node_id(&self) -> &NodeId {
         &self.node.node_id
     }
 
     /// The random id that the data directory got when it was created.
-    #[must_use]
     pub fn disk_id(&self) -> u64 {
         self.node.disk
     }
 
     /// The id of the cluster that the data directory belongs to, if the node has learnt it.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.node.cluster
     }
 
     /// Whether the data directory's cluster was created by `restore --new-cluster`.
-    #[must_use]
     pub fn is_restored_as_new_cluster(&self) -> bool {
         self.node.cluster_name.is_some()
     }
 
     /// Whether the directory is a restored copy.
-    #[must_use]
     pub fn is_restored_copy(&self) -> bool {
         self.restored
     }
 
     /// Whether this process created the directory.
-    #[must_use]
     pub fn is_newly_created(&self) -> bool {
         self.fresh
     }
@@ -275,9 +268,6 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
 }
 
 /// Checks that [`open_and_lock`] would accept the data directory once it is unlocked. Changes nothing.
-///
-/// # Errors
-/// [`DataDirError`].
 pub fn check_can_open(config: &Config) -> Result<(), DataDirError> {
     let path = config.data_dir.as_path();
     inspect(path, config)?;

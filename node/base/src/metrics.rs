@@ -209,7 +209,6 @@ fn long_durations() -> Histogram {
 
 impl Metrics {
     /// Creates and registers all metrics, at zero.
-    #[must_use]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("narad");
         let made = Self::default();
@@ -262,7 +261,6 @@ impl Metrics {
     }
 
     /// Renders all metrics in the OpenMetrics text format.
-    #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)

@@ -30,7 +30,6 @@ pub type CliResult<T = ()> = Result<T, CliError>;
 
 impl CliError {
     /// Creates an error from a code, a message and a hint on what to do next.
-    #[must_use]
     pub fn new(code: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             message: message.into(),
@@ -43,7 +42,6 @@ impl CliError {
     }
 
     /// A usage error: the arguments are invalid.
-    #[must_use]
     pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             usage: true,
@@ -52,7 +50,6 @@ impl CliError {
     }
 
     /// The error for a local file that could not be accessed.
-    #[must_use]
     pub fn file_access(path: &std::path::Path, error: &io::Error) -> Self {
         Self::new(
             "file",
@@ -62,13 +59,11 @@ impl CliError {
     }
 
     /// The error for a command that a signal interrupted.
-    #[must_use]
     pub fn interrupted(so_far: &str, hint: impl Into<String>) -> Self {
         Self::new("interrupted", format!("interrupted; {so_far}"), hint)
     }
 
     /// The error for a broken pipe: the reader of standard output has closed it.
-    #[must_use]
     pub fn broken_pipe() -> Self {
         Self {
             quiet: true,
@@ -81,7 +76,6 @@ impl CliError {
     }
 
     /// The process exit code for this error.
-    #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(if self.usage { 2 } else { u8::from(!self.quiet) })
     }

@@ -33,7 +33,6 @@ impl Interrupt {
     ///
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
-    #[must_use]
     pub fn install_signal_handler(as_json: bool) -> Self {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGINT);
@@ -58,7 +57,6 @@ impl Interrupt {
     }
 
     /// Whether a stop signal has arrived.
-    #[must_use]
     pub fn is_requested(&self) -> bool {
         self.wanted.borrow().is_some()
     }

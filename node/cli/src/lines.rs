@@ -31,7 +31,6 @@ pub struct InputLineBatch {
 
 impl InputLineBatch {
     /// Bytes of all records, each with a key of `key_bytes`.
-    #[must_use]
     pub fn size_bytes(&self, key_bytes: usize) -> usize {
         self.values
             .iter()

@@ -174,7 +174,6 @@ async fn wait(
 }
 
 /// The failure of a command whose work goes on in the cluster after ctrl-c.
-#[must_use]
 pub fn wait_interrupted_error() -> CliError {
     CliError::new(
         "interrupted",
@@ -195,7 +194,6 @@ pub(super) fn format_bytes_left<'a>(
 }
 
 /// Summarizes the running partition moves in one line.
-#[must_use]
 pub fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
     let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
     let mut text = format!("{} moving, {planned} more planned", view.moves.len());

@@ -26,7 +26,6 @@ pub struct BufferedStdout {
 
 impl BufferedStdout {
     /// Takes standard output for the rest of the command.
-    #[must_use]
     pub fn new() -> Self {
         Self {
             writer: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
@@ -124,14 +123,12 @@ impl Default for BufferedStdout {
 
 /// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider table would lose its
 /// last columns, which hold the error details.
-#[must_use]
 pub fn usable_terminal_width() -> u16 {
     let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(TABLE_WIDTH_MAX);
     columns.clamp(MIN_WIDTH, TABLE_WIDTH_MAX)
 }
 
 /// A table with these column heads; those that begin with `>` are numeric and right-aligned.
-#[must_use]
 pub fn table_with_headers(heads: &[&str]) -> Table {
     let mut table = Table::new();
     table
@@ -164,7 +161,6 @@ pub(super) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Renders a table as text, without trailing spaces.
-#[must_use]
 pub fn render_table(table: &Table) -> String {
     table
         .lines()
@@ -174,7 +170,6 @@ pub fn render_table(table: &Table) -> String {
 }
 
 /// Wraps text to [`usable_terminal_width`] columns and indents continuation lines. Longer words are not split.
-#[must_use]
 pub fn wrap_text(text: &str) -> String {
     const INDENT: &str = "  ";
     let room = usize::from(self::usable_terminal_width());
@@ -213,7 +208,6 @@ impl ProgressDisplay {
     ///
     /// # Panics
     /// Never: the template is a constant.
-    #[must_use]
     pub fn new(as_json: bool) -> Self {
         let terminal = io::stderr().is_terminal();
         let bar = if as_json || !terminal {
@@ -234,7 +228,6 @@ impl ProgressDisplay {
     }
 
     /// Progress output for a command that streams results. It is hidden if those go to a terminal.
-    #[must_use]
     pub fn for_streaming_output(as_json: bool) -> Self {
         let progress = Self::new(as_json);
         if io::stdout().is_terminal() {
@@ -303,7 +296,6 @@ pub fn print_result(
 }
 
 /// Bytes as text for JSON, or as hexadecimal when they are no text: (field name suffix, text).
-#[must_use]
 pub fn bytes_as_text_or_hex(bytes: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("", text.to_owned()),
@@ -329,7 +321,6 @@ pub struct TerminalSize {
 
 impl TerminalSize {
     /// The current size of the terminal on standard output. It changes when the window is resized.
-    #[must_use]
     pub fn of_stdout() -> Self {
         let mut told = nix::libc::winsize {
             ws_row: 0,

@@ -30,7 +30,6 @@ pub(super) fn format_totals(view: &PlanView) -> String {
 }
 
 /// Formats the partition moves and notes of a plan as human-readable text.
-#[must_use]
 pub(super) fn format_move_plan(view: &PlanView) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
         let is_at_rest = view.notes.iter().all(|note| note.starts_with("balanced"));

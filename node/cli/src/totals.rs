@@ -18,7 +18,6 @@ pub struct ThroughputTotals {
 
 impl ThroughputTotals {
     /// The totals as JSON, with the command-specific counts in `more`.
-    #[must_use]
     pub fn to_json(&self, more: &[(&str, u64)]) -> Value {
         let common = [
             ("records", self.records),
@@ -37,7 +36,6 @@ impl ThroughputTotals {
     }
 
     /// The totals as text: the bytes, the time and the speed.
-    #[must_use]
     pub fn format_throughput(&self) -> String {
         format!(
             "{} in {}, {}",

@@ -20,7 +20,6 @@ pub struct MetadataStateMachine {
 
 impl MetadataStateMachine {
     /// Creates an empty state machine that publishes to `published`.
-    #[must_use]
     pub fn new(published: watch::Sender<Arc<MetaState>>) -> Self {
         Self {
             state: MetaState::default(),
@@ -39,7 +38,6 @@ impl MetadataStateMachine {
 }
 
 /// Serializes a command for a Raft proposal.
-#[must_use]
 pub fn encode_raft_command(command: &Command) -> Vec<u8> {
     serde_json::to_vec(command).expect("a command is JSON")
 }

@@ -37,7 +37,6 @@ pub enum Principal {
 
 impl Principal {
     /// The name, if this is a user.
-    #[must_use]
     pub fn user(&self) -> Option<&str> {
         match self {
             Self::User { name, .. } => Some(name),
@@ -131,7 +130,6 @@ impl MetaState {
     }
 
     /// Whether a caller is a node, or a user with any grant on a topic's name.
-    #[must_use]
     pub fn has_any_topic_grant(&self, who: &Principal, topic: &str) -> bool {
         let user = who.user().and_then(|name| self.access.users.get(name));
         matches!(who, Principal::Node(_))
@@ -143,7 +141,6 @@ impl MetaState {
     }
 
     /// The creator and creation time of the topic with this name, if they were recorded.
-    #[must_use]
     pub fn topic_creation_info(&self, topic: &str) -> Option<&TopicCreationInfo> {
         self.access.creations.get(self.names.get(topic)?)
     }
@@ -151,7 +148,6 @@ impl MetaState {
 
 impl Command {
     /// The only node that may send this command, because the command reports that node's own state.
-    #[must_use]
     pub fn required_sender_node(&self) -> Option<&NodeId> {
         match self {
             Self::Register { id, .. } => Some(id),

@@ -48,7 +48,6 @@ pub struct GuestQuota {
 
 impl ShardLoad {
     /// The number of guests changes in steps, so that each step's effect is measured before the next.
-    #[must_use]
     pub fn guest_quota(self) -> GuestQuota {
         let mut quota = GuestQuota::default();
         if self.busy_percent > BUSY_PERCENT || self.memory_percent > CROWDED_PERCENT {
@@ -125,7 +124,6 @@ impl ConnectionAffinity {
     }
 
     /// The one topic that the connection works on, if it makes one call at a time.
-    #[must_use]
     pub fn topic(&self) -> Option<TopicId> {
         long_streak(self.topic)
     }
@@ -152,7 +150,6 @@ impl ConnectionAffinity {
     }
 
     /// Whether the connection has ever moved.
-    #[must_use]
     pub const fn has_moved(&self) -> bool {
         self.moved.is_some()
     }

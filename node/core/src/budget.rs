@@ -34,14 +34,12 @@ const fn fixed_bytes(shards: u32) -> u64 {
 }
 
 /// The minimum memory budget of a node with this number of shards.
-#[must_use]
 pub const fn min_memory_budget_bytes(shards: u32) -> u64 {
     fixed_bytes(shards) + shards as u64 * DIVIDED_MIN_BYTES
 }
 
 /// The default memory budget of a node. It leaves half of a machine to others, and a quarter of a cgroup's limit for
 /// what the allocator and the kernel keep.
-#[must_use]
 pub fn default_memory_budget_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
     let of_cgroup = cgroup_bytes.map_or(u64::MAX, |limit| limit / 4 * 3);
     (machine_bytes / 2).min(of_cgroup)
@@ -66,7 +64,6 @@ pub struct MemoryShares {
 
 impl MemoryShares {
     /// Computes the shares of a memory budget of at least [`min_memory_budget_bytes`].
-    #[must_use]
     pub const fn from_budget(memory_bytes: u64, shards: u32) -> Self {
         let percent = memory_bytes.saturating_sub(fixed_bytes(shards)) / 100;
         let each = percent / shards as u64;
@@ -98,7 +95,6 @@ impl MemoryShareUsage {
     /// Whether the holder may reserve `more` bytes. The first 70 % of the share are first come, first served. Beyond
     /// that, no holder gets more than remains free, so each further large holder leaves half. The last 10 % are for
     /// nodes and operators.
-    #[must_use]
     pub const fn may_reserve(self, more: u64) -> bool {
         let tenth = self.limit / 10;
         let ceiling = if self.is_privileged {

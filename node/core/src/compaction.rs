@@ -59,7 +59,6 @@ pub struct SegmentUsage {
 
 impl SegmentUsage {
     /// The offsets that the segment covers.
-    #[must_use]
     pub const fn offset_range(&self) -> OffsetRange {
         OffsetRange {
             from: self.id.base,
@@ -68,7 +67,6 @@ impl SegmentUsage {
     }
 
     /// The bytes of the done records, if all records were of one size.
-    #[must_use]
     pub fn estimated_done_bytes(&self) -> u64 {
         crate::retention::estimate_acked_bytes(
             self.bytes,
@@ -134,7 +132,6 @@ impl Group {
 
 impl CompactionPlanner {
     /// Whether a log of this size is large enough to consider for compaction.
-    #[must_use]
     pub const fn is_log_large_enough(log_bytes: u64) -> bool {
         log_bytes >= URGENT_GAIN_MIN_BYTES
     }
@@ -166,7 +163,6 @@ impl CompactionPlanner {
     }
 
     /// Whether the active segment is sealed now, so that consumers can finish it before it is compacted.
-    #[must_use]
     pub fn should_seal_active_segment(&self, active: &SegmentUsage) -> bool {
         self.has_old_records && active.estimated_done_bytes() >= GAIN_MIN_BYTES / 2
     }
@@ -187,7 +183,6 @@ impl CompactionPlanner {
     }
 
     /// The segments that may be worth a rewrite, in offset order.
-    #[must_use]
     pub fn candidate_segments(
         &self,
         segments: &[SegmentUsage],
@@ -229,7 +224,6 @@ impl CompactionPlanner {
     }
 
     /// The ranges of a segment whose sizes [`Self::plan`] needs, given the [candidates](Self::candidate_segments).
-    #[must_use]
     pub fn ranges_to_measure(
         &self,
         segment: &SegmentUsage,
@@ -263,7 +257,6 @@ impl CompactionPlanner {
     }
 
     /// The ranges that become one compacted segment each. The smallest come first, and make room for the others.
-    #[must_use]
     pub fn plan(&self, segments: &[SegmentUsage], conditions: PlanningContext) -> Vec<OffsetRange> {
         let candidates = self.candidate_segments(segments, conditions);
         let period_ms = conditions

@@ -27,7 +27,6 @@ pub struct LeaseHolderHash(pub u32);
 
 impl LeaseHolderHash {
     /// Hashes the parts of a consumer's identity. The result is never 0, which means no holder on the wire.
-    #[must_use]
     pub fn from_identity(parts: [&[u8]; 3]) -> Self {
         let mixed = parts.iter().fold(0_u64, |all, part| {
             all.rotate_left(21) ^ routing::stable_hash(part)
@@ -36,7 +35,6 @@ impl LeaseHolderHash {
     }
 
     /// The holder of a lease.
-    #[must_use]
     pub const fn from_nonce(nonce: Nonce) -> Self {
         Self((nonce.0 >> 32) as u32)
     }

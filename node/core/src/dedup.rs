@@ -74,7 +74,6 @@ pub struct DedupTable {
 
 impl DedupTable {
     /// Creates an empty table. The caller then loads the id of every record accepted at `since` or later.
-    #[must_use]
     pub const fn new(since: WallMs) -> Self {
         Self {
             offsets: BTreeMap::new(),
@@ -86,25 +85,21 @@ impl DedupTable {
     }
 
     /// The start of the dedup window of a record that was accepted at this time.
-    #[must_use]
     pub const fn window_start(accepted: WallMs, window_ms: u64) -> WallMs {
         WallMs(accepted.0.saturating_sub(window_ms))
     }
 
     /// Whether the table has the ids of all records accepted from this time on.
-    #[must_use]
     pub fn has_all_ids_since(&self, since: WallMs) -> bool {
         self.since <= since
     }
 
     /// Whether no append is in flight, so that the table may be replaced.
-    #[must_use]
     pub const fn has_no_pending_append(&self) -> bool {
         self.writing.is_empty()
     }
 
     /// The table's approximate memory use.
-    #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         self.offsets.len().max(self.expiry.len()) as u64 * MEMORY_PER_DEDUP_ID_BYTES
     }

@@ -40,7 +40,6 @@ pub struct Cursor {
 
 impl Cursor {
     /// Creates the cursor of a child topic that has been sent no records yet.
-    #[must_use]
     pub fn new(child: TopicId, epoch: AttachEpoch, next: Offset) -> Self {
         Self {
             child,
@@ -76,14 +75,12 @@ impl Cursor {
 }
 
 /// Finds the fan-out cursor of an attached child topic.
-#[must_use]
 pub fn find_child_cursor(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
     cursors.iter().find(|cursor| cursor.epoch == epoch).copied()
 }
 
 /// The cursors that a partition should have. A child without a known beginning gets none here: it begins at the first
 /// record stored since [`AttachedChildTopic::earliest_record_time`].
-#[must_use]
 pub fn reconcile_cursors(
     cursors: &[Cursor],
     children: &[Arc<AttachedChildTopic>],
@@ -102,7 +99,6 @@ pub fn reconcile_cursors(
 }
 
 /// The first offset that retention must leave for the children.
-#[must_use]
 pub fn first_offset_needed_by_children(
     cursors: &[Cursor],
     children: &[Arc<AttachedChildTopic>],
@@ -116,7 +112,6 @@ pub fn first_offset_needed_by_children(
 }
 
 /// The sequence number by which a child topic deduplicates the parent's record at this offset.
-#[must_use]
 pub const fn dedup_sequence_for_offset(offset: Offset) -> WalSeq {
     WalSeq(offset.0 + 1)
 }
@@ -135,7 +130,6 @@ pub struct PartitionMapping {
 impl PartitionMapping {
     /// The child partition for a record. An unkeyed record goes to one that placement keeps off the parent partition's
     /// node.
-    #[must_use]
     pub fn child_partition(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
         if let Some(key) = key {
             return routing::partition_for_key(key, self.child_partitions);
@@ -148,7 +142,6 @@ impl PartitionMapping {
 
     /// The sender id under which the child partition `home` deduplicates these records. It hashes every input of the
     /// mapping: a partition drops sequences below the highest seen from a sender, so a changed mapping needs a new id.
-    #[must_use]
     pub fn dedup_sender_id(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
         let parts = [
             cursor.stream.0,
@@ -167,7 +160,6 @@ impl PartitionMapping {
 
 /// The child partition to send to: `home`, or one with a live owner while the owner of `home` is dead; `None` if there
 /// is none.
-#[must_use]
 pub fn live_child_partition(
     state: &MetaState,
     child: &Topic,
@@ -242,7 +234,6 @@ impl core::ops::AddAssign for Lag {
 }
 
 /// By how much at least another clock is ahead, if it showed `theirs` between `sent` and `received` on ours.
-#[must_use]
 pub fn clock_skew_ms(sent: WallMs, theirs: WallMs, received: WallMs) -> i64 {
     theirs.0.wrapping_sub(theirs.max(sent).min(received).0) as i64
 }

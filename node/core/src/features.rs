@@ -81,7 +81,6 @@ impl Feature {
     }
 
     /// Whether a version supports this feature.
-    #[must_use]
     pub fn is_supported_by_version(self, version: &str) -> bool {
         Self::unsupported_by_version(version).all(|(unknown, _)| unknown != self)
     }

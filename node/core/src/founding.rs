@@ -56,7 +56,6 @@ pub enum BootstrapDecision {
 
 /// Decides how `me`, which has no Raft log, bootstraps. `mine` is its own disk; `answers` has the founders that
 /// responded.
-#[must_use]
 pub fn decide_bootstrap(
     me: &NodeId,
     mine: &FounderRaftState,

@@ -135,7 +135,6 @@ impl MonoMs {
     }
 
     /// Milliseconds from `earlier` to `self`, 0 when `earlier` is later.
-    #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -222,7 +221,6 @@ impl NodeId {
     }
 
     /// The id as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -242,7 +240,6 @@ impl TopicName {
     }
 
     /// The name as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -309,13 +306,11 @@ impl BootTime {
     pub const UNKNOWN: Self = Self(i64::MIN);
 
     /// Computes the boot time from simultaneous readings of both clocks.
-    #[must_use]
     pub const fn from_clocks(wall: WallMs, mono: MonoMs) -> Self {
         Self(wall.0.wrapping_sub(mono.0) as i64)
     }
 
     /// Whether two boot times are close enough that the wall clock has not jumped between them.
-    #[must_use]
     pub const fn is_close_to(self, other: Self) -> bool {
         self.0.abs_diff(other.0) <= CLOCK_JUMP_MS
     }

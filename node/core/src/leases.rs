@@ -77,7 +77,6 @@ pub struct OffsetRange {
 
 impl OffsetRange {
     /// The range that contains only this offset.
-    #[must_use]
     pub const fn single_offset(offset: Offset) -> Self {
         Self {
             from: offset,
@@ -86,7 +85,6 @@ impl OffsetRange {
     }
 
     /// Merges ascending offsets into contiguous ranges.
-    #[must_use]
     pub fn from_sorted_offsets(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
         for offset in sorted {
@@ -173,7 +171,6 @@ pub struct LeaseTable {
 impl LeaseTable {
     /// A table in which the records below `frontier` are done. `first_nonce` is drawn at random for
     /// every table, so that nonces do not repeat across restarts and owners.
-    #[must_use]
     pub fn new(frontier: Offset, first_nonce: Nonce) -> Self {
         Self {
             unseen: OffsetRangeSet::all_offsets_from(frontier),
@@ -220,13 +217,11 @@ impl LeaseTable {
     }
 
     /// The table's delivery settings.
-    #[must_use]
     pub const fn policy(&self) -> DeliveryPolicy {
         self.policy
     }
 
     /// Every record below this offset is done.
-    #[must_use]
     pub fn ack_frontier(&self) -> Offset {
         let firsts = [
             self.unseen.first_range().map(|run| run.from),
@@ -240,14 +235,12 @@ impl LeaseTable {
     }
 
     /// The number of records that are scheduled, reserved, leased, waiting or exhausted.
-    #[must_use]
     pub fn tracked_job_count(&self) -> usize {
         let sets = self.waiting_sets();
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
     /// The number of records in a range that are not done. It does not visit each waiting job.
-    #[must_use]
     pub fn unfinished_count_within(&self, run: OffsetRange) -> u64 {
         if run.from >= run.to {
             return 0;
@@ -263,13 +256,11 @@ impl LeaseTable {
     }
 
     /// Whether the limit on waiting records is reached, which stops first deliveries.
-    #[must_use]
     pub fn is_at_waiting_limit(&self) -> bool {
         self.out_of_memory || (self.tracked_job_count() >= WAITING_RECORDS_MAX && self.room() > 0)
     }
 
     /// About how much memory the table takes.
-    #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         (self.tracked_job_count() - self.held.len() + self.later.len()) as u64
             * MEMORY_PER_RETRY_BYTES
@@ -288,21 +279,18 @@ impl LeaseTable {
     }
 
     /// The next time at which a record becomes deliverable, because its delay ends or its lease expires.
-    #[must_use]
     pub fn next_due_time(&self) -> Option<MonoMs> {
         let retry = self.next_to_be_due().and_then(WaitingJobs::first_due_time);
         retry.into_iter().chain(self.next_expiry()).min()
     }
 
     /// When the owner next has to call [`Self::expire`].
-    #[must_use]
     pub fn next_expiry(&self) -> Option<MonoMs> {
         let expiry = self.expiry.first().map(|(at, _)| *at);
         expiry.filter(|_| self.is_in_charge())
     }
 
     /// Whether every record below `hwm` is done, exhausted or under a running lease, so that nothing can be delivered.
-    #[must_use]
     pub fn has_nothing_to_deliver(&self, now: MonoMs, hwm: Offset) -> bool {
         self.unseen.first_range().is_none_or(|run| run.from >= hwm)
             && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
@@ -313,7 +301,6 @@ impl LeaseTable {
 
     /// Whether [`Self::reserve_for_delivery`] would reserve a record, perhaps after more keys are
     /// [indexed](Self::index_key).
-    #[must_use]
     pub fn has_deliverable_record(&self, now: MonoMs, hwm: Offset) -> bool {
         self.rate_allowance(now) > 0 && self.has_record_apart_from_rate(now, hwm)
     }
@@ -484,7 +471,6 @@ impl LeaseTable {
     }
 
     /// Whether [`Self::close`] was called.
-    #[must_use]
     pub const fn is_closed(&self) -> bool {
         self.closed
     }

@@ -77,7 +77,6 @@ impl FailureDetectorMachine {
     ///
     /// # Panics
     /// When `timings` are not [ordered](LivenessTimeouts::are_ordered).
-    #[must_use]
     pub fn new(timings: LivenessTimeouts) -> Self {
         assert!(timings.are_ordered(), "{timings:?} fence nothing");
         Self {
@@ -140,7 +139,6 @@ impl FailureDetectorMachine {
     }
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
-    #[must_use]
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let mut machine = self.clone();
         machine.next_round = 0;
@@ -157,7 +155,6 @@ impl FailureDetectorMachine {
     }
 
     /// Time since a member's last heartbeat, in ms; `None` if this node is not the leader or the member is unknown.
-    #[must_use]
     pub fn since_last_heartbeat_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
         self.leading.as_ref()?;
         Some(now.since(self.members.get(node)?.heard))
@@ -270,7 +267,6 @@ impl FailureDetectorMachine {
     }
 
     /// The number of heartbeats that wait for this leader's response.
-    #[must_use]
     pub fn unanswered_heartbeat_count(&self) -> usize {
         self.leading.as_ref().map_or(0, |leading| {
             let in_round = leading

@@ -25,7 +25,6 @@ impl SegmentId {
     const COMPACTED: u64 = 1 << 63;
 
     /// The identity of a compacted segment.
-    #[must_use]
     pub const fn compacted(base: Offset, generation: u64) -> Self {
         Self {
             base,
@@ -34,13 +33,11 @@ impl SegmentId {
     }
 
     /// How often the records from this base were compacted; `None` for a segment that appends have written.
-    #[must_use]
     pub const fn generation(self) -> Option<u64> {
         self.epoch.0.checked_sub(Self::COMPACTED)
     }
 
     /// Whether compaction wrote the segment.
-    #[must_use]
     pub const fn is_compacted(self) -> bool {
         self.generation().is_some()
     }
@@ -55,7 +52,6 @@ impl SegmentId {
 
     /// Whether this segment, which ends at `end`, has taken the place of `other`. Compaction never splits a segment, so one
     /// that begins inside another is the older.
-    #[must_use]
     pub fn replaces(self, end: Offset, other: Self) -> bool {
         self.is_compacted()
             && match other.base == self.base {
@@ -109,14 +105,12 @@ pub struct Manifest {
 
 impl Manifest {
     /// Durable bytes in all segments.
-    #[must_use]
     pub fn total_bytes(&self) -> u64 {
         let lens = self.segments.iter().map(|s| s.durable_len);
         lens.fold(0, u64::saturating_add)
     }
 
     /// Offset after the last durable record, visible or not.
-    #[must_use]
     pub fn end(&self) -> Offset {
         self.segments.last().map_or(self.hwm, |s| s.end)
     }
@@ -135,7 +129,6 @@ pub struct InstallMark {
 impl InstallMark {
     /// The mark of a copy that is renamed into place, until the source's final state is durable (R15). No handoff has
     /// the id 0.
-    #[must_use]
     pub const fn no_capture(move_id: MoveId) -> Self {
         Self {
             move_id,
@@ -144,7 +137,6 @@ impl InstallMark {
     }
 
     /// Whether the copy includes the source's final state.
-    #[must_use]
     pub fn is_captured(self) -> bool {
         self != Self::no_capture(self.move_id)
     }

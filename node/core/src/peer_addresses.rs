@@ -19,7 +19,6 @@ pub struct FallbackAddresses {
 
 impl FallbackAddresses {
     /// The address to use for member `id`: its fallback, or else the registered one.
-    #[must_use]
     pub fn fallback_or_registered<'a>(&'a self, id: &NodeId, registered: &'a str) -> &'a str {
         match self.known.get(id) {
             Some((failed, found)) if failed == registered => found,
@@ -51,7 +50,6 @@ impl FallbackAddresses {
 
 /// Whether to accept a Raft message from the process `sender`. `speaker` is the connected, recently active process
 /// with the same node id, if any. Two processes under one id could vote twice.
-#[must_use]
 pub fn accepts_raft_sender(
     sender: NodeIncarnation,
     speaker: Option<NodeIncarnation>,

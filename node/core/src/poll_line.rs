@@ -74,7 +74,6 @@ impl<W: Clone> PollLine<W> {
     }
 
     /// Whether no consumer waits.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.head.is_none()
     }

@@ -25,7 +25,6 @@ pub enum PartitionCopyStatus {
 }
 
 /// Classifies `copy` on the disk of node `me`. `install` is the mark that it carries, if any.
-#[must_use]
 pub fn classify_partition_copy(
     me: &NodeId,
     state: &MetaState,
@@ -60,7 +59,6 @@ pub fn classify_partition_copy(
 }
 
 /// The offset from which an old copy may hold records that no other node has (R9). `frontier` is the copy's own.
-#[must_use]
 pub const fn first_offset_to_salvage(end: EpochEndCause, frontier: Offset) -> Offset {
     match end {
         EpochEndCause::Completed { captured_end } => captured_end,
@@ -71,7 +69,6 @@ pub const fn first_offset_to_salvage(end: EpochEndCause, frontier: Offset) -> Of
 
 impl PartitionCopyStatus {
     /// How the copy's epoch ended, if a completed move transferred all of its records up to `end`.
-    #[must_use]
     pub fn epoch_end_if_fully_moved(&self, end: Offset) -> Option<EpochEndCause> {
         let whole = EpochEndCause::Completed { captured_end: end };
         matches!(self, Self::Ended(ended) if ended.end == whole).then_some(whole)
@@ -118,7 +115,6 @@ pub enum ReclaimStep {
 
 /// The next step in reclaiming an old copy. Only this order loses nothing: salvage, barrier, ask the owner, delete.
 /// Recompute `standing` before every step; no append may be in flight on the copy (R8).
-#[must_use]
 pub fn next_reclaim_step(standing: &PartitionCopyStatus, done: ReclaimProgress) -> ReclaimStep {
     match standing {
         // Salvage again if a later owner was forgotten since, which changes the records that must be saved.
@@ -167,7 +163,6 @@ pub enum StagingCleanup {
 }
 
 /// What is to be done with bytes of the partition that are staged at `me`.
-#[must_use]
 pub fn decide_staging_cleanup(me: &NodeId, state: &MetaState, key: PartitionKey) -> StagingCleanup {
     let Some(assignment) = state.assignment(key) else {
         return if state.is_topic_deleted(key.topic) {
@@ -190,7 +185,6 @@ pub fn decide_staging_cleanup(me: &NodeId, state: &MetaState, key: PartitionKey)
 
 /// Whether the metadata says that an epoch of a partition has, or had, a log: then a missing one is
 /// never replaced by an empty one.
-#[must_use]
 pub fn partition_log_was_created(assignment: &Assignment) -> bool {
     assignment.opened || assignment.epoch > assignment.born
 }
@@ -198,14 +192,12 @@ pub fn partition_log_was_created(assignment: &Assignment) -> bool {
 /// Whether the owner may open the copy of its epoch. A node that inherited the partition from a forgotten owner may
 /// not while the copy lacks its final state: the mover still writes it, or rolls it back (R15). After a completed
 /// move, that mark only means that the newer meta slot is damaged.
-#[must_use]
 pub fn owner_may_open_copy(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
     partition_log_was_created(assignment) || mark.is_none_or(InstallMark::is_captured)
 }
 
 /// Whether a copy that ends at `end` lacks the last records of its move, as on a restored snapshot, while the old
 /// owner still has the rest. Serving it would let that owner delete the only whole copy.
-#[must_use]
 pub fn copy_lacks_final_records(
     assignment: &Assignment,
     mark: Option<InstallMark>,

@@ -27,7 +27,6 @@ pub struct Record {
 
 impl Record {
     /// A record that has only a value.
-    #[must_use]
     pub fn new(value: impl Into<Vec<u8>>) -> Self {
         Self {
             value: value.into(),
@@ -89,14 +88,12 @@ impl Record {
     }
 
     /// The record's size: key, value and extras; see [`RecordRef::bytes`].
-    #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
         self.as_ref().bytes()
     }
 
     /// A borrowed view of the record.
-    #[must_use]
     #[inline]
     pub fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
@@ -123,27 +120,23 @@ pub struct RecordRef<'a> {
 
 impl<'a> RecordRef<'a> {
     /// The size that a topic's limit for one record counts: key and value.
-    #[must_use]
     #[inline]
     pub fn content_bytes(&self) -> usize {
         self.key.map_or(0, <[u8]>::len) + self.value.len()
     }
 
     /// The size that batches, buffers and metrics count: key, value and extras.
-    #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
         self.content_bytes() + self.extras.cost_bytes()
     }
 
     /// The bytes that choose the record's partition: its key, else its dedup id.
-    #[must_use]
     pub fn routing_key(&self) -> Option<&'a [u8]> {
         self.key.or_else(|| self.extras.fields().dedup_id)
     }
 
     /// Copies the borrowed record into an owned one.
-    #[must_use]
     pub fn to_record(&self) -> Record {
         Record {
             time: self.time,

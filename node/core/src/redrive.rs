@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 ///
 /// The dead-letter headers alone are not trusted, because a consumer of the dead letters could forge them to have a
 /// record sent with another user's grants. Dead letters of early releases have no such headers.
-#[must_use]
 pub fn source_topic<'a>(record: &Record, sources: &'a [String]) -> Option<&'a str> {
     let found = match record.origin() {
         Some((name, _)) => sources.iter().find(|source| *source == name),
@@ -35,7 +34,6 @@ pub struct RedriveRecord {
 impl RedriveRecord {
     /// Prepares a dead letter for the topic `to`. `skips_delay`: that topic is a delayed child that gets its own dead
     /// letter back.
-    #[must_use]
     pub fn new(letter: Record, to: &str, partitions: usize, skips_delay: bool) -> Self {
         let origin = letter.origin().filter(|(name, _)| *name == to);
         let partition = origin.map(|(_, index)| index);

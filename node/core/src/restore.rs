@@ -14,7 +14,6 @@ use crate::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use alloc::sync::Arc;
 
 /// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
-#[must_use]
 pub fn partition_moved_since_backup(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
     classify_partition_copy(me, state, copy, None) == PartitionCopyStatus::Stray
         && state
@@ -24,7 +23,6 @@ pub fn partition_moved_since_backup(me: &NodeId, state: &MetaState, copy: CopyId
 
 /// The epoch under which a copy that has [`partition_moved_since_backup`] is served again: its partition has come back,
 /// and no other disk has the records.
-#[must_use]
 pub fn epoch_if_moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
     let now = state.assignment(copy.key)?;
     (now.owner == *me && missing_partition_starts_empty(now) && now.born <= copy.epoch)
@@ -32,13 +30,11 @@ pub fn epoch_if_moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Opti
 }
 
 /// Whether a partition that the restored disk lacks begins empty: no other node can still have its records.
-#[must_use]
 pub fn missing_partition_starts_empty(assignment: &Assignment) -> bool {
     assignment.ended.is_empty() && assignment.target.is_none()
 }
 
 /// The identity of a cluster that is restored under a new name. Every node derives the same one from its own backup.
-#[must_use]
 pub fn derive_cluster_id(original: Option<ClusterId>, name: &str) -> ClusterId {
     let original = original.map_or(0, |cluster| cluster.0);
     let hash = crate::routing::stable_hash(&[&original.to_le_bytes(), name.as_bytes()].concat());
@@ -47,7 +43,6 @@ pub fn derive_cluster_id(original: Option<ClusterId>, name: &str) -> ClusterId {
 
 /// Whether a disk of the cluster `own` may be salvaged into the cluster that reports the id `told`. Older releases
 /// report 0, and may be the original of a `renamed` cluster.
-#[must_use]
 pub fn may_salvage_into_cluster(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
     match told {
         0 => !renamed,
@@ -57,7 +52,6 @@ pub fn may_salvage_into_cluster(own: Option<ClusterId>, renamed: bool, told: u64
 
 impl Member {
     /// False from a restore of the whole cluster until the member has registered again.
-    #[must_use]
     pub fn has_address(&self) -> bool {
         !self.addr.is_empty()
     }
@@ -93,7 +87,6 @@ pub enum PeerContact {
 
 /// Whether a restored node may ask the addresses in its copy for the leader. A call to the original's own address
 /// shows that the copy has taken the original's place.
-#[must_use]
 pub fn may_contact_saved_peers(at_saved_address: bool, called: PeerContact) -> bool {
     at_saved_address && called != PeerContact::Nothing
 }
@@ -124,7 +117,6 @@ pub enum RaftStartMode {
 
 impl DataDirStartupState {
     /// Decides how the node enters Raft. A sole voter listens for other nodes first.
-    #[must_use]
     pub const fn raft_start_mode(self, heard: PeerContact) -> RaftStartMode {
         match (self.restored, self.sole_voter, self.recovered, heard) {
             (_, true, true, PeerContact::Leader) | (true, true, true, PeerContact::Candidate) => {
@@ -151,13 +143,11 @@ pub enum RaftParticipation {
 
 impl RaftParticipation {
     /// Whether the node accepts Raft entries and snapshots.
-    #[must_use]
     pub const fn accepts_entries(self) -> bool {
         !matches!(self, Self::Silent)
     }
 
     /// Whether the node votes and stands for election. A lagging candidate may still count a restored node as a voter.
-    #[must_use]
     pub const fn may_vote(self) -> bool {
         matches!(self, Self::Whole)
     }

@@ -31,7 +31,6 @@ pub enum ClockVerdict {
 
 /// Judges a clock that is not trusted: more than half of all `members` must agree with it, and a node that is alone
 /// cannot confirm itself. `awaited` members have not registered since a restore.
-#[must_use]
 pub fn check_clock_against_members(
     own: BootTime,
     others: &[BootTime],
@@ -61,7 +60,6 @@ pub struct SavedClockState {
 impl SavedClockState {
     /// Whether the saved clock state is valid after a restore. The boot time of another machine says nothing about
     /// this clock.
-    #[must_use]
     pub const fn is_valid_after_restore(self, same_boot: bool) -> bool {
         same_boot || self.doubted
     }
@@ -69,7 +67,6 @@ impl SavedClockState {
 
 /// The boot time that a node trusts at startup, before it can ask other members. After a reboot, a forward clock jump
 /// cannot be told from downtime.
-#[must_use]
 pub const fn trusted_boot_time_at_start(
     noted: SavedClockState,
     same_boot: bool,
@@ -126,14 +123,12 @@ impl SizeLimit {
 
     /// Whether the first `first_bytes` of a log are deleted. Unless all their records are done, the rest of the log
     /// must fill the limit without them.
-    #[must_use]
     pub const fn deletes(self, log_bytes: u64, first_bytes: u64, is_done: bool) -> bool {
         log_bytes > self.0 && (is_done || log_bytes.saturating_sub(first_bytes) >= self.0)
     }
 
     /// The bytes of a log's first segment if the limit lies within it, and otherwise 0. A quota does not count them,
     /// because only further appends make that segment go.
-    #[must_use]
     pub const fn spared_bytes(self, log_bytes: u64, first_bytes: u64) -> u64 {
         match log_bytes > self.0 && !self.deletes(log_bytes, first_bytes, false) {
             true => first_bytes,
@@ -142,14 +137,12 @@ impl SizeLimit {
     }
 
     /// Whether a full disk gains enough from rewriting a [spared](Self::spared_bytes) segment without its oldest records.
-    #[must_use]
     pub const fn is_worth_cutting(self, log_bytes: u64, first_bytes: u64) -> bool {
         self.spared_bytes(log_bytes, first_bytes) > 0
             && log_bytes - self.0 >= first_bytes / Self::CUT_SHARE
     }
 
     /// The size at which a log with so many segments begins a new one, unless the node's own setting is lower.
-    #[must_use]
     pub fn segment_bytes(self, segments: usize) -> u64 {
         let bytes =
             (self.0 / Self::SEGMENTS).clamp(Self::SEGMENT_MIN_BYTES, Self::REWRITABLE_BYTES);
@@ -169,7 +162,6 @@ const DELETE_WAIT_MS: u64 = 60_000;
 ///
 /// An owner that is cut off may not know of a child. So `frontier` covers only records that were stored before a
 /// barrier, and the `children` are read after it.
-#[must_use]
 pub fn deletable_end_offset(
     frontier: Offset,
     cursors: &[Cursor],
@@ -180,20 +172,17 @@ pub fn deletable_end_offset(
 }
 
 /// Whether deletable records are deleted now. A quiet partition has had no append since the last look.
-#[must_use]
 pub const fn should_delete_acked_now(bytes: u64, is_quiet: bool, waited_ms: u64) -> bool {
     is_quiet || bytes >= DELETE_BYTES || waited_ms >= DELETE_WAIT_MS
 }
 
 /// Estimates the bytes of the `acked` records among `records` that take `bytes` in total.
-#[must_use]
 pub fn estimate_acked_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
     (u128::from(bytes) * u128::from(acked.min(records)) / u128::from(records.max(1))) as u64
 }
 
 /// Records that were stored and due before this time have expired. The log does not know that a FIFO queue's delay was
 /// raised, so the present delay comes on top.
-#[must_use]
 pub fn expiry_cutoff_time(policy: &DeliveryPolicy, now: WallMs, retention_ms: u64) -> WallMs {
     let kept_ms = retention_ms.saturating_add(policy.queue_delay_ms.unwrap_or(0));
     WallMs(now.0.saturating_sub(kept_ms))

@@ -13,7 +13,6 @@ use alloc::vec::Vec;
 
 /// The one hash: FNV-1a over the bytes, 64 bits, then the finaliser of MurmurHash3 (two rounds of
 /// xor-shift and multiply), because FNV alone leaves the high bits of short keys poorly mixed.
-#[must_use]
 pub fn stable_hash(bytes: &[u8]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in bytes {
@@ -37,7 +36,6 @@ fn bucket(hash: u64, buckets: u32) -> u32 {
 ///
 /// # Panics
 /// When `partitions` is 0.
-#[must_use]
 pub fn partition_for_key(key: &[u8], partitions: u32) -> PartitionIndex {
     assert!(partitions > 0, "a topic has partitions");
     PartitionIndex(bucket(stable_hash(key), partitions))
@@ -48,7 +46,6 @@ pub fn partition_for_key(key: &[u8], partitions: u32) -> PartitionIndex {
 ///
 /// # Panics
 /// When `shards` is 0.
-#[must_use]
 pub fn shard_for_partition(key: PartitionKey, shards: u32) -> ShardIndex {
     assert!(shards > 0, "a node has shards");
     let mut bytes = [0; 12];
@@ -417,7 +414,6 @@ pub fn live_unmoving_partitions<'a>(
 
 /// Another partition of the topic whose owner is alive, chosen by `hash`; for records whose
 /// partition's owner is dead.
-#[must_use]
 pub fn pick_other_live_partition(
     state: &MetaState,
     topic: &Topic,

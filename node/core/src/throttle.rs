@@ -138,14 +138,12 @@ pub struct AdaptiveCopyThrottle {
 
 impl AdaptiveCopyThrottle {
     /// The clients' p99 without copies, once measured.
-    #[must_use]
     pub fn baseline_p99_us(&self) -> Option<u64> {
         median(&self.baseline_p99s_us)
     }
 
     /// Whether to end the current window early, given its client calls and copied bytes so far. Client load that
     /// starts during an unlimited copy should not suffer it for a whole window.
-    #[must_use]
     pub fn should_end_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
         self.queue.clients_are_idle()
             && self.calibrating_windows == 0

@@ -77,7 +77,6 @@ impl<W> Waiters<W> {
     }
 
     /// The turn that a consumer takes instead of parking, because records have arrived since it last looked.
-    #[must_use]
     pub fn turn_for(&self, waiter: Waiter) -> Option<Turn> {
         let (&partition, &owner) = match waiter.partition {
             Some(only) => self.ready.get_key_value(&only),
@@ -130,7 +129,6 @@ impl<W> Waiters<W> {
     }
 
     /// Whether no consumer is parked.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_age.is_empty()
     }

@@ -39,7 +39,6 @@ thread_local! {
 
 /// A system call is about to be made, with this first argument. Whether it is made up for: it is not made then, and has
 /// succeeded.
-#[must_use]
 pub fn instead_of(number: c_long, first: c_long) -> bool {
     // An `int` in a register of twice its size, where the rest is anything.
     if number != nix::libc::SYS_membarrier || first as c_int != PRIVATE_EXPEDITED {
@@ -57,7 +56,6 @@ pub fn instead_of(number: c_long, first: c_long) -> bool {
 }
 
 /// Barriers of this thread that interrupted nobody so far; 0 where the program is linked without the hooks.
-#[must_use]
 pub fn quiet() -> u64 {
     QUIET.get()
 }

@@ -258,13 +258,11 @@ pub unsafe fn seen(real: Seen, ring: *mut Ring, completion: *mut Completion) {
 }
 
 /// glommio is about to sleep: what it gets to hear instead, if it has entries to submit again first.
-#[must_use]
 pub fn refusal() -> Option<c_int> {
     IS_BEHIND.take().then_some(-(Errno::EINTR as c_int))
 }
 
 /// System calls that have submitted entries for this thread's executors; 0 where the program is linked without the hooks.
-#[must_use]
 pub fn submissions() -> u64 {
     SUBMISSIONS.get()
 }

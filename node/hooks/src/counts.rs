@@ -21,7 +21,6 @@ thread_local! {
 }
 
 /// The counts of the calling thread.
-#[must_use]
 pub fn of_thread() -> Counts {
     COUNTS.get()
 }

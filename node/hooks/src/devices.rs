@@ -10,7 +10,6 @@ use nix::errno::Errno;
 use std::ffi::CStr;
 
 /// Whether `realpath` is to fail for this path; `errno` is set then.
-#[must_use]
 pub fn hides(path: &CStr) -> bool {
     let device = path.to_bytes().strip_prefix(b"/sys/dev/block/");
     let major = device.and_then(|device| device.strip_suffix(b":0"));

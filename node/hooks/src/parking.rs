@@ -36,7 +36,6 @@ pub fn timer_is_made(events: c_uint) {
 }
 
 /// glommio is about to sleep until something completes: what it gets to hear instead, if it must not.
-#[must_use]
 pub fn refusal() -> Option<c_int> {
     if LOOKED.get() {
         return None;
@@ -47,7 +46,6 @@ pub fn refusal() -> Option<c_int> {
 }
 
 /// Sleeps of this thread's executors that were refused so far; 0 where the program is linked without the hooks.
-#[must_use]
 pub fn refused() -> u64 {
     REFUSED.get()
 }

@@ -82,7 +82,6 @@ pub struct UnstartedMover {
 }
 
 /// Creates the node's movers, the executors that copy partitions to this node.
-#[must_use]
 pub fn create_movers(
     ctx: &Arc<NodeContext>,
     requests: mpsc::Receiver<MoverStatusRequest>,

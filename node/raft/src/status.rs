@@ -65,7 +65,6 @@ pub struct RaftStatus {
 impl RaftStatus {
     /// Whether this node leads and a majority has answered it within the last `within_ms` ms. A voter that is alone
     /// asks nobody.
-    #[must_use]
     pub fn majority_answers(&self, within_ms: u64) -> bool {
         let alone = self.membership.voters.len() == 1;
         self.role == RaftRole::Leader

@@ -46,7 +46,6 @@ impl How {
     ];
 
     /// What it takes from the budget of faults.
-    #[must_use]
     pub const fn cost(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -227,7 +226,6 @@ fn qualified(argument: &str) -> String {
 /// Kind of an action, for tables.
 impl Action {
     /// Which fault it is, if it is one.
-    #[must_use]
     pub fn fault(&self) -> Option<FaultKind> {
         let how = match self {
             Self::Work(_, _, how)

@@ -135,7 +135,6 @@ fn recover(ident: SegmentIdent, bytes: &[u8], known: Offset) -> Vec<Record> {
 
 /// What a recovered copy holds of its last segment when a crash has torn the group of `unsynced`
 /// records.
-#[must_use]
 pub fn recovered(key: PartitionKey, copy: &Copy, unsynced: &[Record], blocks: u8) -> Vec<Record> {
     let none = (copy.start, Vec::new());
     let (base, synced) = copy.segments.0.last().unwrap_or(&none);

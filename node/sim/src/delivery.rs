@@ -29,7 +29,6 @@ pub struct Rules {
 
 impl Rules {
     /// The defaults, without one rule.
-    #[must_use]
     pub fn without(off: Option<Mutation>) -> Self {
         let mut rules = Self {
             off,
@@ -44,7 +43,6 @@ impl Rules {
 }
 
 /// Both clocks of a world in which they never differ.
-#[must_use]
 pub const fn both_clocks(now: MonoMs) -> ClockSnapshot {
     ClockSnapshot {
         mono: now,
@@ -89,7 +87,6 @@ pub struct Standby {
 
 impl Standby {
     /// The standby for a session with `source`, given the one that the target has.
-    #[must_use]
     pub fn of(source: &Table, old: Option<Self>, drawn: u64, rules: Rules) -> Self {
         let session = source.opening;
         match old {

@@ -23,14 +23,12 @@ fn digest(records: &[Record]) -> u32 {
 }
 
 /// A length as a number of bytes.
-#[must_use]
 pub fn len(records: &[Record]) -> u64 {
     records.len() as u64
 }
 
 impl Segments {
     /// Offset after the last record; `start` when there is none.
-    #[must_use]
     pub fn end(&self, start: u64) -> u64 {
         self.0
             .last()
@@ -57,14 +55,12 @@ impl Segments {
     }
 
     /// The records of one segment.
-    #[must_use]
     pub fn segment(&self, base: u64) -> Option<&Vec<Record>> {
         self.0.iter().find(|(at, _)| *at == base).map(|(_, r)| r)
     }
 
     /// As the owner, or the staging, describes them, a record counting as `unit` bytes. Blind: digests
     /// are left out (R4 off).
-    #[must_use]
     pub fn states(&self, unit: u64, blind: bool) -> Vec<SegmentState> {
         let last = self.0.len().saturating_sub(1);
         self.0
@@ -84,7 +80,6 @@ impl Segments {
     }
 
     /// Whether these are the first bytes of that segment here.
-    #[must_use]
     pub fn has_prefix(&self, state: &SegmentState, unit: u64, blind: bool) -> bool {
         let Some(records) = self.segment(state.id.base.0) else {
             return false;
@@ -129,7 +124,6 @@ pub struct Copy {
 
 impl Copy {
     /// Offset after the last record.
-    #[must_use]
     pub fn end(&self) -> u64 {
         self.segments.end(self.start)
     }
@@ -165,7 +159,6 @@ impl Copy {
     }
 
     /// As the owner tells it, with the acks of its memory.
-    #[must_use]
     pub fn manifest(
         &self,
         leases: &LeaseTable,
@@ -194,7 +187,6 @@ impl Copy {
     }
 
     /// Whether the oldest segment is sealed and all of it was shown.
-    #[must_use]
     pub fn may_retain(&self) -> bool {
         let first = self.segments.0.first();
         let shown = first.is_some_and(|(base, records)| base + len(records) <= self.hwm);
@@ -252,7 +244,6 @@ pub struct WalRecord {
 }
 
 /// A frontier, then the bounds of the ranges acked above it.
-#[must_use]
 pub fn acks(frontier: u64, acked: &[OffsetRange]) -> Vec<u64> {
     let bounds = acked.iter().flat_map(|run| [run.from.0, run.to.0]);
     std::iter::once(frontier).chain(bounds).collect()

@@ -56,7 +56,6 @@ struct Search {
 }
 
 /// Explores a setup.
-#[must_use]
 pub fn explore(setup: &Setup, limits: Limits) -> Explored {
     let world = World::new(setup.clone());
     let mut search = Search {

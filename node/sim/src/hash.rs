@@ -30,7 +30,6 @@ fn fold(x: u64, y: u64) -> u64 {
 
 impl Hash128 {
     /// The hash of one value.
-    #[must_use]
     pub fn of(value: &impl Hash) -> u128 {
         let mut hasher = Self::default();
         value.hash(&mut hasher);
@@ -38,7 +37,6 @@ impl Hash128 {
     }
 
     /// All 128 bits.
-    #[must_use]
     pub fn finish128(&self) -> u128 {
         let high = fold(self.a ^ self.b.rotate_left(32), K1);
         let low = fold(self.b ^ self.a.rotate_left(17), K2);

@@ -71,7 +71,6 @@ fn find(mutation: Mutation) -> Result<Caught, String> {
 }
 
 /// Switches a rule off. Returns whether that was noticed, and its line of the table.
-#[must_use]
 pub fn catch(mutation: Mutation) -> (bool, String) {
     let rule = mutation.text();
     match find(mutation) {

@@ -10,7 +10,6 @@ use crate::limits::STATES_MAX;
 use crate::setup::{Allow, Setup};
 
 /// The flip without deaths: lost, late and repeated messages, either side crashing.
-#[must_use]
 pub fn complete(faults: u8, records: u32) -> Setup {
     Setup {
         faults,
@@ -30,7 +29,6 @@ pub fn complete(faults: u8, records: u32) -> Setup {
 }
 
 /// The source dies: cut off, promoted over, and back with what it still holds.
-#[must_use]
 pub fn promote(faults: u8, records: u32) -> Setup {
     Setup {
         deaths: true,
@@ -52,7 +50,6 @@ pub fn promote(faults: u8, records: u32) -> Setup {
 }
 
 /// Moved there and back again: what is left of the first copy, and a deletion that comes twice.
-#[must_use]
 pub fn return_trip(faults: u8, records: u32) -> Setup {
     Setup {
         faults,
@@ -71,7 +68,6 @@ pub fn return_trip(faults: u8, records: u32) -> Setup {
 }
 
 /// Another target, no target, and a topic that goes while it is being moved.
-#[must_use]
 pub fn replan(faults: u8, records: u32) -> Setup {
     Setup {
         faults,
@@ -92,7 +88,6 @@ pub fn replan(faults: u8, records: u32) -> Setup {
 }
 
 /// The leader is the owner, and is cut off: the old one goes on believing that it leads.
-#[must_use]
 pub fn leaders(faults: u8, records: u32) -> Setup {
     Setup {
         leader: 0,
@@ -116,7 +111,6 @@ pub fn leaders(faults: u8, records: u32) -> Setup {
 
 /// Two partitions that change places: two moves at once, each node the source of one and the target
 /// of the other.
-#[must_use]
 pub fn crossing(faults: u8, records: u32) -> Setup {
     Setup {
         partitions: 2,
@@ -138,7 +132,6 @@ pub fn crossing(faults: u8, records: u32) -> Setup {
 }
 
 /// A child is fed between all steps of a flip. No freeze runs out, which keeps it small.
-#[must_use]
 pub fn fed_complete(faults: u8, records: u32) -> Setup {
     Setup {
         advances: 0,
@@ -158,7 +151,6 @@ fn following(name: &'static str, mut setup: Setup) -> Setup {
 }
 
 /// Walks with a partition that is written to as fast as it is copied: tails that take passes.
-#[must_use]
 pub fn walk_hot() -> Setup {
     let moves = walk_moves();
     Setup {
@@ -179,7 +171,6 @@ pub fn walk_hot() -> Setup {
 
 /// Walks in which flips seldom go as they should: lost, late, refused, installs that fail half way,
 /// and everything else on top of what is not known then.
-#[must_use]
 pub fn walk_unknown() -> Setup {
     let deaths = walk_deaths();
     Setup {
@@ -202,7 +193,6 @@ pub fn walk_unknown() -> Setup {
 }
 
 /// Walks in which time still passes after a flip, so that a handover can outlast its wait.
-#[must_use]
 pub fn walk_handovers() -> Setup {
     Setup {
         name: "walk-handovers",
@@ -213,7 +203,6 @@ pub fn walk_handovers() -> Setup {
 }
 
 /// Walks without deaths: everything but leaders, leases and promotions.
-#[must_use]
 pub fn walk_moves() -> Setup {
     Setup {
         faults: 12,
@@ -248,7 +237,6 @@ pub fn walk_moves() -> Setup {
 }
 
 /// Walks with deaths, leases, promotions and leaders.
-#[must_use]
 pub fn walk_deaths() -> Setup {
     let moves = walk_moves();
     Setup {
@@ -269,7 +257,6 @@ pub fn walk_deaths() -> Setup {
 }
 
 /// Walks that are about death: owners that are cut off, promoted over, and come back.
-#[must_use]
 pub fn walk_promotions() -> Setup {
     Setup {
         name: "walk-promotions",
@@ -304,7 +291,6 @@ pub fn walk_promotions() -> Setup {
 }
 
 /// Walks with the planner, drains, removals and topics that come and go, over four nodes.
-#[must_use]
 pub fn walk_cluster() -> Setup {
     let deaths = walk_deaths();
     Setup {
@@ -325,7 +311,6 @@ pub fn walk_cluster() -> Setup {
 }
 
 /// All walks.
-#[must_use]
 pub fn walks() -> Vec<Setup> {
     vec![
         walk_moves(),
@@ -353,7 +338,6 @@ pub fn walks() -> Vec<Setup> {
 }
 
 /// The models with their limits: those of the suite, or the wide ones.
-#[must_use]
 pub fn explored(wide: bool) -> Vec<(Setup, Limits)> {
     let limits = |states| Limits { states, sample: 64 };
     if wide {

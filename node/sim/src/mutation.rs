@@ -18,7 +18,6 @@ macro_rules! mutations {
             pub const ALL: &'static [Self] = &[$(Self::$name),+];
 
             /// In a few words.
-            #[must_use]
             pub const fn text(self) -> &'static str {
                 match self {
                     $(Self::$name => $text),+

@@ -54,7 +54,6 @@ pub struct Play {
 }
 
 /// The world of the scenarios: three nodes, one partition at node 0 moving to node 1, node 2 leads.
-#[must_use]
 pub fn stage() -> Setup {
     Setup {
         name: "scenario",
@@ -97,7 +96,6 @@ pub fn stage() -> Setup {
 
 impl Play {
     /// A scenario at its start.
-    #[must_use]
     pub fn new(setup: Setup) -> Self {
         Self {
             world: World::new(setup),
@@ -149,7 +147,6 @@ impl Play {
     }
 
     /// Whether the action can be taken.
-    #[must_use]
     pub fn can(&self, action: Action) -> bool {
         self.world.actions().contains(&action)
     }
@@ -252,7 +249,6 @@ impl Play {
     }
 
     /// The fair continuation; what was broken, if anything.
-    #[must_use]
     pub fn end(mut self) -> (Option<Violation>, World, Vec<Action>) {
         self.world.finish_without(self.absent);
         (self.world.violation.clone(), self.world, self.actions)

@@ -26,7 +26,6 @@ pub const PHASES: [&str; 10] = [
 ];
 
 /// One line about an explored model.
-#[must_use]
 pub fn explored(setup: &Setup, found: &Explored) -> String {
     let c = &found.count;
     let (nodes, partitions, faults) = (setup.nodes, setup.partitions, setup.faults);
@@ -59,7 +58,6 @@ pub fn say(text: &str) {
 }
 
 /// Explores the models of a feature and says how each has ended. Returns whether all keep their promises.
-#[must_use]
 pub fn suite(suite: &Suite) -> bool {
     let mut is_kept = true;
     for (name, bounds, explore) in suite.models {
@@ -75,7 +73,6 @@ pub fn suite(suite: &Suite) -> bool {
 }
 
 /// Faults by kind, in one line.
-#[must_use]
 pub fn faults(faults: &Faults) -> String {
     let mut out = String::from("faults injected:");
     for (kind, heading) in FaultKind::ALL {
@@ -86,7 +83,6 @@ pub fn faults(faults: &Faults) -> String {
 }
 
 /// A failing run as a test that can be kept. `setup` is the function that makes its world.
-#[must_use]
 pub fn as_test(setup: &Setup, name: &str, actions: &[Action], violation: &Violation) -> String {
     let world = setup.name.replace('-', "_");
     let mut out = format!("#[test]\nfn {name}() {{\n    // {violation}\n    let actions = [\n");
@@ -108,7 +104,6 @@ fn possible(phase: &str, kind: FaultKind) -> bool {
 }
 
 /// The table of faults by phase.
-#[must_use]
 pub fn coverage(coverage: &Coverage) -> String {
     let mut out = format!("{:<14}", "phase");
     for (_, heading) in FaultKind::ALL {
@@ -131,7 +126,6 @@ pub fn coverage(coverage: &Coverage) -> String {
 }
 
 /// Cells of the table that stayed empty.
-#[must_use]
 pub fn empty_cells(coverage: &Coverage) -> Vec<String> {
     let mut empty = Vec::new();
     for phase in PHASES {

@@ -8,7 +8,6 @@ pub struct Rng(u64);
 
 impl Rng {
     /// A source that begins at `seed`.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }

@@ -506,7 +506,6 @@ pub const ALL: &[Scenario] = &[
 ];
 
 /// Plays one; what it broke.
-#[must_use]
 pub fn play(
     scenario: &Scenario,
     mutation: Option<Mutation>,

@@ -104,7 +104,6 @@ pub struct Setup {
 
 impl Setup {
     /// A world of three nodes and one partition in which a move runs and nothing goes wrong.
-    #[must_use]
     pub fn quiet(name: &'static str) -> Self {
         Self {
             name,
@@ -130,7 +129,6 @@ impl Setup {
     }
 
     /// The same with a rule switched off.
-    #[must_use]
     pub fn without(&self, mutation: Mutation) -> Self {
         Self {
             mutation: Some(mutation),

@@ -37,7 +37,6 @@ pub struct Walk {
 }
 
 /// The heading of a phase.
-#[must_use]
 pub const fn phase_text(phase: MovePhase) -> &'static str {
     match phase {
         MovePhase::Waiting => "waiting",
@@ -153,7 +152,6 @@ fn pick(rng: &mut Rng, world: &World, actions: &[Action]) -> Action {
 }
 
 /// Walks `steps` actions from a seed, then continues fairly to the end.
-#[must_use]
 pub fn walk(setup: &Setup, seed: u64, steps: usize) -> Walk {
     let mut rng = Rng::new(seed);
     let mut world = World::new(setup.clone());
@@ -197,7 +195,6 @@ fn note(world: &World, action: Action, coverage: &mut Coverage) {
 }
 
 /// Does a list of actions, leaving out what is not possible, and continues fairly to the end.
-#[must_use]
 pub fn replay(setup: &Setup, actions: &[Action]) -> World {
     let mut world = World::new(setup.clone());
     for action in actions {
@@ -213,7 +210,6 @@ pub fn replay(setup: &Setup, actions: &[Action]) -> World {
 }
 
 /// The shortest list found that breaks the same promise.
-#[must_use]
 pub fn shrink(setup: &Setup, actions: &[Action], violation: &Violation) -> Vec<Action> {
     let mut best = actions.to_vec();
     let mut tries = 0;

@@ -306,13 +306,11 @@ pub struct World {
 
 impl World {
     /// The newest version.
-    #[must_use]
     pub fn last(&self) -> &MetaState {
         &self.versions.last().expect("never empty").state
     }
 
     /// What a node has applied.
-    #[must_use]
     pub fn state_of(&self, n: usize) -> &Arc<Version> {
         let first = self.versions[0].state.applied;
         let at = usize::try_from(self.nodes[n].applied.0 - first.0).expect("small");
@@ -320,19 +318,16 @@ impl World {
     }
 
     /// The newest assignment of a partition.
-    #[must_use]
     pub fn view(&self, p: usize) -> Option<&Assignment> {
         self.last().assignment(self.keys[p])
     }
 
     /// The assignment that a node has applied.
-    #[must_use]
     pub fn view_of(&self, n: usize, p: usize) -> Option<&Assignment> {
         self.state_of(n).state.assignment(self.keys[p])
     }
 
     /// The number of a node.
-    #[must_use]
     pub fn index_of(&self, id: &NodeId) -> usize {
         self.nodes
             .iter()
@@ -341,7 +336,6 @@ impl World {
     }
 
     /// The number of a partition.
-    #[must_use]
     pub fn number_of(&self, key: PartitionKey) -> usize {
         self.keys
             .iter()
@@ -365,13 +359,11 @@ impl World {
     }
 
     /// Whether the rule is switched off.
-    #[must_use]
     pub fn off(&self, mutation: Mutation) -> bool {
         self.setup.mutation == Some(mutation)
     }
 
     /// Whether two nodes' peers reach each other.
-    #[must_use]
     pub fn reach(&self, from: usize, to: usize) -> bool {
         let (a, b) = (&self.nodes[from], &self.nodes[to]);
         a.up && b.up && (from == to || (!a.cut && !b.cut))

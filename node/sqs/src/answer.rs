@@ -21,7 +21,6 @@ pub struct Answer {
 
 impl Protocol {
     /// The `Content-Type` of its answers.
-    #[must_use]
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::Json => "application/x-amz-json-1.0",
@@ -45,7 +44,6 @@ impl Answer {
     }
 
     /// Ends it, and returns its body.
-    #[must_use]
     pub fn end(mut self, action: Action, request_id: &str) -> Vec<u8> {
         if self.protocol == Protocol::Json {
             self.raw("}");
@@ -67,7 +65,6 @@ impl Answer {
     }
 
     /// The body of an error.
-    #[must_use]
     pub fn error(protocol: Protocol, error: &Error, request_id: &str) -> Vec<u8> {
         let mut answer = Self::new(protocol);
         if protocol == Protocol::Json {
@@ -101,7 +98,6 @@ impl Answer {
     }
 
     /// Whether an entry of a batch has failed, and so may have parameters that nobody has read.
-    #[must_use]
     pub const fn has_failed_entry(&self) -> bool {
         self.has_failed_entry
     }

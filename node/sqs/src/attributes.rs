@@ -48,7 +48,6 @@ pub(crate) fn bad_value(name: &str, reason: impl std::fmt::Display) -> Error {
 }
 
 /// The refusal of a name that is no attribute of this queue.
-#[must_use]
 pub fn unknown(name: &str) -> Error {
     Kind::InvalidAttributeName.says(format!("Unknown Attribute {}.", shown(name)))
 }
@@ -92,7 +91,6 @@ fn truth(name: &str, text: &str) -> Result<bool> {
 
 impl Draft {
     /// A topic as it is.
-    #[must_use]
     pub fn of(topic: &Topic) -> Self {
         Self {
             name: topic.name.clone(),
@@ -138,7 +136,6 @@ impl Draft {
     }
 
     /// The partitions of a new queue. A FIFO queue has one, whose owner sees the dedup ids of all groups.
-    #[must_use]
     pub const fn partitions(&self) -> u32 {
         if self.settings.ordered {
             1
@@ -233,7 +230,6 @@ impl Draft {
     }
 
     /// Every attribute but the [`COUNTS`]. Those that the queue does not have are `None`.
-    #[must_use]
     pub fn attributes(&self, site: &Site<'_>) -> Vec<(&'static str, Option<String>)> {
         let Self {
             settings, queue, ..

@@ -22,7 +22,6 @@ static SINES: LazyLock<[u32; 64]> =
 type Words = [u32; LANES];
 
 /// The digest of each body, in hexadecimal.
-#[must_use]
 pub fn of_bodies(bodies: &[impl AsRef<str>]) -> Vec<String> {
     let mut digests = Vec::with_capacity(bodies.len());
     for bodies in bodies.chunks(LANES) {

@@ -14,19 +14,16 @@ macro_rules! kinds {
 
         impl Kind {
             /// The HTTP status.
-            #[must_use]
             pub const fn status(self) -> u16 {
                 match self { $(Self::$name => $status,)* }
             }
 
             /// The name by which an SDK of the JSON protocol chooses its class.
-            #[must_use]
             pub const fn shape(self) -> &'static str {
                 match self { $(Self::$name => [$($shape,)? stringify!($name)][0],)* }
             }
 
             /// The code of the Query protocol, which both protocols send.
-            #[must_use]
             pub const fn code(self) -> &'static str {
                 match self { $(Self::$name => [$($code,)? stringify!($name)][0],)* }
             }
@@ -67,13 +64,11 @@ kinds! {
 
 impl Kind {
     /// Whether the caller has to change something. SDKs repeat the other calls.
-    #[must_use]
     pub const fn is_senders_fault(self) -> bool {
         self.status() < 500
     }
 
     /// The party at fault, as errors name it.
-    #[must_use]
     pub const fn party(self) -> &'static str {
         if self.is_senders_fault() {
             "Sender"
@@ -111,7 +106,6 @@ impl Error {
     }
 
     /// A parameter that is needed is absent or empty.
-    #[must_use]
     pub fn missing(name: &str) -> Self {
         Kind::MissingParameter.says(format!("The request must contain the parameter {name}."))
     }

@@ -25,7 +25,6 @@ pub struct Receipt {
 
 impl Receipt {
     /// Its handle.
-    #[must_use]
     pub fn handle(&self) -> String {
         let small = u64::from(self.partition.0) << 32 | u64::from(self.visibility_s);
         let words = [
@@ -61,14 +60,12 @@ impl Receipt {
     }
 
     /// The time since the receive.
-    #[must_use]
     pub const fn age_ms(&self, now: WallMs) -> u64 {
         now.0.saturating_sub(self.received.0)
     }
 }
 
 /// Random or hashed bits as a UUID of version 4, which some frameworks parse.
-#[must_use]
 pub fn uuid(bits: u128) -> String {
     let bits = bits & !(0xf << 76 | 0x3 << 62) | 0x4 << 76 | 0x2 << 62;
     dashed(bits)
@@ -96,7 +93,6 @@ fn read_uuid(text: &str) -> Option<u128> {
 }
 
 /// The handle of a move task, in the form that AWS gives it.
-#[must_use]
 pub fn task_handle([high, low]: [u64; 2], source_arn: &str) -> String {
     let id = dashed(u128::from(high) << 64 | u128::from(low));
     BASE64_STANDARD.encode(serde_json::json!({ "taskId": id, "sourceArn": source_arn }).to_string())

@@ -242,13 +242,11 @@ impl<'a> Message<'a> {
     }
 
     /// Its body.
-    #[must_use]
     pub const fn body(&self) -> &'a str {
         self.body
     }
 
     /// The size that SQS limits.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         let sizes = self
             .attributes
@@ -271,7 +269,6 @@ impl<'a> Message<'a> {
     }
 
     /// The extras of its record. `trace` is the request's, which counts where the message has none.
-    #[must_use]
     pub fn extras(&self, id: &str, sender: Option<&str>, trace: Option<&str>) -> Extras {
         let typed = self
             .attributes
@@ -310,7 +307,6 @@ impl<'a> Message<'a> {
     }
 
     /// Its record, with its [`Self::extras`].
-    #[must_use]
     pub fn record<'b>(&'b self, extras: &'b Extras) -> RecordRef<'b> {
         RecordRef {
             time: WallMs(0),
@@ -384,7 +380,6 @@ fn read_trace(params: Params<'_>) -> Result<Option<Attribute<'_>>> {
 }
 
 /// When a message was sent to a FIFO queue. `None` for a record that came another way, so that it keeps its own due time.
-#[must_use]
 pub fn sent_at(extras: ExtrasRef<'_>) -> Option<WallMs> {
     let Fields { accepted, at, .. } = extras.fields();
     // Any producer can write the header. The factor allows for the clock of a node that has forwarded the message.
@@ -395,7 +390,6 @@ pub fn sent_at(extras: ExtrasRef<'_>) -> Option<WallMs> {
 }
 
 /// A dead letter as a move task sends it on: a new message, with a new id and age.
-#[must_use]
 pub fn moved(record: Record) -> Record {
     let Record {
         key, value, extras, ..

@@ -21,21 +21,18 @@ pub struct Site<'a> {
 
 impl Site<'_> {
     /// A queue's URL.
-    #[must_use]
     pub fn url(&self, name: &str) -> String {
         let scheme = if self.is_secure { "https" } else { "http" };
         format!("{scheme}://{}/{ACCOUNT}/{name}", self.host)
     }
 
     /// A queue's ARN.
-    #[must_use]
     pub fn arn(&self, name: &str) -> String {
         format!("arn:aws:sqs:{}:{ACCOUNT}:{name}", self.region)
     }
 }
 
 /// Whether a topic of this name is a queue.
-#[must_use]
 pub fn is_queue(name: &str) -> bool {
     name.len() <= 80
         && is_name(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name))
@@ -47,7 +44,6 @@ pub(crate) fn is_account(text: &str) -> bool {
 }
 
 /// The last segment of a path of the form `/ACCOUNT/NAME`.
-#[must_use]
 pub fn in_path(path: &str) -> Option<&str> {
     let (account, name) = path.trim_matches('/').split_once('/')?;
     (is_account(account) && !name.contains('/')).then_some(name)

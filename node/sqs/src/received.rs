@@ -64,7 +64,6 @@ fn number<T: std::str::FromStr>(record: RecordRef<'_>, name: &str) -> Option<T> 
 }
 
 /// A record's message id. One that SQS has not sent gets a hash of its place, or of the place where it became a dead letter.
-#[must_use]
 pub fn message_id<'a>(
     topic: &str,
     place: (PartitionIndex, Offset),

@@ -23,7 +23,6 @@ macro_rules! actions {
             pub const ALL: [Self; 23] = [$(Self::$name,)*];
 
             /// Its name in requests.
-            #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => stringify!($name),)* }
             }
@@ -109,7 +108,6 @@ impl<'a> Request<'a> {
     }
 
     /// Its parameters.
-    #[must_use]
     pub fn params(&self) -> Params<'_> {
         Params {
             fields: &self.fields,

@@ -42,7 +42,6 @@ pub struct Head<'a> {
 
 impl<'a> Head<'a> {
     /// The first value of a header, if that is text.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&'a str> {
         str::from_utf8(self.headers.iter().find(|header| header.0 == name)?.1).ok()
     }
@@ -123,7 +122,6 @@ pub struct DayKey {
 
 impl DayKey {
     /// `scope` is as in `20260131/us-east-1/sqs/aws4_request`.
-    #[must_use]
     pub fn new(secret: &str, scope: &str) -> Self {
         let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let first = key(format!("AWS4{secret}").as_bytes());
@@ -136,7 +134,6 @@ impl DayKey {
     }
 
     /// The scope that it is for.
-    #[must_use]
     pub fn scope(&self) -> &str {
         &self.scope
     }
@@ -152,7 +149,6 @@ impl DayKey {
     }
 
     /// The `Authorization` header that signs all headers of a request. They are in the order of their names, and have `x-amz-date`.
-    #[must_use]
     pub fn authorization(&self, key_id: &str, head: &Head<'_>, body: &[u8]) -> String {
         let names = head
             .headers
@@ -173,7 +169,6 @@ impl DayKey {
 }
 
 /// A time as `X-Amz-Date` has it. Its first eight characters are the day of a scope.
-#[must_use]
 pub fn time_text(time: WallMs) -> String {
     let time = chrono::DateTime::from_timestamp_millis(time.0.cast_signed()).unwrap_or_default();
     time.format(TIME_FORMAT).to_string()
@@ -191,7 +186,6 @@ pub struct Signature<'a> {
 
 impl<'a> Signature<'a> {
     /// `None` if the request has none.
-    #[must_use]
     pub fn read(head: &Head<'a>) -> Option<Self> {
         if let Some(parts) = head
             .header("authorization")
@@ -221,19 +215,16 @@ impl<'a> Signature<'a> {
     }
 
     /// The id of the access key.
-    #[must_use]
     pub fn key_id(&self) -> &str {
         self.credential.split('/').next().unwrap_or_default()
     }
 
     /// The day, region and service.
-    #[must_use]
     pub fn scope(&self) -> &str {
         self.credential.split_once('/').unwrap_or_default().1
     }
 
     /// The region, if it could be one.
-    #[must_use]
     pub fn region(&self) -> Option<&str> {
         self.scope()
             .split('/')

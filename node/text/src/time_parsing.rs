@@ -32,9 +32,6 @@ pub fn parse_timestamp_or_age(text: &str) -> Result<u64, String> {
 }
 
 /// Parses the time at which a record is to run; ms since 1970.
-///
-/// # Errors
-/// A sentence for the user.
 pub fn parse_due_time(text: &str) -> Result<u64, String> {
     let text = text.trim();
     if number::normalize_number_text(text, true)?.is_none()

@@ -184,7 +184,6 @@ pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
 }
 
 /// Bytes in at most four digits and a binary unit: `0 B`, `999 B`, `1.5 KiB`, `12.3 GiB`.
-#[must_use]
 pub fn format_size(bytes: u64) -> String {
     const NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {
@@ -213,19 +212,16 @@ pub fn format_partly_known_size(bytes: u64, is_whole: bool) -> String {
 }
 
 /// The average rate in bytes per second.
-#[must_use]
 pub fn average_bytes_per_s(bytes: u64, took: std::time::Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(0.001)) as u64
 }
 
 /// Formats bytes per second, in the units of [`format_size`].
-#[must_use]
 pub fn format_rate(bytes_per_s: u64) -> String {
     format!("{}/s", format_size(bytes_per_s))
 }
 
 /// Microseconds as `870 us`, `4.31 ms`, `1.20 s`.
-#[must_use]
 pub fn format_micros(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} us"),
@@ -235,7 +231,6 @@ pub fn format_micros(us: u64) -> String {
 }
 
 /// Milliseconds as `950 ms`, `12.5 s`, `3m05s`, `2h07m`.
-#[must_use]
 pub fn format_millis(ms: u64) -> String {
     let seconds = ms / 1_000;
     match seconds {
@@ -247,7 +242,6 @@ pub fn format_millis(ms: u64) -> String {
 }
 
 /// A whole number with its thousands set apart: `1,234,567`.
-#[must_use]
 pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);

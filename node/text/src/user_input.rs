@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 pub const SIGNAL_DEBOUNCE: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Splits a list at commas or white space, except white space around `=`.
-#[must_use]
 pub fn split_list(items: &[String]) -> Vec<String> {
     let all = items.join(",");
     let all = all.split('=').map(str::trim).collect::<Vec<_>>().join("=");
@@ -69,9 +68,6 @@ pub fn parse_toml(text: &str) -> Result<toml::Table, String> {
 }
 
 /// Splits `HOST:PORT`.
-///
-/// # Errors
-/// A sentence for the user.
 pub fn split_host_and_port(text: &str) -> Result<(&str, u16), String> {
     if let Some((scheme, _)) = text.split_once("://") {
         return Err(format!(
@@ -91,14 +87,12 @@ pub fn split_host_and_port(text: &str) -> Result<(&str, u16), String> {
 }
 
 /// Whether the text is an IP address or a plausible host name.
-#[must_use]
 pub fn is_valid_host(host: &str) -> bool {
     let in_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
     parse_ip(host).is_some() || (!host.is_empty() && host.chars().all(in_name))
 }
 
 /// The IP address that a host is written as, with or without brackets and zone.
-#[must_use]
 pub fn parse_ip(host: &str) -> Option<IpAddr> {
     let bare = host
         .strip_prefix('[')
@@ -133,7 +127,6 @@ pub fn expand_tilde(given: PathBuf) -> Result<PathBuf, String> {
 }
 
 /// A parser for command line paths that applies [`expand_tilde`].
-#[must_use]
 pub fn tilde_path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
     use clap::builder::{PathBufValueParser, TypedValueParser};
     PathBufValueParser::new().try_map(expand_tilde)

@@ -4,7 +4,6 @@ use narad_core::ids::WallMs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Milliseconds since the Unix epoch; 0 when the clock stands before it.
-#[must_use]
 pub fn wall_ms() -> WallMs {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)

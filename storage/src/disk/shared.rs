@@ -144,7 +144,6 @@ impl Member {
     }
 
     /// Ends a priority write. Returns whether copies wait to be [woken](Self::wake_copies).
-    #[must_use]
     pub(super) fn end_write(&self) -> bool {
         let last = self.shared.in_flight[self.index].fetch_sub(1, Ordering::SeqCst) == 1;
         last && self.shared.has_waiters.load(Ordering::SeqCst) != 0

@@ -35,7 +35,6 @@ pub struct Acked {
 
 impl Acked {
     /// Encodes the used part of the slot.
-    #[must_use]
     pub fn encode(&self, owner: Owner, epoch: Epoch) -> Vec<u8> {
         assert!(
             self.ranges.len() <= ACKED_AHEAD_MAX,
@@ -50,7 +49,6 @@ impl Acked {
     }
 
     /// The newest intact slot of this copy in a file of any length; an empty one if there is none.
-    #[must_use]
     pub fn decode_file(bytes: &[u8], owner: Owner, epoch: Epoch) -> Self {
         let run = |at: &[u8]| OffsetRange {
             from: Offset(u64_at(at, 0)),

@@ -57,7 +57,6 @@ impl Default for Bytes {
 impl Batch {
     /// An empty batch with room for `records` records with `content` bytes of keys and values in all.
     /// More may be added.
-    #[must_use]
     pub fn with_capacity(records: usize, content: usize) -> Self {
         let payload = content + records * RECORD_HEAD_BYTES;
         if payload < DIRECT_MIN_BYTES {
@@ -72,7 +71,6 @@ impl Batch {
 
     /// As [`Self::with_capacity`], for records that are copied again before they are written. No checksum is computed
     /// while it is filled.
-    #[must_use]
     pub fn unaligned(records: usize, content: usize) -> Self {
         let payload = content + records * RECORD_HEAD_BYTES;
         Self {
@@ -239,31 +237,26 @@ impl Batch {
     }
 
     /// Number of records.
-    #[must_use]
     pub const fn len(&self) -> usize {
         self.count
     }
 
     /// Whether there is no record.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Bytes of keys, values and extras.
-    #[must_use]
     pub const fn bytes(&self) -> usize {
         self.content
     }
 
     /// Bytes of key and value of the largest record.
-    #[must_use]
     pub const fn largest(&self) -> usize {
         self.largest
     }
 
     /// The payload of the frame that holds these records.
-    #[must_use]
     pub fn payload(&self) -> &[u8] {
         match &self.bytes {
             Bytes::Heap(heap) => heap,
@@ -278,25 +271,21 @@ impl Batch {
     }
 
     /// How the payload is encoded.
-    #[must_use]
     pub const fn encoding(&self) -> Encoding {
         self.encoding
     }
 
     /// The latest due time of its records; 0 if none has one.
-    #[must_use]
     pub const fn last_due(&self) -> WallMs {
         self.last_due
     }
 
     /// Whether a record has a key.
-    #[must_use]
     pub const fn has_keys(&self) -> bool {
         self.has_keys
     }
 
     /// Whether a record has a dedup id.
-    #[must_use]
     pub const fn has_ids(&self) -> bool {
         self.has_ids
     }
@@ -311,7 +300,6 @@ impl Batch {
     }
 
     /// The earliest and the latest time of its records.
-    #[must_use]
     pub const fn times(&self) -> (WallMs, WallMs) {
         (self.earliest, self.last_time)
     }
@@ -326,7 +314,6 @@ impl Batch {
     }
 
     /// The record at `index`.
-    #[must_use]
     pub fn get(&self, index: usize) -> Option<RecordRef<'_>> {
         let start = match index.checked_sub(1) {
             None => 0,
@@ -344,7 +331,6 @@ impl Batch {
     }
 
     /// Owned copies of the records.
-    #[must_use]
     pub fn to_records(&self) -> Vec<Record> {
         self.iter().map(|record| record.to_record()).collect()
     }
@@ -430,7 +416,6 @@ pub struct StoredRecord {
 
 impl StoredRecord {
     /// The record at `index` of the batch.
-    #[must_use]
     pub fn new(batch: &Arc<Batch>, index: usize) -> Option<Self> {
         Some(Self {
             content_len: u32::try_from(batch.get(index)?.bytes()).ok()?,
@@ -451,7 +436,6 @@ impl StoredRecord {
     ///
     /// # Panics
     /// Never: the record existed at construction, and a shared batch does not change.
-    #[must_use]
     pub fn get(&self) -> RecordRef<'_> {
         self.batch
             .get(self.index as usize)
@@ -459,14 +443,12 @@ impl StoredRecord {
     }
 
     /// The record's own due time. A batch without any is not decoded for that.
-    #[must_use]
     #[inline]
     pub fn at(&self) -> Option<WallMs> {
         (self.batch.last_due.0 > 0).then(|| self.get().extras.at())?
     }
 
     /// When the partition stored the record; `None` in frames of releases before 0.3.0.
-    #[must_use]
     pub fn stored(&self) -> Option<WallMs> {
         self.stored_ms
             .map(|ms| WallMs(ms.get()))
@@ -474,19 +456,16 @@ impl StoredRecord {
     }
 
     /// An owned copy.
-    #[must_use]
     pub fn to_record(&self) -> Record {
         self.get().to_record()
     }
 
     /// Bytes of key, value and extras.
-    #[must_use]
     pub const fn bytes(&self) -> usize {
         self.content_len as usize
     }
 
     /// The memory of the whole batch that this record keeps alive, in bytes.
-    #[must_use]
     pub fn retained_bytes(&self) -> usize {
         self.batch.memory()
     }

@@ -51,7 +51,6 @@ pub struct FrameHeader {
 
 impl FrameHeader {
     /// How the payload is encoded.
-    #[must_use]
     pub const fn encoding(&self) -> Encoding {
         Encoding {
             first_time: self.first_time,
@@ -60,7 +59,6 @@ impl FrameHeader {
     }
 
     /// Offset after the last record.
-    #[must_use]
     pub const fn end(&self) -> Offset {
         match self.sparse_end {
             Some(end) => end,
@@ -69,13 +67,11 @@ impl FrameHeader {
     }
 
     /// Bytes that the frame takes in the file, with its padding to the frame alignment.
-    #[must_use]
     pub const fn total_len(&self) -> u64 {
         frame_len(self.payload_len as usize) as u64
     }
 
     /// The header's bytes.
-    #[must_use]
     pub fn encode(&self, seed: u32) -> [u8; FRAME_HEADER_BYTES] {
         let mut bytes = [0; FRAME_HEADER_BYTES];
         put(&mut bytes, 0, &FRAME_MAGIC.to_le_bytes());
@@ -117,7 +113,6 @@ impl FrameHeader {
     }
 
     /// Reads a header; `None` unless it is intact, belongs to the segment with this seed, and has only known flags.
-    #[must_use]
     pub fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
         let flags = Self::flags(bytes, seed).filter(|flags| flags & !KNOWN_FLAGS == 0)?;
         let header = Self {
@@ -154,7 +149,6 @@ impl FrameHeader {
 }
 
 /// Bytes that a frame with this payload takes in the file.
-#[must_use]
 pub const fn frame_len(payload_len: usize) -> usize {
     (FRAME_HEADER_BYTES + payload_len).next_multiple_of(FRAME_ALIGN_BYTES)
 }

@@ -35,7 +35,6 @@ pub struct Frame {
 
 impl Frame {
     /// The frame's bytes, without padding.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; HEADER_BYTES];
         put(&mut bytes, 0, MAGIC);
@@ -87,7 +86,6 @@ pub struct Content {
 
 impl Content {
     /// Reads a file of any length. A frame that is not `wanted` counts as damage.
-    #[must_use]
     pub fn decode(file: &[u8], wanted: impl Fn(&Frame) -> bool) -> Self {
         let (mut content, mut at) = (Self::default(), 0);
         while let Some(rest) = file.get(at..).filter(|rest| !rest.is_empty()) {

@@ -54,7 +54,6 @@ pub struct Totals {
 
 impl Totals {
     /// The totals of an empty segment that begins at `base`.
-    #[must_use]
     pub const fn empty(base: Offset) -> Self {
         Self {
             len: 0,
@@ -72,14 +71,12 @@ impl Totals {
 
     /// The records of these totals that a later scan has not `found`. The scan alone counts every offset of a frame
     /// whose header is damaged, also those that a compaction had removed.
-    #[must_use]
     pub fn lost_records(&self, found: &Self) -> u64 {
         let offsets = found.missing + self.end.0.saturating_sub(found.end.0);
         offsets.min((self.records + self.missing).saturating_sub(found.records))
     }
 
     /// Whether a segment that begins at `base` can have these totals.
-    #[must_use]
     pub const fn possible(&self, base: Offset) -> bool {
         base.0 <= self.end.0
             && self.end.0 <= MAX_END
@@ -133,7 +130,6 @@ pub fn bound_marks(marks: &mut Marks) {
 
 impl SegmentList {
     /// The file's bytes.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let len = HEAD + self.entries.len() * ENTRY + self.marks.len() * MARK + 4;
         let mut bytes = vec![0; len];
@@ -277,7 +273,6 @@ pub struct IndexPoint {
 
 /// Encodes the sparse index of a sealed segment. The footer follows the durable length, is local to this node and is
 /// never copied.
-#[must_use]
 pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<u8> {
     let mut bytes = vec![0; FOOTER_HEAD + points.len() * POINT + 4];
     put(&mut bytes, 0, FOOTER_MAGIC);
@@ -297,7 +292,6 @@ pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<
 }
 
 /// The length of the footer that starts with `head`; `None` if these bytes start no footer.
-#[must_use]
 pub fn footer_len(head: &[u8]) -> Option<usize> {
     if head.len() < FOOTER_HEAD || &head[..8] != FOOTER_MAGIC {
         return None;
@@ -309,7 +303,6 @@ pub fn footer_len(head: &[u8]) -> Option<usize> {
 
 /// Reads a footer. `None` if it is missing, damaged, or of another segment or length; the index is then rebuilt from
 /// the segment.
-#[must_use]
 pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<IndexPoint>> {
     if bytes.len() < FOOTER_HEAD + 4 || &bytes[..8] != FOOTER_MAGIC {
         return None;

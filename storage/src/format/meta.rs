@@ -60,7 +60,6 @@ pub struct Meta {
 
 impl Meta {
     /// The slot's bytes.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = [0; CURSORS_AT];
         let mut flags = if self.has_journal { FLAG_JOURNAL } else { 0 };

@@ -67,7 +67,6 @@ pub struct Records<'a> {
 
 impl<'a> Records<'a> {
     /// Reads `count` records.
-    #[must_use]
     pub const fn new(payload: &'a [u8], encoding: Encoding, count: u32) -> Self {
         Self {
             rest: payload,

@@ -76,7 +76,6 @@ pub struct SegmentIdent {
 
 impl SegmentIdent {
     /// Start value of every CRC in the segment.
-    #[must_use]
     pub fn seed(&self) -> u32 {
         let mut bytes = [0; 40];
         put(&mut bytes, 0, MAGIC);
@@ -114,7 +113,6 @@ pub struct SegmentHeader {
 
 impl SegmentHeader {
     /// The header's bytes.
-    #[must_use]
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         put(&mut bytes, 0, MAGIC);
@@ -172,7 +170,6 @@ pub(crate) fn made_in(id: SegmentId) -> String {
 }
 
 /// Name of a segment's file.
-#[must_use]
 pub fn file_name(id: SegmentId) -> String {
     match id.generation() {
         Some(generation) => format!("{:020}-c{generation}.seg", id.base.0),
@@ -181,7 +178,6 @@ pub fn file_name(id: SegmentId) -> String {
 }
 
 /// Parses a segment's file name; `None` for any other name.
-#[must_use]
 pub fn parse_file_name(name: &str) -> Option<SegmentId> {
     let (base, epoch) = name.strip_suffix(".seg")?.split_once('-')?;
     let base = Offset(base.parse().ok()?);

@@ -57,7 +57,6 @@ pub struct Slots<T> {
 
 impl SlotFormat {
     /// Magic (8 bytes), version (4), length of the body (4), generation (8), body, CRC (4).
-    #[must_use]
     pub const fn new(magic: &'static [u8; 8], version: u32, slot_bytes: usize) -> Self {
         Self {
             magic,
@@ -75,7 +74,6 @@ impl SlotFormat {
     }
 
     /// The position in the file at which an encoded slot belongs.
-    #[must_use]
     pub fn position(&self, slot: &[u8]) -> u64 {
         ((u64_at(slot, self.generation_at) % 2) ^ self.even_slot) * self.slot_bytes as u64
     }
@@ -84,7 +82,6 @@ impl SlotFormat {
     ///
     /// # Panics
     /// When the body does not fit the slot.
-    #[must_use]
     pub fn encode(&self, generation: u64, header: &[u8], body: &[u8]) -> Vec<u8> {
         let (crc_at, len) = self.crc_at_and_len(self.body_at + body.len());
         assert!(len <= self.slot_bytes, "the body exceeds its slot");

@@ -86,7 +86,6 @@ impl SparseFrame {
 }
 
 /// The records of a sparse frame with their offsets; `None` if the payload does not match the header.
-#[must_use]
 pub fn decode(header: &FrameHeader, payload: &[u8]) -> Option<Vec<(Offset, StoredRecord)>> {
     let mut rest = &payload[..payload.len().checked_sub(STAMP_BYTES)?];
     let (mut next, mut stored, mut table) = (header.base.0, 0u64, Vec::new());

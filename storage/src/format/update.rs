@@ -15,7 +15,6 @@ const RETRY_REASONS: u8 = 1;
 pub struct BadUpdate;
 
 /// An update's bytes.
-#[must_use]
 pub fn encode_update(update: &LeaseTableUpdate) -> Vec<u8> {
     let is_reason = |change: &JobStateChange| matches!(change, JobStateChange::Reason(..));
     let has_reasons = update.changes.iter().any(is_reason);

@@ -9,7 +9,6 @@ use narad_core::leases::OffsetRange;
 
 impl Log {
     /// The segments, with all their records counted as unfinished.
-    #[must_use]
     pub fn usage(&self) -> Vec<SegmentUsage> {
         let state = self.0.state.borrow();
         let segments = state
@@ -31,7 +30,6 @@ impl Log {
     }
 
     /// The number of records that compaction has removed from the segments that overlap a range.
-    #[must_use]
     pub fn removed_within(&self, range: OffsetRange) -> u64 {
         let state = self.0.state.borrow();
         let within = state
@@ -42,7 +40,6 @@ impl Log {
     }
 
     /// The number of visible records from an offset on. Inside a compacted segment it assumes that they are spread evenly.
-    #[must_use]
     pub fn records_from(&self, from: Offset) -> u64 {
         let state = self.0.state.borrow();
         let later = state
@@ -69,7 +66,6 @@ impl Log {
     }
 
     /// The first offset that is pinned or not visible.
-    #[must_use]
     pub fn pinned_from(&self) -> Offset {
         self.0.state.borrow().pinned_from()
     }

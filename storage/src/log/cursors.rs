@@ -9,13 +9,11 @@ use narad_core::ids::{AttachEpoch, Offset, TopicId, WallMs};
 
 impl Log {
     /// How far each child has received this log.
-    #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
         self.0.state.borrow().meta.cursors().to_vec()
     }
 
     /// The cursor of one attachment.
-    #[must_use]
     pub fn cursor(&self, epoch: AttachEpoch) -> Option<Cursor> {
         fanout::find_child_cursor(self.0.state.borrow().meta.cursors(), epoch)
     }
@@ -40,9 +38,6 @@ impl Log {
     }
 
     /// The first offset that may have been stored at `time` or later.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn stored_since(&self, time: WallMs) -> Result<Offset, StorageError> {
         let (mut low, mut high) = (self.start(), self.hwm());
         while low < high {
@@ -59,9 +54,6 @@ impl Log {
 
     /// Takes back the acks of records that a child has not received, so that a salvage includes them. For a child
     /// without a cursor in this copy, the given time says from when it is owed records.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn unack_for_children(
         &self,
         children: impl IntoIterator<Item = (TopicId, AttachEpoch, WallMs)>,
@@ -83,7 +75,6 @@ impl Log {
     }
 
     /// Estimates the bytes of the records from `from` on, assuming equal sizes within a segment.
-    #[must_use]
     pub fn bytes_from(&self, from: Offset) -> u64 {
         let state = self.0.state.borrow();
         let later = state
@@ -106,9 +97,6 @@ impl Log {
     }
 
     /// Whether the disk is within one extent of its reserve, at which appends are refused.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn is_near_reserve(&self) -> Result<bool, StorageError> {
         Ok(self.0.usable_bytes().await? < self.0.options.extent_bytes)
     }

@@ -12,9 +12,6 @@ use narad_core::retention::{Expiring, SizeLimit};
 impl Log {
     /// Deletes the segments that lie wholly below `end`, including the active one. Returns the number of records
     /// deleted.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn delete_before(&self, end: narad_core::ids::Offset) -> Result<u64, StorageError> {
         self.0
             .seal_if(|_, active| active.id.base < end && active.totals.end <= end)
@@ -28,13 +25,11 @@ impl Log {
     }
 
     /// Each segment's file with its durable length. Those bytes never change.
-    #[must_use]
     pub fn durable_files(&self) -> Vec<(std::path::PathBuf, u64)> {
         self.0.durable_files(self.start())
     }
 
     /// The offsets of the segments that hold dedup ids and may have been written to at `since` or later.
-    #[must_use]
     pub fn with_ids(&self, since: WallMs) -> Vec<OffsetRange> {
         let state = self.0.state.borrow();
         let recent = state
@@ -76,16 +71,12 @@ impl Log {
     }
 
     /// The length of the first segment; 0 without one.
-    #[must_use]
     pub fn first_segment_bytes(&self) -> u64 {
         let state = self.0.state.borrow();
         state.segments.first().map_or(0, |first| first.totals.len)
     }
 
     /// Whether the disk has too little room above its reserve for the largest group.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn is_disk_full(&self) -> Result<bool, StorageError> {
         Ok(self.0.usable_bytes().await? < crate::limits::GROUP_BYTES as u64)
     }
@@ -100,7 +91,6 @@ impl Log {
     }
 
     /// The records that [`Self::retain`] would delete if nothing were pinned. All above the frontier count as unread.
-    #[must_use]
     pub fn expiring(&self, stored_before: Option<WallMs>, max_bytes: Option<u64>) -> Expiring {
         let state = self.0.state.borrow();
         let expired = state.expiring(stored_before, max_bytes, state.hwm());

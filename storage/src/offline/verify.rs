@@ -59,7 +59,6 @@ pub struct Report {
 
 impl Report {
     /// Whether no damage was found.
-    #[must_use]
     pub fn is_clean(&self) -> bool {
         self.logs.iter().all(|l| l.problems.is_empty())
     }

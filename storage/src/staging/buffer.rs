@@ -15,7 +15,6 @@ pub struct StageBuf {
 
 impl StageBuf {
     /// A buffer of `len` bytes with undefined content. Bounded by [`STAGE_CHUNK_BYTES`].
-    #[must_use]
     pub fn new(len: usize) -> Self {
         assert!(len <= STAGE_CHUNK_BYTES, "chunk of {len} bytes");
         let room = len.max(1).next_multiple_of(4096);
@@ -25,7 +24,6 @@ impl StageBuf {
     }
 
     /// A buffer with a copy of these bytes.
-    #[must_use]
     pub fn copy_of(bytes: &[u8]) -> Self {
         let mut out = Self::new(bytes.len());
         out.as_mut().copy_from_slice(bytes);
@@ -33,13 +31,11 @@ impl StageBuf {
     }
 
     /// The length of the chunk.
-    #[must_use]
     pub const fn len(&self) -> usize {
         self.len
     }
 
     /// Whether the chunk is empty.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }

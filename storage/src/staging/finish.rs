@@ -402,7 +402,6 @@ impl Staging {
     }
 
     /// Whether the copy has been renamed into its real directory.
-    #[must_use]
     pub const fn is_installed(&self) -> bool {
         self.installed
     }

@@ -39,7 +39,6 @@ pub struct WriteGate {
 impl WriteGate {
     /// Allows `max_bytes` in flight, or one larger write. At low priority, the node's copies hold `copy_lock` for each
     /// disk request.
-    #[must_use]
     pub fn new(max_bytes: u64, copy_lock: Arc<Mutex<()>>) -> Rc<Self> {
         Rc::new(Self {
             max_bytes: Cell::new(max_bytes),
@@ -68,7 +67,6 @@ impl WriteGate {
     }
 
     /// The bytes of all outstanding permits.
-    #[must_use]
     pub fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes.get()
     }

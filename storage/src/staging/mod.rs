@@ -156,25 +156,21 @@ impl Staging {
     }
 
     /// The partition.
-    #[must_use]
     pub const fn key(&self) -> PartitionKey {
         self.key
     }
 
     /// The move.
-    #[must_use]
     pub const fn move_id(&self) -> MoveId {
         self.move_id
     }
 
     /// The staging's directory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// The source's last report, as saved with the staged bytes.
-    #[must_use]
     pub const fn source_report(&self) -> Option<&SourcePartitionReport> {
         self.source_report.as_ref()
     }
@@ -185,13 +181,11 @@ impl Staging {
     }
 
     /// Everything staged, in offset order, with running digests.
-    #[must_use]
     pub fn progress(&self) -> Vec<SegmentState> {
         self.segments.iter().map(StagedSegment::state).collect()
     }
 
     /// Records in staged frames that are damaged at the source.
-    #[must_use]
     pub fn damaged_records(&self) -> u64 {
         let lost = |s: &StagedSegment| self.lost_records(s.id(), s.scanner.edge().missing);
         self.segments.iter().map(lost).sum()
@@ -218,7 +212,6 @@ impl Staging {
     }
 
     /// An aligned buffer of `len` bytes for [`Self::write`].
-    #[must_use]
     pub fn buffer(&self, len: usize) -> StageBuf {
         StageBuf::new(len)
     }
@@ -427,9 +420,6 @@ impl Staging {
 
     /// Keeps only these segments, each cut to the given durable length. A prefix that was cut is read
     /// again to know its digest.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn truncate_to(&mut self, keep: &[SegmentState]) -> Result<(), StageError> {
         self.drain().await?;
         self.join_checkpoint().await?;
@@ -446,9 +436,6 @@ impl Staging {
     }
 
     /// Keeps only these segments.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn keep(&mut self, ids: &[SegmentId]) -> Result<(), StageError> {
         let states: Vec<_> = self
             .progress()
@@ -459,9 +446,6 @@ impl Staging {
     }
 
     /// Drops everything staged.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn reset(&mut self) -> Result<(), StageError> {
         self.truncate_to(&[]).await
     }
@@ -475,9 +459,6 @@ impl Staging {
 
     /// Durably moves the given segments, if staged without damage, into `damaged/`, where nothing is deleted. The
     /// source's version has changed, so these may be the only good copies. Returns their paths.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn keep_for_operator(
         &mut self,
         root: &Path,
@@ -507,9 +488,6 @@ impl Staging {
 
     /// Durably moves the staging aside and returns its path. It may be the last copy, so it stays until
     /// [`layout::delete_asides`].
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn set_aside(mut self, root: &Path) -> Result<PathBuf, StageError> {
         self.drain().await?;
         self.join_checkpoint().await?;

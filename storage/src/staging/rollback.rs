@@ -27,9 +27,6 @@ async fn read_meta(dir: &Path) -> Result<Option<Meta>, StorageError> {
 
 /// The captured manifest, without segments, of a copy that move `by` installed and finished. `None` if there is no such
 /// copy.
-///
-/// # Errors
-/// The disk's error.
 pub async fn installed_manifest(
     root: &Path,
     copy: CopyId,

@@ -23,7 +23,6 @@ pub fn limit_caches(bytes: u64) {
 }
 
 /// The memory that all logs of this executor keep.
-#[must_use]
 pub fn cached_bytes() -> u64 {
     CACHED_BYTES.get() as u64 + REQUESTED_BYTES.get()
 }

@@ -39,7 +39,6 @@ impl InstalledCopy {
     }
 
     /// The identity of the copy.
-    #[must_use]
     pub const fn copy(&self) -> CopyId {
         self.copy
     }

@@ -48,7 +48,6 @@ struct ReadLimits {
 
 impl ReadBatch {
     /// The number of offsets in a range that are not [removed](Self::removed).
-    #[must_use]
     pub fn not_removed(&self, OffsetRange { from, to }: OffsetRange) -> u64 {
         let later = &self.removed[self.removed.partition_point(|run| run.to <= from)..];
         let within = later.iter().take_while(|run| run.from < to);
@@ -60,7 +59,6 @@ impl ReadBatch {
 
     /// The number of records that a range had before any damage. It is an upper bound if the range ends inside a
     /// damaged frame of a compacted segment.
-    #[must_use]
     pub fn stored_within(&self, range: OffsetRange) -> u64 {
         let removed = self.losses.iter().map(|loss| loss.removed_within(range));
         self.not_removed(range).saturating_sub(removed.sum())

@@ -164,7 +164,6 @@ impl Wal {
     }
 
     /// The WAL's identity, which scopes its sequences.
-    #[must_use]
     pub fn id(&self) -> WalId {
         self.0.id
     }
@@ -195,7 +194,6 @@ impl Wal {
     }
 
     /// Whether `bytes` more still leave half of the cap and of the queue for records that have no other destination.
-    #[must_use]
     pub fn has_spare_room(&self, bytes: u64) -> bool {
         let state = self.0.store.state.borrow();
         state.closed.is_none()
@@ -233,9 +231,6 @@ impl Wal {
 
     /// Durable entries that are not done, from `from` on, ascending: at most `max_records`, and at most
     /// `max_bytes` of content but always one.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub async fn read(
         &self,
         from: WalSeq,
@@ -282,13 +277,11 @@ impl Wal {
     }
 
     /// The sequence after the last durable entry.
-    #[must_use]
     pub fn end(&self) -> WalSeq {
         seq_of(self.0.store.state.borrow().meta.durable().0)
     }
 
     /// Whether an entry is delivered or dropped.
-    #[must_use]
     pub fn is_done(&self, seq: WalSeq) -> bool {
         self.0.is_done(seq.0.saturating_sub(1))
     }
@@ -366,31 +359,26 @@ impl Wal {
     }
 
     /// The entries that are not done.
-    #[must_use]
     pub fn pending(&self) -> WalPending {
         self.0.pending()
     }
 
     /// Counts of work.
-    #[must_use]
     pub fn stats(&self) -> LogStats {
         self.0.store.stats()
     }
 
     /// The reason why the WAL takes no appends, if it has stopped or was closed.
-    #[must_use]
     pub fn failed(&self) -> Option<String> {
         self.0.store.state.borrow().closed.clone()
     }
 
     /// The WAL's directory.
-    #[must_use]
     pub fn dir(&self) -> PathBuf {
         self.0.store.dir.clone()
     }
 
     /// Each segment's file with its durable length. The files stay until the next checkpoint.
-    #[must_use]
     pub fn durable_files(&self) -> Vec<(PathBuf, u64)> {
         self.0.store.durable_files(Offset(0))
     }

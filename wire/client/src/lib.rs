@@ -181,9 +181,6 @@ impl Client {
 
     /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this future is dropped,
     /// records that still arrive are returned to the queue.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consume(
         &self,
         topic: &str,
@@ -194,9 +191,6 @@ impl Client {
     }
 
     /// As [`Self::consume`], with the records' headers and due times.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consume_full(
         &self,
         topic: &str,

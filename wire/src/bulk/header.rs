@@ -107,7 +107,6 @@ impl BulkStatus {
     }
 
     /// Whether the server ends the connection after this answer.
-    #[must_use]
     pub fn ends_connection(self) -> bool {
         match self {
             Self::BadRequest | Self::Busy | Self::Unsupported | Self::Stopping => true,
@@ -121,7 +120,6 @@ impl BulkStatus {
     }
 
     /// Describes the status for operators.
-    #[must_use]
     pub fn explain(self) -> &'static str {
         match self {
             Self::Ok => "the bytes follow",
@@ -232,7 +230,6 @@ fn checked<'a>(bytes: &'a [u8], magic: [u8; 4]) -> Result<Reader<'a>, HeaderErro
 
 impl RangeRequest {
     /// Returns the header, and the CRC that its response will carry.
-    #[must_use]
     pub fn encode(&self) -> ([u8; REQUEST_BYTES], u32) {
         self.encode_as(RequestKind::Range)
     }
@@ -307,7 +304,6 @@ impl RangeRequest {
 
 impl Response {
     /// Serializes the header, with its CRC.
-    #[must_use]
     pub fn encode(&self) -> [u8; RESPONSE_BYTES] {
         let mut bytes = [0; RESPONSE_BYTES];
         let mut w = Writer {

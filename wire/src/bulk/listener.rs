@@ -47,7 +47,6 @@ pub struct BulkOptions {
 
 impl BulkOptions {
     /// The defaults, for segments below `dir`.
-    #[must_use]
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -147,7 +146,6 @@ impl BulkServer {
     }
 
     /// Whether segment bytes are sent with splice, or with read and send.
-    #[must_use]
     pub fn path(&self) -> CopyPath {
         self.shared.path
     }
@@ -158,7 +156,6 @@ impl BulkServer {
     }
 
     /// A snapshot of the counters.
-    #[must_use]
     pub fn stats(&self) -> BulkStats {
         BulkStats {
             sent_bytes: self.shared.sent_bytes.load(Ordering::Relaxed),

@@ -30,7 +30,6 @@ pub enum CopyPath {
 
 impl CopyPath {
     /// Name for logs, metrics and the command line.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Splice => "splice",

@@ -149,7 +149,6 @@ fn session_of<'a>(
 
 impl SessionTable {
     /// Creates a table with no copy sessions.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -275,13 +274,11 @@ impl SessionTable {
     }
 
     /// Number of open copy sessions.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.lock().len()
     }
 
     /// Whether no copy session is open.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

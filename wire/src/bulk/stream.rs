@@ -232,13 +232,11 @@ impl BulkStream {
     }
 
     /// The number of requested ranges that are not fully read.
-    #[must_use]
     pub fn outstanding(&self) -> usize {
         self.pending.len()
     }
 
     /// The range that the next byte belongs to, and the byte's absolute offset in the segment.
-    #[must_use]
     pub fn position(&self) -> Option<(&RangeRequest, u64)> {
         let head = self.pending.front()?;
         Some((&head.request, head.request.from + head.received))

@@ -24,9 +24,6 @@ use narad_schema::client_capnp::topic;
 
 impl<R: Runtime> Client<R> {
     /// The id, version and limits of the node that serves this call.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn info(&self) -> Result<NodeView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.info_request();
@@ -145,25 +142,16 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Lists all topics, without partition statistics.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn list_topics(&self) -> Result<Vec<TopicView>, WireError> {
         self.topics(false, read_topic).await
     }
 
     /// Lists all topics, with partition statistics from every owner that responds.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn describe_topics(&self) -> Result<Vec<TopicView>, WireError> {
         self.topics(true, read_topic).await
     }
 
     /// As [`Self::describe_topics`], with each topic's failures.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn full_describe_topics(&self) -> Result<Vec<FullTopicView>, WireError> {
         self.topics(true, read_full_topic).await
     }
@@ -211,26 +199,17 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Describes one topic, with statistics for the partitions whose owners respond.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn describe_topic(&self, name: &str) -> Result<TopicView, WireError> {
         self.preview_retention(name, Retention::default()).await
     }
 
     /// As [`Self::describe_topic`], with the topic's failures.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn full_describe_topic(&self, name: &str) -> Result<FullTopicView, WireError> {
         self.describe(name, Retention::default()).await
     }
 
     /// Confirms that the clock of the node at `addr` is correct after a jump. Returns the node's time in ms since
     /// 1970.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn confirm_clock(&self, addr: &str) -> Result<u64, WireError> {
         let request = self.pool().node(addr).await?.confirm_clock_request();
         call_on(
@@ -246,9 +225,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// As [`Self::describe_topic`]; each partition also says what this retention would delete. Nothing is changed.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn preview_retention(
         &self,
         name: &str,
@@ -282,17 +258,11 @@ impl<R: Runtime> Client<R> {
     }
 
     /// The cluster's members and its Raft status.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn members(&self) -> Result<MembersView, WireError> {
         self.full_members().await.map(MembersView::from)
     }
 
     /// As [`Self::members`], with the warnings about their disks.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn full_members(&self) -> Result<FullMembersView, WireError> {
         let view = self
             .call_idempotent(async |node, _, time| {
@@ -308,17 +278,11 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Lists the running and the recently finished partition moves.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn moves(&self) -> Result<MovesView, WireError> {
         self.full_moves().await.map(MovesView::from)
     }
 
     /// As [`Self::moves`], with what holds each move back.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn full_moves(&self) -> Result<FullMovesView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.moves_request();
@@ -330,9 +294,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// The moves that the rebalance planner would start now, and what holds back the others.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn plan(&self) -> Result<PlanView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.plan_request();
@@ -365,9 +326,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Cancels a running move. Costs nothing but the copy so far.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn cancel_move(
         &self,
         topic: &str,
@@ -413,9 +371,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// The fixed copy rate limit of a node in bytes/s, 0 for none; `Some` sets it first (0: unlimited).
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn throttle(&self, set_bytes_per_s: Option<u64>) -> Result<u64, WireError> {
         let set = set_bytes_per_s.map(|rate| (rate, false));
         Ok(self.copy_limit(set).await?.0)
@@ -423,9 +378,6 @@ impl<R: Runtime> Client<R> {
 
     /// The throttle on partition moves: a rate in bytes/s (0: no fixed limit), and whether each node adapts it to its
     /// own produce latency. `Some` sets it first.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn copy_limit(&self, set: Option<(u64, bool)>) -> Result<(u64, bool), WireError> {
         let (bytes_per_s, adaptive, _) = self.call_throttle(set).await?;
         Ok((bytes_per_s, adaptive))
@@ -433,9 +385,6 @@ impl<R: Runtime> Client<R> {
 
     /// The fixed copy rate limit in bytes/s (0: none), and the move id above which moves have begun under the present
     /// throttle. A node before release 0.13.0 gives the id 0.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn copy_limit_since(&self) -> Result<(u64, u64), WireError> {
         let (bytes_per_s, _, since_move_id) = self.call_throttle(None).await?;
         Ok((bytes_per_s, since_move_id))
@@ -462,9 +411,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Whether rebalancing is paused; `Some` sets it first. Running moves go on.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn pause_rebalance(&self, set: Option<bool>) -> Result<bool, WireError> {
         let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.pause_rebalance_request();
@@ -509,9 +455,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Where a topic's partitions are, from the asked node's metadata.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn locate(&self, topic: &str) -> Result<LocationView, WireError> {
         let view = self
             .call_idempotent(async |node, _, time| {

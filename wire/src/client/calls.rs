@@ -405,9 +405,6 @@ pub struct ReplayRequest {
 }
 
 /// Reads records without leases at one node.
-///
-/// # Errors
-/// [`WireError`].
 pub async fn replay<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -459,9 +456,6 @@ pub(super) async fn replay_or_peek<R: Runtime>(
 }
 
 /// Asks a node which nodes own a topic's partitions.
-///
-/// # Errors
-/// [`WireError`].
 pub async fn locate<R: Runtime>(
     runtime: &R,
     node: &node::Client,

@@ -190,7 +190,6 @@ impl<R: Runtime> Drop for Consumer<R> {
 
 impl<R: Runtime> Client<R> {
     /// A consumer of one topic; it starts to fetch at once.
-    #[must_use]
     pub fn consumer(&self, topic: &str, options: ConsumerOptions) -> Consumer<R> {
         let consumer = self.consumer_without_polls(topic, options);
         let manager = poll::manage_pollers(consumer.shared.clone());
@@ -279,7 +278,6 @@ impl<R: Runtime> Consumer<R> {
     /// Whether the last batch is a single suspected poison record, which may be crashing its workers. An application
     /// that processes batches concurrently should finish the others first, and this one before it calls [`Self::next`]
     /// again. Then only that record becomes a dead letter.
-    #[must_use]
     pub fn runs_alone(&self) -> bool {
         self.shared.runs_alone.get()
     }

@@ -30,7 +30,6 @@ pub struct ClientOptions {
 
 impl ClientOptions {
     /// Default options with these bootstrap servers.
-    #[must_use]
     pub fn new(servers: Vec<String>) -> Self {
         Self {
             servers,
@@ -66,7 +65,6 @@ impl<R: Runtime> Clone for Client<R> {
 
 impl Client<DefaultRuntime> {
     /// A client on the glommio executor of this thread. Connects when it is first used.
-    #[must_use]
     pub fn new(servers: Vec<String>) -> Self {
         Self::with(DefaultRuntime {}, ClientOptions::new(servers))
     }
@@ -81,13 +79,11 @@ pub(super) enum CallIdempotency {
 
 impl<R: Runtime> Client<R> {
     /// Creates a client that runs on the given async runtime.
-    #[must_use]
     pub fn with(runtime: R, options: ClientOptions) -> Self {
         Self::secure(runtime, options, Credentials::default())
     }
 
     /// A client that uses TLS or a login; see [`Credentials::from_env`].
-    #[must_use]
     pub fn secure(runtime: R, options: ClientOptions, credentials: Credentials) -> Self {
         let roster = Rc::new(RefCell::new(KnownNodes::new(&options.servers)));
         Self {
@@ -117,25 +113,21 @@ impl<R: Runtime> Client<R> {
     }
 
     /// The async runtime on which the client runs.
-    #[must_use]
     pub fn runtime(&self) -> &R {
         self.inner.pool.runtime()
     }
 
     /// The client's bootstrap servers and timeouts.
-    #[must_use]
     pub fn options(&self) -> &ClientOptions {
         &self.inner.options
     }
 
     /// The client's connection pool, for making single [`calls`](super::calls) to a chosen node.
-    #[must_use]
     pub fn pool(&self) -> &NodePool<R> {
         &self.inner.pool
     }
 
     /// The node addresses that the client uses, bootstrap servers first.
-    #[must_use]
     pub fn servers(&self) -> Vec<Rc<str>> {
         self.known_nodes().addresses().to_vec()
     }

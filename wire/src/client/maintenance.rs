@@ -43,9 +43,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Fetches the diagnostics of the node at `addr` for a bug report, as JSON.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn report(&self, addr: &str) -> Result<String, WireError> {
         let request = self.pool().node(addr).await?.report_request();
         answer!(self, self.options().deadline, request, |r| text(

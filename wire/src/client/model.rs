@@ -111,7 +111,6 @@ impl Default for ReplayBatch {
 
 impl<T> ReplayBatch<T> {
     /// Whether the replay has reached `to` or the high-watermark.
-    #[must_use]
     pub fn is_done(&self, to: Offset) -> bool {
         self.next >= to.min(self.hwm)
     }

@@ -15,7 +15,6 @@ pub fn set_consumer_name(name: &str) -> bool {
 }
 
 /// The default consumer name of a process that runs `program`, as in `mailer@host:4711`.
-#[must_use]
 pub fn default_consumer_name(program: &Path) -> String {
     let program = program.file_name().unwrap_or_default().to_string_lossy();
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();

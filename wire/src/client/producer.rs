@@ -141,7 +141,6 @@ impl<R: Runtime> Clone for Producer<R> {
 
 impl<R: Runtime> Client<R> {
     /// A producer for one topic.
-    #[must_use]
     pub fn producer(&self, topic: &str, options: ProducerOptions) -> Producer<R> {
         let most = usize::try_from(u32::MAX).unwrap_or(usize::MAX) / 2;
         let options = ProducerOptions {
@@ -323,14 +322,12 @@ impl<R: Runtime> Producer<R> {
     }
 
     /// The number of records that are queued or in flight.
-    #[must_use]
     pub fn pending(&self) -> usize {
         self.shared.pending.get()
     }
 }
 
 /// A dedup id that no other record has.
-#[must_use]
 pub fn random_dedup_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

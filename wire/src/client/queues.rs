@@ -119,9 +119,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// The consumers that hold records of a topic or have called lately.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consumers(&self, topic: &str) -> Result<ConsumersView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.list_consumers_request();
@@ -134,9 +131,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Lists unfinished records with their delivery counts, consumers and due times, without leasing them.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn jobs(
         &self,
         topic: &str,
@@ -146,9 +140,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// As [`Self::jobs`], with the reason of each job's last failure.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn full_jobs(
         &self,
         topic: &str,

@@ -100,9 +100,6 @@ impl<R: Runtime> Client<R> {
 
     /// Leases one batch of records through any node, which fetches them from the partition owners. For throughput, use
     /// the consumer.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consume_once(
         &self,
         topic: &str,
@@ -114,9 +111,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// As [`Self::consume_once`], with headers and due times.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consume_once_full(
         &self,
         topic: &str,
@@ -127,9 +121,6 @@ impl<R: Runtime> Client<R> {
 
     /// As [`Self::consume_once_full`], for a redrive, which only moves records to another topic. A `max_leases` below
     /// the default does not apply, except on nodes before 0.10.0.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn consume_to_redrive(
         &self,
         topic: &str,
@@ -174,9 +165,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// As [`Self::replay_once`], but skips acked and in-flight records. Nothing is leased.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn peek_once(
         &self,
         topic: &str,
@@ -188,9 +176,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// As [`Self::peek_once`], with headers and due times.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn peek_once_full(
         &self,
         topic: &str,
@@ -203,9 +188,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Reads one batch of a partition's records by offset, through any node, without leasing them.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn replay_once(
         &self,
         topic: &str,
@@ -217,9 +199,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// As [`Self::replay_once`], with headers and due times.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn replay_once_full(
         &self,
         topic: &str,

@@ -23,7 +23,6 @@ pub struct Replay<R: Runtime> {
 
 impl<R: Runtime> Client<R> {
     /// Replays a partition from `from` up to `to` or, with `None`, until it catches up with the high-watermark.
-    #[must_use]
     pub fn replay(
         &self,
         topic: &str,
@@ -99,13 +98,11 @@ impl<R: Runtime> Replay<R> {
     }
 
     /// The offset at which the replay's next batch begins.
-    #[must_use]
     pub fn position(&self) -> Offset {
         self.ask.from
     }
 
     /// The number of unreadable records that the replay has skipped so far.
-    #[must_use]
     pub fn skipped(&self) -> u64 {
         self.skipped
     }

@@ -26,7 +26,6 @@ pub struct RoundRobinProducer<R: Runtime> {
 
 impl<R: Runtime> Client<R> {
     /// Creates a producer that load-balances ready-made batches over a topic's owners.
-    #[must_use]
     pub fn round_robin_producer(&self, topic: &str) -> RoundRobinProducer<R> {
         RoundRobinProducer {
             locator: PartitionOwnerCache::new(self.clone(), topic),

@@ -38,9 +38,6 @@ impl NewSecret {
 
 impl<R: Runtime> Client<R> {
     /// Lists the cluster's users.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn users(&self) -> Result<Vec<UserView>, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.list_users_request();
@@ -100,9 +97,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Sets how many partitions the topics that a user creates may have together; 0 lifts the quota.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn set_quota(&self, name: &str, partitions: u32) -> Result<UserView, WireError> {
         self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_quota_request();
@@ -114,9 +108,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Replaces a password or token, which ends the logins made with it. Answers the new token, if one was asked for.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn set_secret(&self, name: &str, secret: &NewSecret) -> Result<Secret, WireError> {
         self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_secret_request();
@@ -153,9 +144,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Deletes a user.
-    ///
-    /// # Errors
-    /// [`WireError`].
     pub async fn delete_user(&self, name: &str) -> Result<(), WireError> {
         self.call_non_idempotent(async |node, _, time| {
             let mut request = node.delete_user_request();

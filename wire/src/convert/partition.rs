@@ -16,7 +16,6 @@ use narad_schema::peer_capnp::{manifest, range, segment};
 ///
 /// # Panics
 /// When it does not fit in 32 bits; every list that this program sends is bounded far below.
-#[must_use]
 pub fn list_len(len: usize) -> u32 {
     u32::try_from(len).expect("bounded lists fit in 32 bits")
 }
@@ -30,7 +29,6 @@ pub fn text(reader: capnp::text::Reader<'_>) -> Result<String, WireError> {
 }
 
 /// Decodes the key that identifies a partition: its topic's id and its index.
-#[must_use]
 pub fn read_partition_key(reader: partition::Reader<'_>) -> PartitionKey {
     PartitionKey {
         topic: TopicId(reader.get_topic()),
@@ -57,7 +55,6 @@ const BLOCKS: [(Block, common_capnp::Block); 9] = [
 ];
 
 /// Decodes a partition's backlog counters: records in flight, delayed, blocked and so on.
-#[must_use]
 pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
     let block = BLOCKS
         .iter()
@@ -102,7 +99,6 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
 }
 
 /// Decodes the counts of records and bytes that a proposed retention would delete.
-#[must_use]
 pub fn read_expiring(reader: expiring::Reader<'_>) -> Expiring {
     Expiring {
         records: reader.get_records(),
@@ -121,7 +117,6 @@ pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
 }
 
 /// Decodes a list of offset ranges, keeping only the first `most`.
-#[must_use]
 pub fn read_ranges(
     list: capnp::struct_list::Reader<'_, range::Owned>,
     most: usize,
@@ -148,7 +143,6 @@ pub fn write_ranges(
 }
 
 /// Decodes the metadata of one log segment.
-#[must_use]
 pub fn read_segment(reader: segment::Reader<'_>) -> SegmentState {
     SegmentState {
         id: SegmentId {

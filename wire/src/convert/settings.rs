@@ -92,19 +92,16 @@ macro_rules! conversions {
         }
 
         /// Converts stored topic settings to their API form.
-        #[must_use]
         pub fn settings_to_view(settings: &TopicSettings) -> Settings {
             Settings { $($field: settings.$field.sent(),)* }
         }
 
         /// Converts the identifier of a topic setting to its Cap'n Proto enum value.
-        #[must_use]
         pub const fn setting_to_wire(setting: Setting) -> WireSetting {
             match setting { $(Setting::$variant => WireSetting::$variant,)* }
         }
 
         /// Converts a Cap'n Proto enum value to the identifier of a topic setting.
-        #[must_use]
         pub const fn setting_from_wire(setting: WireSetting) -> Setting {
             match setting { $(WireSetting::$variant => Setting::$variant,)* }
         }

@@ -40,13 +40,11 @@ macro_rules! both_ways {
     ($name:ident, $enum:ident; $($variant:ident),*) => {
         pastey::paste! {
             #[doc = concat!("A [`", stringify!($enum), "`] on the wire.")]
-            #[must_use]
             pub const fn [<$name _to_wire>](ours: $enum) -> client_capnp::$enum {
                 match ours { $($enum::$variant => client_capnp::$enum::$variant),* }
             }
 
             #[doc = concat!("The [`", stringify!($enum), "`] that the wire names.")]
-            #[must_use]
             pub const fn [<$name _from_wire>](sent: client_capnp::$enum) -> $enum {
                 match sent { $(client_capnp::$enum::$variant => $enum::$variant),* }
             }

@@ -129,13 +129,11 @@ fn backoff(options: &PoolOptions, failures: u32, draw: u64) -> Duration {
 
 impl<R: Runtime> NodePool<R> {
     /// Creates a connection pool that uses neither TLS nor a login.
-    #[must_use]
     pub fn new(runtime: R, options: PoolOptions) -> Self {
         Self::secure(runtime, options, Credentials::default())
     }
 
     /// An empty pool whose connections use TLS or a login.
-    #[must_use]
     pub fn secure(runtime: R, options: PoolOptions, credentials: Credentials) -> Self {
         Self::with_membership_check(runtime, options, credentials, None)
     }
@@ -169,13 +167,11 @@ impl<R: Runtime> NodePool<R> {
     }
 
     /// The async runtime on which the pool's connections run.
-    #[must_use]
     pub fn runtime(&self) -> &R {
         &self.inner.runtime
     }
 
     /// The pool's timeouts and backoff.
-    #[must_use]
     pub fn options(&self) -> &PoolOptions {
         &self.inner.options
     }
@@ -329,7 +325,6 @@ impl<R: Runtime> NodePool<R> {
     }
 
     /// Addresses with a live connection.
-    #[must_use]
     pub fn live(&self) -> usize {
         self.connections().len()
     }

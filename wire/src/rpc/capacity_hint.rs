@@ -12,19 +12,16 @@ thread_local! {
 }
 
 /// Estimates the size of a message with `records` records whose keys and values total `bytes`, including its envelope.
-#[must_use]
 pub const fn records_message_bytes(records: usize, bytes: usize) -> usize {
     limits::MESSAGE_ENVELOPE_BYTES + records * limits::RECORD_WIRE_BYTES + bytes
 }
 
 /// Estimates the size of a response that delivers records with their leases.
-#[must_use]
 pub const fn deliveries_message_bytes(records: usize, bytes: usize) -> usize {
     records_message_bytes(records, bytes + records * limits::DELIVERY_WIRE_BYTES)
 }
 
 /// Estimates the size of a response with one result per record. Errors need more, but are rare.
-#[must_use]
 pub const fn results_message_bytes(records: usize) -> usize {
     limits::MESSAGE_ENVELOPE_BYTES + records * limits::OUTCOME_WIRE_BYTES
 }

@@ -65,7 +65,6 @@ impl ConnectionState {
     }
 
     /// Whether the connection has ended.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.ended.get()
     }
@@ -77,7 +76,6 @@ impl ConnectionState {
     }
 
     /// The bytes that are left of the limit set by [`Self::set_unauthenticated_byte_limit`].
-    #[must_use]
     pub fn unauthenticated_bytes_left(&self) -> Option<usize> {
         self.0.allowance.get()
     }
@@ -91,7 +89,6 @@ impl ConnectionState {
     }
 
     /// Bytes of messages that are queued and not written yet.
-    #[must_use]
     pub fn unsent_bytes(&self) -> u64 {
         self.0.owed_to.get().saturating_sub(self.0.written.get())
     }
@@ -115,7 +112,6 @@ impl ConnectionState {
 
     /// Whether [`Self::begin_closing`] was called. New calls should then be refused, so that the connection can close
     /// soon.
-    #[must_use]
     pub fn is_closing(&self) -> bool {
         self.0.closing.get()
     }
@@ -187,7 +183,6 @@ impl ConnectionState {
     }
 
     /// Whether more than one call was read and is not answered yet.
-    #[must_use]
     pub fn has_concurrent_calls(&self) -> bool {
         self.0.unanswered.get() > 1
     }

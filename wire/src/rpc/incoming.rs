@@ -27,7 +27,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// Cap'n Proto's size and nesting limits for incoming messages: requests on a server, responses on a client.
-#[must_use]
 pub fn reader_options(side: Side) -> ReaderOptions {
     let limit = match side {
         Side::Server => limits::CALL_LIMIT_WORDS,

@@ -169,13 +169,11 @@ impl Link {
     }
 
     /// The RPC interface of the connected node.
-    #[must_use]
     pub fn node(&self) -> &node::Client {
         &self.node
     }
 
     /// Whether the connection has ended, as far as this process knows.
-    #[must_use]
     pub fn is_closed(&self) -> bool {
         self.closed.get()
     }
@@ -187,7 +185,6 @@ impl Link {
     }
 
     /// Lets the connection live until the peer goes away.
-    #[must_use]
     pub fn detach(mut self) -> node::Client {
         if let Some(close) = self.close.take() {
             let _ = close.send(Closing::Detached);

@@ -48,7 +48,6 @@ pub struct Pool {
 
 impl Pool {
     /// Creates an unused memory pool with these limits.
-    #[must_use]
     pub fn new(shares: MemoryShares) -> Rc<Self> {
         Rc::new(Self {
             limits: [
@@ -66,13 +65,11 @@ impl Pool {
     }
 
     /// The limit of one category (share) of the memory budget, in bytes.
-    #[must_use]
     pub const fn limit(&self, share: MemoryShare) -> u64 {
         self.limits[share as usize]
     }
 
     /// The bytes in use in one category (share) of the memory budget.
-    #[must_use]
     pub fn used(&self, share: MemoryShare) -> u64 {
         self.used[share as usize].get()
     }
@@ -94,7 +91,6 @@ pub struct MemoryAccount {
 
 impl MemoryAccount {
     /// Creates a memory account with no bytes reserved.
-    #[must_use]
     pub fn new(pool: &Rc<Pool>) -> Rc<Self> {
         Rc::new(Self {
             pool: pool.clone(),
@@ -108,13 +104,11 @@ impl MemoryAccount {
     }
 
     /// The bytes that this account has reserved in one category of the memory budget.
-    #[must_use]
     pub fn held(&self, share: MemoryShare) -> u64 {
         self.held[share as usize].get()
     }
 
     /// Whether this account may reserve `bytes` more of a memory share.
-    #[must_use]
     pub fn admits(&self, share: MemoryShare, bytes: u64) -> bool {
         let limit = self.pool.limit(share);
         let standing = MemoryShareUsage {

@@ -24,7 +24,6 @@ thread_local! {
 
 /// For panic hooks: whether a panic on this thread now would come from the RPC library, be caught, and close only one
 /// connection.
-#[must_use]
 pub fn panic_is_caught() -> bool {
     // A thread whose thread-locals are already destroyed runs no connection.
     LIBRARY_RUNS.try_with(Cell::get).unwrap_or(false)

@@ -10,7 +10,6 @@ thread_local! {
 }
 
 /// The time that this thread has run or waited for a core. A kernel without scheduler statistics tells only the first.
-#[must_use]
 pub fn thread_busy_time() -> Duration {
     let running =
         clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from);

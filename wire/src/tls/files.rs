@@ -139,7 +139,6 @@ impl Tls {
     }
 
     /// The certificates for a new connection.
-    #[must_use]
     pub fn current(&self) -> Arc<Certificates> {
         let stale = self.lock().0.elapsed() > FRESH;
         if stale && let Err(error) = self.reload() {

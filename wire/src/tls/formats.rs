@@ -32,7 +32,6 @@ impl File {
     }
 
     /// The file's text with every PEM boundary at the start of a line; `None` if it is not PEM.
-    #[must_use]
     pub fn pem(&self) -> Option<String> {
         let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
             let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();

@@ -17,7 +17,6 @@ const HELLO: [u8; 2] = [0x16, 0x03];
 const _: () = assert!(u16::from_le_bytes(HELLO) as usize >= crate::limits::MESSAGE_MAX_SEGMENTS);
 
 /// Whether a connection's first bytes are TLS; `None` if that takes another byte.
-#[must_use]
 pub fn is_hello(first: &[u8]) -> Option<bool> {
     (first != &HELLO[..1]).then(|| first.starts_with(&HELLO))
 }
@@ -95,7 +94,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     }
 
     /// The node or user that the peer's certificate identifies; `None` without TLS.
-    #[must_use]
     pub fn peer(&self) -> Option<Principal> {
         match self {
             Self::Clear(_) => None,
@@ -104,7 +102,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     }
 
     /// Whether bytes were read from the underlying stream that the TLS session has not taken yet.
-    #[must_use]
     pub fn has_buffered_input(&self) -> bool {
         matches!(self, Self::Tls(stream) if !stream.get_ref().0.buffer().is_empty())
     }

@@ -52,7 +52,6 @@ pub struct CertificateRejection {
 
 impl CertificateRejection {
     /// Whether the certificate was rejected because no trusted authority has issued it.
-    #[must_use]
     pub fn is_of_another_authority(&self) -> bool {
         matches!(
             self.error,

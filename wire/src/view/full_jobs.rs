@@ -48,7 +48,6 @@ pub struct FullJobsView<R> {
 
 impl<R> FullJobsView<R> {
     /// One page of a listing.
-    #[must_use]
     pub const fn new(
         jobs: Vec<FullJobView<R>>,
         next: Option<(u32, u64)>,

@@ -115,7 +115,6 @@ pub struct FullMovesView {
 
 impl FullMovesView {
     /// A list of these running and finished moves.
-    #[must_use]
     pub const fn new(moves: Vec<FullMoveView>, finished: Vec<FullMoveView>) -> Self {
         Self { moves, finished }
     }

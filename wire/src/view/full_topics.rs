@@ -26,7 +26,6 @@ pub struct FullTopicView {
 
 impl FullTopicView {
     /// A topic with this count of failures.
-    #[must_use]
     pub fn new(topic: TopicView, failures: u64) -> Self {
         Self {
             max_rate_share: topic.max_rate_share(),
@@ -52,7 +51,6 @@ impl Deref for FullTopicView {
 
 impl TopicView {
     /// Each partition's share of `max_rate`, for people, as in `0.33/s`. `None` without a rate or a list of partitions.
-    #[must_use]
     pub fn max_rate_share(&self) -> Option<String> {
         let (count, unit) = self.all_settings.max_rate.split_once('/')?;
         let partitions = Some(self.partitions.len()).filter(|count| *count > 0)?;

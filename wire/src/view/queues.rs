@@ -29,7 +29,6 @@ impl PurgeView {
         "purge again when they are back; that also ends the records that have come since";
 
     /// An error message that lists the nodes that the purge did not reach.
-    #[must_use]
     pub fn failure(&self) -> String {
         let nodes = self.unreached.iter();
         let nodes: Vec<_> = nodes

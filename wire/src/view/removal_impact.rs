@@ -61,7 +61,6 @@ impl Count {
     }
 
     /// Sums a per-partition record count over all partitions of a topic.
-    #[must_use]
     pub fn sum(topic: &TopicView, figure: impl Fn(&PartitionView) -> u64) -> Self {
         let records = topic.partitions.iter().map(figure);
         Self::told(
@@ -71,14 +70,12 @@ impl Count {
     }
 
     /// The count, whether it is exact or a bound.
-    #[must_use]
     pub const fn records(self) -> u64 {
         let (Self::Exactly(records) | Self::AtLeast(records) | Self::AtMost(records)) = self;
         records
     }
 
     /// Formats the count with a noun, as in `at least 2 delayed records`.
-    #[must_use]
     pub fn of(self, noun: &str) -> String {
         let plural = if self.records() == 1 { "" } else { "s" };
         format!("{self} {noun}{plural}")
@@ -97,7 +94,6 @@ impl fmt::Display for Count {
 
 impl TouchView {
     /// Describes how a delete or a detach affects one topic, and how many of its records.
-    #[must_use]
     pub fn new(topic: &str, relation: Relation, count: Count, note: String) -> Self {
         let relation = match relation {
             Relation::Itself => "itself",
@@ -117,7 +113,6 @@ impl TouchView {
 
     /// Lists the effects of deleting `topic`. `topics` must include its parent, its dead-letter topic and its
     /// dead-letter sources, with statistics.
-    #[must_use]
     pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let name = &topic.name;
         let mut touches = Vec::new();
@@ -151,7 +146,6 @@ impl TouchView {
 
     /// Lists the effects of detaching `topic`; empty if it is not attached. `topics` must include its parent, with
     /// statistics.
-    #[must_use]
     pub fn of_detach(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let touch = link(topic, topics).map(|(parent, child)| {
             let (count, records) = pending(child);

@@ -18,14 +18,12 @@ narad_core::topic_settings!(all_settings);
 
 impl Settings {
     /// Whether `max_rate` names a limit.
-    #[must_use]
     pub fn has_max_rate(&self) -> bool {
         matches!(Rate::parse(&self.max_rate), Ok(Some(_)))
     }
 
     /// The partitions of a new topic whose creator names no number. A rate is shared between partitions, so only a
     /// topic with one partition reaches it whatever its keys.
-    #[must_use]
     pub fn default_partitions(&self) -> u32 {
         match self.has_max_rate() {
             true => 1,

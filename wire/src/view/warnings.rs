@@ -12,7 +12,6 @@ fn is_chosen(value: impl Into<u64>, default: u64) -> bool {
 
 impl TopicView {
     /// One sentence for each setting that has no effect here, or less than it promises.
-    #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let rules = self.dedup_rules().into_iter().chain(self.other_rules());
         let broken = rules.filter(|(applies, _)| *applies);

@@ -83,7 +83,6 @@ pub fn warn_unless_persistent(dir: &Path) {
 }
 
 /// The greatest reason why the data directory can lose records, for operators.
-#[must_use]
 pub fn disk_warning(dir: &Path) -> Option<String> {
     dangers(dir).next()
 }

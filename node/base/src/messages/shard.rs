@@ -126,7 +126,6 @@ pub struct ReplayRange {
 
 impl ReplayRange {
     /// A replay range that covers exactly one record.
-    #[must_use]
     pub const fn single_record((partition, offset): (PartitionIndex, Offset)) -> Self {
         Self {
             partition,
@@ -172,7 +171,6 @@ pub struct ReplayBatch {
 
 impl ReplayBatch {
     /// The total size of the keys and values in this batch.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.records.iter().map(|(_, record)| record.bytes()).sum()
     }
@@ -275,7 +273,6 @@ pub struct AppendFailure {
 
 impl AppendFailure {
     /// A failure before any write, so the records may be rerouted.
-    #[must_use]
     pub fn reroutable(fault: WireFault, records: Vec<Record>) -> Self {
         Self {
             fault: Box::new(fault),
@@ -284,7 +281,6 @@ impl AppendFailure {
     }
 
     /// A failure that allows no rerouting: the outcome is unknown, or the refusal is final.
-    #[must_use]
     pub fn not_reroutable(fault: WireFault) -> Self {
         Self {
             fault: Box::new(fault),
@@ -304,7 +300,6 @@ pub enum AppendedOffsets {
 
 impl AppendedOffsets {
     /// The offset and duplicate flag of the record at this index in the batch.
-    #[must_use]
     pub fn offset_of_record(&self, index: usize) -> AssignedOffset {
         match self {
             Self::From(base) => AssignedOffset {
@@ -326,7 +321,6 @@ pub struct WalSequencedBatch {
 
 impl WalSequencedBatch {
     /// Copies the records into one batch.
-    #[must_use]
     pub fn from_wal_records(records: &[(WalSeq, RecordRef<'_>)]) -> Self {
         Self {
             seqs: records.iter().map(|(seq, _)| *seq).collect(),
@@ -384,7 +378,6 @@ pub struct BackupLogPin {
 
 impl SegmentDamageReport {
     /// The number of records lost to corruption in the segment.
-    #[must_use]
     pub fn lost_records(&self) -> u64 {
         let offsets = self
             .damaged
@@ -396,7 +389,6 @@ impl SegmentDamageReport {
     }
 
     /// Describes the damage for a log line or a report, if there is any.
-    #[must_use]
     pub fn describe_damage(&self, segment: SegmentId) -> Option<String> {
         let file = narad_storage::format::segment::file_name(segment);
         let mut lost = self.damaged.iter().filter(|run| run.from < run.to);

@@ -23,7 +23,6 @@ pub struct ChildLabel {
 
 impl ChildLabel {
     /// The metric label of a child topic. Unless `named`, all child topics share one label.
-    #[must_use]
     pub fn for_child_topic(
         state: &MetaState,
         child: narad_core::ids::TopicId,

@@ -18,7 +18,6 @@ pub struct CpuAssignments {
 
 impl CpuAssignments {
     /// Chooses CPUs from the configuration. They stay claimed for this node until the value is dropped.
-    #[must_use]
     pub fn choose_and_claim(cpus: &CpuPinning, node: &str, shards: u32) -> Self {
         let (cpus, _claims) = match cpus {
             CpuPinning::None => Default::default(),
@@ -32,14 +31,12 @@ impl CpuAssignments {
     }
 
     /// CPU of the control core; `None` is unpinned.
-    #[must_use]
     pub fn control_thread_cpu(&self) -> Option<usize> {
         self.cpus.first().copied()
     }
 
     /// The CPU of a shard. Shards are assigned round robin, and share the control core's CPU only if there is no
     /// other.
-    #[must_use]
     pub fn shard_cpu(&self, shard: usize) -> Option<usize> {
         let other = self.cpus.iter().skip(1).cycle().nth(shard);
         other.copied().or(self.control_thread_cpu())
@@ -98,7 +95,6 @@ fn claim(cpu: usize) -> Option<UnixDatagram> {
 }
 
 /// The CPUs that the process was given: those of its main thread, which is never pinned.
-#[must_use]
 pub fn allowed_by_affinity() -> Vec<usize> {
     let set = sched_getaffinity(Pid::this()).unwrap_or_default();
     (0..CpuSet::count())

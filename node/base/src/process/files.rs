@@ -11,14 +11,12 @@ const MOST: u64 = 1 << 20;
 const USUAL: u64 = 1_024;
 
 /// The process's limit on open files.
-#[must_use]
 pub fn open_file_limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(USUAL, |(soft, _)| soft)
 }
 
 /// Whether a descriptor is in the top quarter of the limit, which is denied to clients so that logs and Raft can still
 /// open files. The kernel assigns the lowest free number.
-#[must_use]
 pub fn is_in_descriptor_reserve(descriptor: &impl std::os::fd::AsRawFd) -> bool {
     u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= open_file_limit() / 4 * 3)
 }

@@ -84,7 +84,6 @@ impl MemlockBudget {
     }
 
     /// The number of mover executors that fit into the locked-memory limit.
-    #[must_use]
     pub const fn mover_thread_count(self) -> usize {
         self.movers as usize
     }
@@ -94,13 +93,11 @@ impl MemlockBudget {
     }
 
     /// Whether the locked-memory limit is too low. Executors then register minimal buffers, and may still fit.
-    #[must_use]
     pub const fn is_insufficient(self) -> bool {
         !self.exempt && self.limit_bytes < self.needed_bytes()
     }
 
     /// Bytes of io_uring buffers that a request-serving executor registers.
-    #[must_use]
     pub const fn request_executor_buffer_bytes(self) -> usize {
         (if self.is_insufficient() {
             LEAST_BYTES
@@ -110,7 +107,6 @@ impl MemlockBudget {
     }
 
     /// Bytes of io_uring buffers that each mover registers.
-    #[must_use]
     pub fn mover_buffer_bytes(self) -> usize {
         let limit = if self.exempt {
             u64::MAX

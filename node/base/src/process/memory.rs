@@ -11,7 +11,6 @@ fn limits() -> (u64, Option<u64>) {
 }
 
 /// The default memory budget, in bytes.
-#[must_use]
 pub fn default_budget_bytes() -> u64 {
     let (machine, cgroup) = limits();
     narad_core::budget::default_memory_budget_bytes(machine, cgroup)

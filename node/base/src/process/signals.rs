@@ -11,9 +11,6 @@ pub use narad_text::user_input::SIGNAL_DEBOUNCE;
 
 /// Blocks SIGTERM and SIGINT for this thread and all that it will spawn, and ignores SIGPIPE (a
 /// peer that goes away is an error of that connection). Call it before any thread is spawned.
-///
-/// # Errors
-/// The OS error.
 pub fn block_stop_signals() -> io::Result<SigSet> {
     let mut set = SigSet::empty();
     set.add(Signal::SIGTERM);

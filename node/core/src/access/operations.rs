@@ -35,7 +35,6 @@ macro_rules! operations {
             pub const WAYS: &[(&str, Self)] = &[$($(($way, Self::$name),)*)*];
 
             /// The permission that this operation requires.
-            #[must_use]
             pub const fn need(self) -> RequiredPermission {
                 match self { $(Self::$name => $need,)* }
             }
@@ -109,7 +108,6 @@ impl Operation {
     ///
     /// # Panics
     /// When the table lacks it. In a constant, that is an error at compile time.
-    #[must_use]
     pub const fn for_method_or_route(way: &str) -> Self {
         let mut at = 0;
         while !Self::WAYS[at].0.eq_ignore_ascii_case(way) {
@@ -120,7 +118,6 @@ impl Operation {
 
     /// Whether the permission is checked even while access control is off. Otherwise anybody could add an
     /// administrator to an open cluster.
-    #[must_use]
     pub const fn always_requires_authorization(self) -> bool {
         matches!(self, Self::ManageUsers | Self::Account)
     }

@@ -63,7 +63,6 @@ impl MetaState {
 
     /// The commands that mark topics as having reached their byte quota, or as being below it again. `size` gives a
     /// partition's bytes, if its owner has reported them.
-    #[must_use]
     pub fn byte_quota_update_commands(
         &self,
         size: impl Fn(PartitionKey) -> Option<u64>,

@@ -13,7 +13,6 @@ use alloc::vec::Vec;
 impl CompactionPlanner {
     /// Sorts a [plan](Self::plan), and adds each earlier segment that has a finished record. The result ends where
     /// those would cost more than the plan frees; the log is then within twice its unfinished records.
-    #[must_use]
     pub fn in_key_order(
         &self,
         plan: &[OffsetRange],

@@ -72,7 +72,6 @@ impl UnfinishedRecordSizes {
     }
 
     /// An upper bound on the space that the unfinished records would take in a compacted segment.
-    #[must_use]
     pub fn most_bytes(&self) -> u64 {
         self.parts.iter().map(Part::most_bytes).sum()
     }

@@ -73,7 +73,6 @@ impl DedupTable {
     }
 
     /// The number of dedup ids to check in order to sweep the whole table once.
-    #[must_use]
     pub fn ids_per_full_sweep(&self) -> usize {
         self.expiry.len()
     }

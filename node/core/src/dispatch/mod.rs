@@ -36,7 +36,6 @@ use queue::{InFlightBatch, PartitionOwnerState, PartitionSendQueue};
 
 /// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
 /// Any other record is a duplicate from a call whose answer was lost.
-#[must_use]
 pub const fn is_new_wal_sequence(seq: WalSeq, mark: WalSeq) -> bool {
     seq.0 > mark.0
 }
@@ -70,7 +69,6 @@ pub struct WalDispatchMachine {
 
 impl WalDispatchMachine {
     /// A dispatcher that will read the whole WAL.
-    #[must_use]
     pub fn new(state: Arc<MetaState>) -> Self {
         Self {
             state,
@@ -121,7 +119,6 @@ impl WalDispatchMachine {
 
     /// Counts, by owner, the queued records that only a dead owner can take: pinned records, and
     /// all records of a topic without a living owner.
-    #[must_use]
     pub fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         let mut waiting = BTreeMap::new();
         for (key, queue) in self.queues.iter().filter(|(_, queue)| !queue.is_empty()) {
@@ -148,7 +145,6 @@ impl WalDispatchMachine {
     }
 
     /// When the next tick is due; `None` while no timer is pending.
-    #[must_use]
     pub fn next_wake(&self) -> Option<MonoMs> {
         let retry = self
             .queues
@@ -165,7 +161,6 @@ impl WalDispatchMachine {
 
     /// A copy without timers, backoffs and the applied state, for model checks: two dispatchers
     /// that eventually do the same then compare equal. The model holds the applied state itself.
-    #[must_use]
     pub fn without_timing_state(&self) -> Self {
         let mut same = self.clone();
         same.state = Arc::new(MetaState::default());
@@ -177,7 +172,6 @@ impl WalDispatchMachine {
     }
 
     /// The number of records in all queues.
-    #[must_use]
     pub const fn queued_record_count(&self) -> usize {
         self.queued
     }

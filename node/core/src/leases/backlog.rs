@@ -88,7 +88,6 @@ impl fmt::Display for Block {
 
 impl Backlog {
     /// The records that wait for a retry.
-    #[must_use]
     pub const fn retries(&self) -> u64 {
         self.delayed.saturating_sub(self.scheduled)
     }
@@ -98,7 +97,6 @@ impl Backlog {
 const ENTRIES_MAX: usize = 2 * ACKED_AHEAD_MAX;
 
 /// Whether `ranges` could be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
-#[must_use]
 pub fn are_valid_acked_ranges(ranges: &[OffsetRange], end: Offset) -> bool {
     ranges.len() <= ACKED_AHEAD_MAX
         && ranges.iter().all(|run| run.from < run.to && run.to <= end)
@@ -107,7 +105,6 @@ pub fn are_valid_acked_ranges(ranges: &[OffsetRange], end: Offset) -> bool {
 
 impl LeaseTable {
     /// The contiguous range of never-delivered records that starts at `from`. It may be empty.
-    #[must_use]
     pub fn undelivered_range_from(&self, from: Offset) -> OffsetRange {
         let unseen = self
             .unseen
@@ -124,7 +121,6 @@ impl LeaseTable {
     }
 
     /// The first acked ranges above the frontier ([`Self::done_ranges`]), as many as a move's manifest carries.
-    #[must_use]
     pub fn acked_ranges(&self) -> Vec<OffsetRange> {
         if self.done_count_above_frontier() == 0 {
             return Vec::new();
@@ -142,7 +138,6 @@ impl LeaseTable {
     }
 
     /// The number of done records above the frontier.
-    #[must_use]
     pub fn done_count_above_frontier(&self) -> u64 {
         END.0 - self.ack_frontier().0 - self.unseen.offset_count() - self.tracked_job_count() as u64
     }
@@ -160,7 +155,6 @@ impl LeaseTable {
     }
 
     /// The number of records below `end` that are not done.
-    #[must_use]
     pub fn unfinished_count_below(&self, end: Offset) -> u64 {
         self.unfinished_ranges(OffsetRange {
             from: Offset(0),
@@ -172,7 +166,6 @@ impl LeaseTable {
 
     /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out
     /// [fresh records](Self::first_undelivered), whose times are in the log.
-    #[must_use]
     pub fn backlog_breakdown(&self, now: MonoMs, hwm: Offset) -> Backlog {
         let scheduled = self.not_due_count_below(END, now);
         let delayed = self.waiting.count_not_due(now, END) + scheduled;
@@ -245,7 +238,6 @@ impl LeaseTable {
     }
 
     /// The first record below `hwm` that no consumer has had. It has been due since it was stored.
-    #[must_use]
     pub fn first_undelivered(&self, hwm: Offset) -> Option<Offset> {
         let unread = self
             .waiting
@@ -258,7 +250,6 @@ impl LeaseTable {
 
     /// The first range of records in `within` that are neither done nor leased, or a prefix of that range. If there is
     /// none, returns an empty range at the end of `within`.
-    #[must_use]
     pub fn first_unleased_unfinished_range(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
         let waiting = self
             .unfinished_entries_from(within.from)

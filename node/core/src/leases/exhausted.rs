@@ -10,7 +10,6 @@ use alloc::vec::Vec;
 
 impl LeaseTable {
     /// When the owner next has to call [`Self::reserve_for_dead_letter`].
-    #[must_use]
     pub fn next_dead_letter_time(&self) -> Option<MonoMs> {
         self.exhausted
             .first_due_time()
@@ -31,7 +30,6 @@ impl LeaseTable {
     }
 
     /// Whether an unfinished record has had its last delivery, so that it only waits to become a dead letter.
-    #[must_use]
     pub fn is_out_of_deliveries(&self, offset: Offset) -> bool {
         [&self.exhausted, &self.waiting, &self.behind]
             .into_iter()
@@ -67,7 +65,6 @@ impl LeaseTable {
     }
 
     /// How often an exhausted record was delivered, and why that failed the last time.
-    #[must_use]
     pub fn last_failure(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
         let job = self.exhausted.get(offset)?;
         Some((job.deliveries, self.reason_text(job)))

@@ -74,7 +74,6 @@ impl LeaseTable {
     }
 
     /// Whether there are lease changes that this receiver has not been sent.
-    #[must_use]
     pub fn has_unsent_changes(&self, follower: LeaseUpdateReceiver) -> bool {
         let tracker = self.trackers[follower as usize].as_ref();
         tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())

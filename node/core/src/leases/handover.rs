@@ -17,7 +17,6 @@ pub struct LeaseSyncCursor(LeaseSyncRequest);
 
 impl LeaseSyncCursor {
     /// Creates the sync cursor of a move's target that has no lease state yet. `id` is drawn at random.
-    #[must_use]
     pub const fn new(id: u64) -> Self {
         Self(LeaseSyncRequest {
             stream: id,
@@ -65,7 +64,6 @@ pub enum LeaseHandoverSource {
 
 impl LeaseHandoverSource {
     /// Derives the handover from how the previous owner's epoch ended.
-    #[must_use]
     pub fn from_assignment(assignment: &Assignment) -> Self {
         let mut ended = assignment.ended.iter();
         let Some(previous) = ended.find(|ended| ended.epoch.next() == assignment.epoch) else {
@@ -113,7 +111,6 @@ impl LeaseTable {
     }
 
     /// Whether the table still waits for the previous owner's leases.
-    #[must_use]
     pub const fn awaits_handover(&self) -> bool {
         self.uncertain_below.is_some()
     }

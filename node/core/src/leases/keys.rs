@@ -138,7 +138,6 @@ impl KeyOrderIndex {
 
 impl LeaseTable {
     /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted` records can be taken.
-    #[must_use]
     pub fn next_key_index_offset(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
         if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
             return None;
@@ -215,7 +214,6 @@ impl LeaseTable {
     }
 
     /// Whether a restored or scheduled job may have an earlier record of its key that is not done.
-    #[must_use]
     pub fn has_unindexed_job(&self) -> bool {
         let (end, sets) = (self.keys.end, [&self.scheduled, &self.waiting]);
         self.policy.ordered

@@ -68,7 +68,6 @@ fn listed(job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
 
 impl LeaseTable {
     /// Whether the table accepts operator commands. It does not while the partition is changing owners.
-    #[must_use]
     pub const fn accepts_operator_commands(&self) -> bool {
         self.is_in_charge()
     }
@@ -123,7 +122,6 @@ impl LeaseTable {
     }
 
     /// Whether a record is done.
-    #[must_use]
     pub fn is_done(&self, offset: Offset) -> bool {
         let sets = self.waiting_sets();
         !self.unseen.contains(offset)

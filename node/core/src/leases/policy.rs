@@ -52,7 +52,6 @@ impl DeliveryPolicy {
 
     /// The due time of a record that carries `at`. For a message that was `sent` to a FIFO queue, the queue's present delay
     /// counts instead.
-    #[must_use]
     pub fn due_time(&self, at: Option<WallMs>, sent: Option<WallMs>) -> Option<WallMs> {
         match sent.zip(self.queue_delay_ms) {
             None => at,
@@ -90,7 +89,6 @@ impl DeliveryPolicy {
 
 impl Topic {
     /// The settings that a lease table follows.
-    #[must_use]
     pub fn delivery_policy(&self) -> DeliveryPolicy {
         let settings = &self.settings;
         let fifo = self.sqs_queue().filter(|_| settings.ordered);

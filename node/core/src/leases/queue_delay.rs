@@ -11,7 +11,6 @@ use crate::ids::{Offset, WallMs};
 
 impl LeaseTable {
     /// As [`super::DeliveryPolicy::due_time`], for one of this table's records.
-    #[must_use]
     pub fn due_time(
         &self,
         offset: Offset,
@@ -32,14 +31,12 @@ impl LeaseTable {
     }
 
     /// The offset at which rechecking due times continues, if a review is pending and may run now.
-    #[must_use]
     pub fn due_time_review_offset(&self) -> Option<Offset> {
         self.review_from.filter(|_| self.is_in_charge())
     }
 
     /// The next record to be read and [rescheduled](Self::reschedule): one that has a noted time, or any unfinished one from
     /// `recent` on. The records before `recent` were sent longer ago than the delay.
-    #[must_use]
     pub fn next_due_time_to_review(&self, recent: Offset) -> Offset {
         let from = self.review_from.unwrap_or(END);
         let noted = [&self.scheduled, &self.later].map(|set| set.iter_from_offset(from).next());

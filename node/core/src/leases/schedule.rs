@@ -42,7 +42,6 @@ impl ClockSnapshot {
     }
 
     /// Whether the wall clock was adjusted since an `earlier` reading, or has gained or lost trust.
-    #[must_use]
     pub const fn has_changed_since(self, earlier: Self) -> bool {
         self.is_trusted != earlier.is_trusted
             || self.boot_time().0.abs_diff(earlier.boot_time().0) >= STEP_MIN_MS
@@ -122,7 +121,6 @@ impl LeaseTable {
     }
 
     /// The number of records below `end` that are known to wait for their own due time.
-    #[must_use]
     pub fn not_due_count_below(&self, end: Offset, now: MonoMs) -> u64 {
         self.scheduled.count_not_due(now, end) + self.later.count_not_due(now, end)
     }

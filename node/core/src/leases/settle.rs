@@ -70,7 +70,6 @@ const fn uncounted(nonce: Nonce) -> Nonce {
 impl LeaseTable {
     /// Whether this table can judge a lease of the record now. Otherwise the caller waits for the
     /// handover or, if the table is closed, asks the next owner.
-    #[must_use]
     pub fn is_authoritative_for_offset(&self, offset: Offset) -> bool {
         !self.closed && self.uncertain_below.is_none_or(|end| offset >= end)
     }

@@ -40,7 +40,6 @@ impl Default for LivenessTimeouts {
 
 impl LivenessTimeouts {
     /// Whether each timeout is shorter than the next, as the safety of a forced promotion requires.
-    #[must_use]
     pub const fn are_ordered(&self) -> bool {
         self.heartbeat_ms > 0
             && self.heartbeat_ms < self.lease_ms

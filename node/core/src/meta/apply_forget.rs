@@ -22,7 +22,6 @@ impl MetaState {
     /// The partitions of `node` that have no possible next owner, because every eligible member keeps an old copy
     /// (R1), in key order. Old copies are reclaimed only while an owner serves, so waiting does not help; adding a
     /// node does.
-    #[must_use]
     pub fn partitions_without_next_owner(&self, node: &NodeId) -> Vec<PartitionKey> {
         let receivers: Vec<&NodeId> = self
             .members

@@ -24,7 +24,6 @@ use core::cmp::Reverse;
 
 impl MetaState {
     /// Whether a topic names a dead-letter topic that has been deleted.
-    #[must_use]
     pub fn is_dead_letter_topic_missing(&self, topic: &Topic) -> bool {
         let named = topic.settings.dead_letter.as_ref();
         named.is_some_and(|name| !self.names.contains_key(name))

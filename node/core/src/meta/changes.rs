@@ -9,7 +9,6 @@ use alloc::vec::Vec;
 impl MetaState {
     /// The partitions that are new, or whose assignments or children differ from those in `old`, in key order; `None`
     /// when a topic was deleted in between, and everything has to be looked at.
-    #[must_use]
     pub fn partitions_changed_since(&self, old: &Self) -> Option<Vec<PartitionKey>> {
         if !old
             .topics

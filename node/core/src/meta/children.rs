@@ -14,7 +14,6 @@ use alloc::sync::Arc;
 
 impl MetaState {
     /// The children of a topic; none if it is gone.
-    #[must_use]
     pub fn child_topics(&self, parent: TopicId) -> &[Arc<AttachedChildTopic>] {
         self.topics
             .get(&parent)
@@ -22,7 +21,6 @@ impl MetaState {
     }
 
     /// A child topic's parent and its attachment, if it is attached.
-    #[must_use]
     pub fn attached_parent(&self, topic: &Topic) -> Option<(&Topic, &AttachedChildTopic)> {
         let parent = self.topic_by_name(topic.parent.as_ref()?)?;
         Some((

@@ -451,7 +451,6 @@ pub enum Refusal {
 impl Refusal {
     /// Whether a CompleteMove or ForcePromote that was refused so can never take effect any more:
     /// only then may its installed copy be rolled back. Every other answer is "unknown".
-    #[must_use]
     pub const fn is_final(&self) -> bool {
         match self {
             Self::UnknownTopic

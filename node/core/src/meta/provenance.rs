@@ -103,14 +103,12 @@ impl MetaState {
     }
 
     /// The latest recovery from a lost quorum.
-    #[must_use]
     pub fn latest_quorum_recovery(&self) -> Option<RecoveryId> {
         self.recoveries.last().map(|recovery| recovery.id)
     }
 
     /// The id of a topic created at log `index`. Indexes are reused after a quorum recovery, so the high bits hold the
     /// number of recoveries.
-    #[must_use]
     pub fn topic_id_for_raft_index(&self, index: RaftIndex) -> TopicId {
         TopicId(((self.recoveries.len() as u64) << TOPIC_ID_RAFT_INDEX_BITS) | index.0)
     }
@@ -126,7 +124,6 @@ impl MetaState {
 
     /// Whether this state has applied the log entry that would have created this topic id. If so, a missing topic was
     /// deleted.
-    #[must_use]
     pub fn has_applied_topic_creation(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
         match self.recoveries.get(recoveries) {
@@ -136,13 +133,11 @@ impl MetaState {
     }
 
     /// Whether a topic was deleted. A missing partition does not say so: its topic may have grown since this state.
-    #[must_use]
     pub fn is_topic_deleted(&self, topic: TopicId) -> bool {
         self.has_applied_topic_creation(topic) && !self.topics.contains_key(&topic)
     }
 
     /// Whether this topic id comes from log entries that were lost in a quorum recovery.
-    #[must_use]
     pub fn was_topic_lost_in_recovery(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
         let next = self.recoveries.get(recoveries);
@@ -162,7 +157,6 @@ impl MetaState {
     /// Whether node `id` joined only in log entries that a quorum recovery lost. It is then neither a member nor
     /// removed, and this cluster may take over its data. `cluster` and `recovery` come from its disk; `recovery` is
     /// the latest in its log, applied or not, and must be an earlier one of this cluster's history.
-    #[must_use]
     pub fn was_join_lost_in_recovery(
         &self,
         id: &NodeId,
@@ -177,7 +171,6 @@ impl MetaState {
 
     /// Whether a log that is applied up to `applied`, with `recovery` as its latest quorum recovery, is a prefix of
     /// this state's log.
-    #[must_use]
     pub fn is_continuation_of_log(
         &self,
         recovery: Option<RecoveryId>,

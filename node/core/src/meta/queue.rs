@@ -77,7 +77,6 @@ pub struct Redrive {
 
 impl Redrive {
     /// Whether this is an SQS message move task, which creates new messages, and either moves them all or fails.
-    #[must_use]
     pub const fn is_sqs_move_task(&self) -> bool {
         self.report.is_none()
     }
@@ -101,7 +100,6 @@ pub enum RedriveStatus {
 
 impl SqsQueueMetadata {
     /// The redrive that has not ended.
-    #[must_use]
     pub fn active_redrive(&self) -> Option<&Redrive> {
         let latest = self.redrives.first()?;
         matches!(

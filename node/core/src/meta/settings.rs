@@ -107,7 +107,6 @@ topic_settings!(stored);
 
 impl Setting {
     /// The feature that every member must support before a command may use this setting.
-    #[must_use]
     pub const fn feature(self) -> Option<Feature> {
         match self {
             Self::VisibilityMs
@@ -142,7 +141,6 @@ pub struct Backoff {
 impl Backoff {
     /// The wait after a number of deliveries. `seed` moves it by up to a quarter within the two
     /// bounds, so that records that failed together do not return together.
-    #[must_use]
     pub fn delay_ms(self, deliveries: u32, seed: u64) -> u64 {
         let factor = 1_u64 << deliveries.saturating_sub(1).min(63);
         let middle = self.min_ms.saturating_mul(factor).min(self.max_ms);
@@ -200,7 +198,6 @@ pub struct PurgedDedupRange {
 impl PurgedDedupRange {
     /// Whether the purge freed this record's dedup id. A record clearly younger than the purge only reuses a purged
     /// offset, as after a forced promotion.
-    #[must_use]
     pub fn contains_record(self, offset: Offset, accepted: WallMs) -> bool {
         offset < self.end && accepted.0 <= self.at.0.saturating_add(CLOCK_JUMP_MS)
     }

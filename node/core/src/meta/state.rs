@@ -140,7 +140,6 @@ pub struct Assignment {
 
 impl Assignment {
     /// The epoch in which a partition of a new topic begins.
-    #[must_use]
     pub const fn first_epoch() -> Epoch {
         Epoch(1)
     }
@@ -187,7 +186,6 @@ pub struct NodePartitionCounts {
 
 impl NodePartitionCounts {
     /// Whether the node has no owned partition, inbound move or old copy.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.owned == 0 && self.inbound == 0 && self.ended == 0
     }
@@ -244,13 +242,11 @@ pub struct MetaState {
 
 impl MetaState {
     /// The topic that has this name now.
-    #[must_use]
     pub fn topic_by_name(&self, name: &TopicName) -> Option<&Arc<Topic>> {
         self.topics.get(self.names.get(name)?)
     }
 
     /// The assignment of a partition, if its topic exists.
-    #[must_use]
     pub fn assignment(&self, key: PartitionKey) -> Option<&Assignment> {
         self.topics
             .get(&key.topic)?
@@ -259,7 +255,6 @@ impl MetaState {
     }
 
     /// Whether `node` is a member that may be given partitions: alive and not draining.
-    #[must_use]
     pub fn can_receive_partitions(&self, node: &NodeId) -> bool {
         self.members
             .get(node)
@@ -267,7 +262,6 @@ impl MetaState {
     }
 
     /// Whether `node` is a member that is marked alive.
-    #[must_use]
     pub fn is_alive(&self, node: &NodeId) -> bool {
         self.members
             .get(node)
@@ -277,7 +271,6 @@ impl MetaState {
     /// Whether `node` is about to leave the cluster: it is being drained and neither owns nor receives a partition, or
     /// it was removed. It takes no record any more that it would have to pass on later, because it may be gone by
     /// then. While it is being drained nothing is moved to it, so this stays true until the drain is cancelled.
-    #[must_use]
     pub fn is_leaving(&self, node: &NodeId) -> bool {
         match self.members.get(node) {
             Some(member) if member.draining => !self.assignments().any(|(_, assignment)| {
@@ -293,7 +286,6 @@ impl MetaState {
     }
 
     /// Counts each node's owned, inbound and outbound partitions and its old copies. Members with none are included.
-    #[must_use]
     pub fn partition_counts_by_node(&self) -> BTreeMap<NodeId, NodePartitionCounts> {
         let mut all: BTreeMap<&NodeId, NodePartitionCounts> = self
             .members
@@ -345,7 +337,6 @@ impl MetaState {
     }
 
     /// Whether every member's release supports a feature.
-    #[must_use]
     pub fn all_members_support(&self, feature: Feature) -> bool {
         self.members_lacking_feature(feature).next().is_none()
     }
@@ -353,7 +344,6 @@ impl MetaState {
 
 impl Topic {
     /// The lease duration for a consumer's request; a request for 0 gets the topic's visibility timeout.
-    #[must_use]
     pub fn effective_lease_ms(&self, asked_ms: u32) -> u64 {
         match asked_ms {
             0 => self.settings.visibility_ms,
@@ -362,7 +352,6 @@ impl Topic {
     }
 
     /// Whether the topic only passes records to its children. Without a child, records wait as in any topic.
-    #[must_use]
     pub fn only_feeds_children(&self) -> bool {
         self.settings.feed_only && !self.children.is_empty()
     }
@@ -402,7 +391,6 @@ pub struct AttachedChildTopic {
 impl AttachedChildTopic {
     /// The child's start offset in a partition of the parent; `None` if that partition's owner did not respond at the
     /// attach.
-    #[must_use]
     pub fn start_offset(&self, partition: PartitionIndex) -> Option<Offset> {
         self.begins
             .get(partition.0 as usize)
@@ -411,7 +399,6 @@ impl AttachedChildTopic {
     }
 
     /// The time before which stored records need not be copied to the child, allowing for clock skew.
-    #[must_use]
     pub fn earliest_record_time(&self) -> WallMs {
         if self.begins.is_empty() {
             WallMs(0)
@@ -444,13 +431,11 @@ pub struct QuorumRecovery {
 
 impl Topic {
     /// The topic's SQS attributes, if it was created or changed through the SQS API.
-    #[must_use]
     pub fn sqs_queue(&self) -> Option<&super::SqsQueueMetadata> {
         self.queue.as_deref().filter(|queue| !queue.only_redrives)
     }
 
     /// Which of the topic's records are duplicates of each other.
-    #[must_use]
     pub fn dedup_scope(&self) -> DedupScope {
         self.queue
             .as_ref()
@@ -459,7 +444,6 @@ impl Topic {
     }
 
     /// The dedup ids of a partition that a purge has freed.
-    #[must_use]
     pub fn purged_dedup_range(&self, partition: PartitionIndex) -> Option<PurgedDedupRange> {
         let all = self.forgotten_ids.as_ref()?;
         let at = all.binary_search_by_key(&partition, |one| one.partition);
@@ -467,7 +451,6 @@ impl Topic {
     }
 
     /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
-    #[must_use]
     pub fn record_size_for_limit(&self, key_bytes: usize, value_bytes: usize) -> usize {
         match self.sqs_queue().is_some() && key_bytes <= SQS_KEY_ALLOWANCE_BYTES {
             true => value_bytes,

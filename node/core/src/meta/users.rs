@@ -39,7 +39,6 @@ impl Action {
     pub const ALL: [Self; 4] = [Self::Produce, Self::Consume, Self::Create, Self::Admin];
 
     /// The action's name.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Produce => "produce",
@@ -110,7 +109,6 @@ pub struct User {
 
 impl User {
     /// Whether a grant covers the action on a topic. Only the pattern `*` covers the name `*`.
-    #[must_use]
     pub fn has_permission(&self, action: Action, name: &str) -> bool {
         self.grants
             .iter()
@@ -149,7 +147,6 @@ pub struct AccessControlState {
 
 impl AccessControlState {
     /// Whether there is no access data. It is then not serialized, since older releases refuse unknown fields.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.users.is_empty() && self.creations.is_empty() && self.retired.is_empty()
     }

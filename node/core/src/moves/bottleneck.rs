@@ -40,7 +40,6 @@ impl Bottleneck {
     ];
 
     /// The name in JSON, RPC and logs.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Throttle => "throttle",
@@ -53,7 +52,6 @@ impl Bottleneck {
     }
 
     /// The part with this [name](Self::name); `None` for a name that only a newer release knows.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|part| part.name() == name)
     }
@@ -84,7 +82,6 @@ pub struct CopyTimes {
 
 impl CopyTimes {
     /// The time spent on one part.
-    #[must_use]
     pub const fn part_us(&self, part: Bottleneck) -> u64 {
         match part {
             Bottleneck::Throttle => self.throttle_us,
@@ -97,7 +94,6 @@ impl CopyTimes {
     }
 
     /// The part that took the most time; `None` if too little time was measured.
-    #[must_use]
     pub fn bottleneck(&self) -> Option<Bottleneck> {
         self.bottleneck_since(&Self::default())
     }

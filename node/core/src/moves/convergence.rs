@@ -145,7 +145,6 @@ pub struct CatchUpTracker {
 
 impl CatchUpTracker {
     /// Creates a catch-up without measurements.
-    #[must_use]
     pub fn new(limits: CatchUpLimits) -> Self {
         Self {
             limits,
@@ -178,13 +177,11 @@ impl CatchUpTracker {
     }
 
     /// The number of copy passes made so far.
-    #[must_use]
     pub fn copy_pass_count(&self) -> u32 {
         self.passes
     }
 
     /// The copy bandwidth, from the latest pass that was large enough to measure it.
-    #[must_use]
     pub fn bytes_per_s(&self) -> Option<u64> {
         self.measured
     }
@@ -208,7 +205,6 @@ impl CatchUpTracker {
     }
 
     /// The largest tail that may be left to the freeze, in bytes.
-    #[must_use]
     pub fn max_lag_for_freeze(&self) -> u64 {
         let most = self.limits.lag_bound_max_bytes;
         // A freeze takes three round trips whatever its tail, so a wide link allows for half of one.
@@ -264,7 +260,6 @@ impl CatchUpTracker {
     }
 
     /// The diversion of new records to other partitions that the target should request from the source.
-    #[must_use]
     pub fn write_steering_to_request(&self) -> Option<Steer> {
         self.stalled?.steer
     }
@@ -277,7 +272,6 @@ impl CatchUpTracker {
     }
 
     /// The size limit of the next copy pass, if it is a short trial or writes are being diverted.
-    #[must_use]
     pub fn pass_max_bytes(&self) -> Option<u64> {
         let least = match self.stalled {
             Some(_) => 0,
@@ -287,7 +281,6 @@ impl CatchUpTracker {
     }
 
     /// Whether passes are exempt from the rate limit.
-    #[must_use]
     pub fn is_exempt_from_throttle(&self) -> bool {
         self.stalled.is_some_and(|stalled| stalled.unthrottled)
     }

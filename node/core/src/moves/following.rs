@@ -23,7 +23,6 @@ const INITIAL_WINDOW_BYTES: u64 = 12 << 10;
 const SHORT_ROUND_TRIP_US: u64 = 500;
 
 /// Whether the target follows a partition of this size and write rate.
-#[must_use]
 pub const fn should_follow(partition_bytes: u64, write_bytes_per_s: u64) -> bool {
     match partition_bytes < SMALL_PARTITION_BYTES {
         true => write_bytes_per_s >= SMALL_PARTITION_FOLLOWED_BYTES_PER_S,
@@ -36,7 +35,6 @@ const fn bytes_per_round_trip(bytes_per_s: u64, round_trip_us: u64) -> u64 {
 }
 
 /// The length of one request for bytes of a followed log. Two of them cover a round trip of writes.
-#[must_use]
 pub fn stripe_bytes(tail_bytes: u64, write_bytes_per_s: u64, round_trip_us: u64) -> u64 {
     (tail_bytes / STRIPES_PER_TAIL)
         .max(bytes_per_round_trip(write_bytes_per_s, round_trip_us) / 2)
@@ -45,7 +43,6 @@ pub fn stripe_bytes(tail_bytes: u64, write_bytes_per_s: u64, round_trip_us: u64)
 
 /// Whether one stream is enough to follow the log. Two share a full link unevenly, so that one gets megabytes ahead and
 /// the tail seems to grow and shrink by as much.
-#[must_use]
 pub const fn is_one_stream_enough(write_bytes_per_s: u64, round_trip_us: u64) -> bool {
     write_bytes_per_s <= ONE_STREAM_BYTES_PER_S
         && bytes_per_round_trip(write_bytes_per_s, round_trip_us) <= ONE_STREAM_BYTES_PER_ROUND_TRIP
@@ -53,7 +50,6 @@ pub const fn is_one_stream_enough(write_bytes_per_s: u64, round_trip_us: u64) ->
 
 /// Whether a following target also asks for the tail with the capture. That repeats the bytes that are on their way,
 /// over a quiet connection, where a long answer takes several round trips.
-#[must_use]
 pub const fn wants_tail_with_capture(
     lag_bytes: u64,
     write_bytes_per_s: u64,

@@ -16,7 +16,6 @@ pub struct MoveWriteLease {
 
 impl MoveWriteLease {
     /// Creates an expired lease.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -49,14 +48,12 @@ impl MoveWriteLease {
 
     /// The time until which the owner of a moving partition may append. Compare it with a clock
     /// that counts suspend.
-    #[must_use]
     pub fn valid_until(&self) -> MonoMs {
         self.until
     }
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`]. An expired lease equals one
     /// that was never granted.
-    #[must_use]
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let live = |until: MonoMs| until > now;
         Self {

@@ -18,7 +18,6 @@ pub struct DeadOwnerTimer {
 
 impl DeadOwnerTimer {
     /// Creates a timer that fires `wait_ms` after the partition's owner is marked dead.
-    #[must_use]
     pub const fn new(wait_ms: u64) -> Self {
         Self {
             wait_ms,
@@ -62,7 +61,6 @@ impl DeadOwnerTimer {
     }
 
     /// A copy with times relative to `now`, so that model checks treat timers that behave alike as equal.
-    #[must_use]
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         Self {
             seen: self.seen.map(|(deaths, at)| (deaths, at.rebased(now))),

@@ -122,7 +122,6 @@ impl MoveSourceMachine {
     }
 
     /// The id of the partition copy that this source serves.
-    #[must_use]
     pub fn partition_copy_id(&self) -> CopyId {
         self.copy
     }
@@ -164,32 +163,27 @@ impl MoveSourceMachine {
     }
 
     /// Whether consumers are served: until the ownership change is applied here, also while frozen.
-    #[must_use]
     pub fn may_consume(&self) -> bool {
         self.owner
     }
 
     /// Whether appends are refused for a handoff.
-    #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.owner && matches!(self.gate, Gate::Closed { .. })
     }
 
     /// Whether appends need a write lease from the leader: the partition has a move target or an open copy session
     /// (rule R13).
-    #[must_use]
     pub fn needs_write_lease(&self) -> bool {
         self.target.is_some() || self.session.is_some()
     }
 
     /// The move whose copy session is open.
-    #[must_use]
     pub fn copy_session_move_id(&self) -> Option<MoveId> {
         self.session
     }
 
     /// When [`MoveSourceInput::Tick`] is due next, if at all.
-    #[must_use]
     pub fn next_deadline(&self) -> Option<MonoMs> {
         if !self.owner {
             return None;
@@ -206,7 +200,6 @@ impl MoveSourceMachine {
     }
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
-    #[must_use]
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let mut side = self.clone();
         match &mut side.gate {

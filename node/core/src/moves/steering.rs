@@ -39,7 +39,6 @@ impl WriteSteering {
 
     /// Which records are diverted from the moving partition at `now`. If the handoff is late, only keyed records stop
     /// being diverted.
-    #[must_use]
     pub fn active_at(self, now: MonoMs) -> Option<Steer> {
         self.until.filter(|until| now < *until)?;
         match self.keyed_until {

@@ -30,7 +30,6 @@ pub struct BufferedLogTail {
 
 impl BufferedLogTail {
     /// The byte range of the segment that this buffer covers.
-    #[must_use]
     pub fn segment_byte_range(&self) -> SegmentByteRange {
         SegmentByteRange {
             segment: self.segment,
@@ -57,7 +56,6 @@ impl BufferedLogTail {
 
     /// The buffered bytes that a move's target lacks, if the buffer has all of them. `staged` is the target's last
     /// segment with its length.
-    #[must_use]
     pub fn part_missing_at_target(&self, staged: (SegmentId, u64)) -> Option<Self> {
         let from = if staged.0 == self.segment {
             staged.1
@@ -78,7 +76,6 @@ impl BufferedLogTail {
 
 /// The disk space that a move's target prepares for the last bytes to copy. An idle partition gets none, which saves a
 /// write.
-#[must_use]
 pub fn estimate_handoff_tail_bytes(lag_bytes: u64, write_bytes_per_s: u64) -> u64 {
     let written = write_bytes_per_s.saturating_mul(HANDOFF_MS).div_ceil(1_000);
     match lag_bytes.saturating_add(written) {

@@ -98,7 +98,6 @@ pub struct InboundMoveMachine {
 
 impl InboundMoveMachine {
     /// Creates the worker for a move that the applied metadata assigns to this node.
-    #[must_use]
     pub fn new(
         me: NodeId,
         key: PartitionKey,
@@ -142,7 +141,6 @@ impl InboundMoveMachine {
 
     /// Creates the worker for a copy that was installed before a restart and whose ownership change is unknown (rule
     /// R3). `assignment` is the currently applied one.
-    #[must_use]
     pub fn resume_from_installed_copy(
         me: NodeId,
         found: InstalledCopyAtStartup,
@@ -185,38 +183,32 @@ impl InboundMoveMachine {
     }
 
     /// The moving partition.
-    #[must_use]
     pub fn partition_key(&self) -> PartitionKey {
         self.key
     }
 
     /// The id of the move that this worker carries out.
-    #[must_use]
     pub fn move_id(&self) -> MoveId {
         self.move_id
     }
 
     /// The owner that the partition is taken from.
-    #[must_use]
     pub fn source_node(&self) -> &NodeId {
         &self.from
     }
 
     /// The epoch that the partition is taken from.
-    #[must_use]
     pub fn source_epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// Whether the worker has ended.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         self.state == MoveWorkerState::Ended
     }
 
     /// Whether the source's new bytes may be staged beside the outstanding operation. That lasts from the check of the
     /// prefixes (R4) to the capture. A forced promotion ends it, because the staged bytes are its capture.
-    #[must_use]
     pub fn is_following(&self) -> bool {
         let (MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step)) = self.state else {
             return false;
@@ -226,7 +218,6 @@ impl InboundMoveMachine {
     }
 
     /// The progress shown to operators.
-    #[must_use]
     pub fn progress(&self) -> MoveProgress {
         let mut progress = self.progress.clone();
         progress.phase = self.phase();
@@ -241,7 +232,6 @@ impl InboundMoveMachine {
 
     /// The same worker without backoff counters, pass measurements and progress. Model checks use
     /// this to merge states that differ only in those.
-    #[must_use]
     pub fn without_timing_state(&self) -> Self {
         let progress = MoveProgress::new(self.key, self.move_id, self.from.clone());
         let mut attempt = self.attempt.clone();

@@ -206,7 +206,6 @@ impl fmt::Display for NodeRemovalObstacle {
 
 /// Lists every obstacle to the removal of `node`; an empty list allows the removal. `report` is the node's latest
 /// report, if any. Pass the current `plan` to include the reasons why partitions stay.
-#[must_use]
 pub fn list_node_removal_obstacles(
     state: &MetaState,
     node: &NodeId,
@@ -403,7 +402,6 @@ impl fmt::Display for BlockerNeedingOperator {
 
 impl NodeRemovalObstacle {
     /// Whether this obstacle to a node's removal stays until an operator acts. The others clear by themselves.
-    #[must_use]
     pub const fn needs_operator(&self) -> bool {
         match self {
             Self::NotMember
@@ -432,7 +430,6 @@ impl NodeRemovalObstacle {
 
 /// Lists what blocks the drain of `node`: those of its `holds` that need an operator, and concurrent drains that
 /// together would leave too few voters.
-#[must_use]
 pub fn blockers_needing_operator(
     state: &MetaState,
     node: &NodeId,

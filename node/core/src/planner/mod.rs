@@ -105,7 +105,6 @@ impl PlannedMove {
     }
 
     /// The Raft command that starts the planned move.
-    #[must_use]
     pub fn to_raft_command(&self) -> Command {
         Command::SetTarget {
             key: self.key,
@@ -162,7 +161,6 @@ pub struct PlannedMoveCancellation {
 
 impl PlannedMoveCancellation {
     /// The command that carries the cancellation out.
-    #[must_use]
     pub const fn to_raft_command(&self) -> Command {
         let key = self.key;
         match self.what {
@@ -197,7 +195,6 @@ pub struct RebalancePlan {
 
 impl RebalancePlan {
     /// Whether the plan has no steps, cancellations or waiting steps.
-    #[must_use]
     pub const fn is_balanced(&self) -> bool {
         self.steps.is_empty() && self.cancels.is_empty() && self.later.is_empty()
     }
@@ -221,7 +218,6 @@ pub struct ReportedDiskUsage<'a> {
 
 /// Computes a plan for `state`. Without `disks`, every partition fits everywhere. The target checks
 /// its own disk again before it copies.
-#[must_use]
 pub fn compute_rebalance_plan(
     state: &MetaState,
     disks: Option<ReportedDiskUsage<'_>>,
@@ -243,7 +239,6 @@ pub fn compute_rebalance_plan(
 
 /// Like [`compute_rebalance_plan`], but computes up to `max_steps` steps (at most [`PLAN_STEPS_MAX`]), for displaying
 /// later moves.
-#[must_use]
 pub fn plan_with_step_limit(
     state: &MetaState,
     disks: Option<ReportedDiskUsage<'_>>,
@@ -289,7 +284,6 @@ pub fn plan_with_step_limit(
 
 /// Refuses a move of `key` to `target` if the reports show too little space there. Without a report
 /// from the target or the owner, returns `None`: the target then checks its own disk.
-#[must_use]
 pub fn refuse_if_no_space(
     state: &MetaState,
     disks: ReportedDiskUsage<'_>,

@@ -13,7 +13,6 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 /// The whole plan, without limits, as if `node` were draining. While rebalancing is paused, all its moves are for later.
-#[must_use]
 pub fn preview_drain(
     state: &MetaState,
     node: &NodeId,
@@ -45,7 +44,6 @@ pub struct DrainTotals {
 
 impl DrainTotals {
     /// The totals for the drain of `node`, whose [`preview_drain`] is `plan`.
-    #[must_use]
     pub fn new(
         state: &MetaState,
         node: &NodeId,

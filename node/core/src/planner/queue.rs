@@ -19,7 +19,6 @@ pub struct PendingMoveQueue {
 impl PendingMoveQueue {
     /// Creates the queue of a plan over `state` whose first steps were carried out. Returns `None`
     /// if no step waits, or if the plan changes running moves.
-    #[must_use]
     pub fn new(state: Arc<MetaState>, plan: &RebalancePlan) -> Option<Self> {
         if plan.later.is_empty()
             || !plan.cancels.is_empty()

@@ -42,7 +42,6 @@ impl ConcurrentMoveLimits {
 }
 
 /// The weight of a partition's move against the concurrency limits; a small partition weighs 1.
-#[must_use]
 pub const fn move_weight_for_size(bytes: u64, small_per_slot: usize) -> usize {
     if bytes < SMALL_PARTITION_BYTES {
         1

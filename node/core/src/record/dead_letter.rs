@@ -108,7 +108,6 @@ impl Record {
     }
 
     /// The topic and the partition that a dead letter has left.
-    #[must_use]
     pub fn origin(&self) -> Option<(&str, PartitionIndex)> {
         let text = |name| str::from_utf8(self.extras.header(name)?).ok();
         let partition = text(header::PARTITION)?.parse().ok()?;

@@ -39,7 +39,6 @@ pub struct Extras(Vec<u8>);
 
 impl Extras {
     /// Encodes fields and headers.
-    #[must_use]
     pub fn new<'a>(fields: Fields<'_>, headers: impl Iterator<Item = RawHeader<'a>>) -> Self {
         let mut bytes = Vec::new();
         Self::encode(fields, headers, &mut bytes);
@@ -82,7 +81,6 @@ impl Extras {
     }
 
     /// A borrowed view of the extras.
-    #[must_use]
     #[inline]
     pub fn as_ref(&self) -> ExtrasRef<'_> {
         ExtrasRef(&self.0)
@@ -94,19 +92,16 @@ impl Extras {
     }
 
     /// The id by which duplicates of the record are dropped.
-    #[must_use]
     pub fn dedup_id(&self) -> Option<&[u8]> {
         self.as_ref().fields().dedup_id
     }
 
     /// The value of a header.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.as_ref().header(name)
     }
 
     /// The time before which the record is not delivered.
-    #[must_use]
     pub fn at(&self) -> Option<WallMs> {
         self.as_ref().at()
     }
@@ -125,14 +120,12 @@ pub struct ExtrasRef<'a>(pub &'a [u8]);
 
 impl<'a> ExtrasRef<'a> {
     /// Whether the record has no headers, due time or dedup id.
-    #[must_use]
     #[inline]
     pub const fn is_empty(self) -> bool {
         self.0.is_empty()
     }
 
     /// The bytes that the extras add to a record's size.
-    #[must_use]
     #[inline]
     pub fn cost_bytes(self) -> usize {
         let count = self.0.get(1).copied().unwrap_or(0);
@@ -140,7 +133,6 @@ impl<'a> ExtrasRef<'a> {
     }
 
     /// Copies the borrowed extras into owned ones.
-    #[must_use]
     pub fn to_extras(self) -> Extras {
         Extras(self.0.to_vec())
     }
@@ -156,7 +148,6 @@ impl<'a> ExtrasRef<'a> {
     }
 
     /// A copy without the dedup id, so that a record stored again on purpose is not dropped as a duplicate.
-    #[must_use]
     pub fn without_dedup_id(self) -> Extras {
         self.with(|fields| (fields.dedup_id, fields.accepted) = (None, None))
     }
@@ -181,13 +172,11 @@ impl<'a> ExtrasRef<'a> {
     }
 
     /// Decodes the record's due time, delay and deduplication fields.
-    #[must_use]
     pub fn fields(self) -> Fields<'a> {
         self.split().unwrap_or_default().0
     }
 
     /// The time before which the record is not delivered.
-    #[must_use]
     #[inline]
     pub fn at(self) -> Option<WallMs> {
         let ([flags, _], mut rest) = self.0.split_first_chunk()?;
@@ -195,7 +184,6 @@ impl<'a> ExtrasRef<'a> {
     }
 
     /// Whether the record has a dedup id.
-    #[must_use]
     #[inline]
     pub fn has_dedup_id(self) -> bool {
         self.0
@@ -222,7 +210,6 @@ impl<'a> ExtrasRef<'a> {
     }
 
     /// The value of a header.
-    #[must_use]
     pub fn header(self, name: &str) -> Option<&'a [u8]> {
         let mut all = self.raw_headers();
         all.find_map(|(other, value)| (other == name.as_bytes()).then_some(value))

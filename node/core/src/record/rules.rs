@@ -160,13 +160,11 @@ impl ExtrasRef<'_> {
 
 impl InvalidExtras {
     /// Whether the record was refused for too many or too large headers.
-    #[must_use]
     pub const fn is_too_large(&self) -> bool {
         matches!(self, Self::Count { .. } | Self::Size { .. })
     }
 
     /// Advice to the user on how to fix the record.
-    #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Count { .. } | Self::Size { .. } => "put what is large into the value",

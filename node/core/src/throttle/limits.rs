@@ -28,7 +28,6 @@ const _: () = {
 };
 
 /// The size of one disk request under an in-flight limit of `max_bytes`.
-#[must_use]
 pub fn disk_request_bytes(max_bytes: u64) -> usize {
     let steps = (max_bytes / COPY_IN_FLIGHT_STEP_BYTES).max(1);
     usize::try_from(steps * COPY_IN_FLIGHT_STEP_BYTES).unwrap_or(usize::MAX)
@@ -80,7 +79,6 @@ impl CopyThrottleLimits {
 
     /// Whether copies under this in-flight limit leave gaps for client I/O: their reads and writes are serialized, and
     /// each write is flushed.
-    #[must_use]
     pub const fn yields_to_client_io(in_flight_bytes: u64) -> bool {
         in_flight_bytes < IDLE_COPY_IN_FLIGHT_BYTES
     }

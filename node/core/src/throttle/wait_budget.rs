@@ -19,7 +19,6 @@ pub struct CopyWaitBudget {
 
 impl CopyWaitBudget {
     /// Creates an empty budget.
-    #[must_use]
     pub const fn new() -> Self {
         Self { balance_us: 0 }
     }

@@ -9,7 +9,6 @@ use std::hash::{Hash, Hasher};
 
 impl World {
     /// See the file's description.
-    #[must_use]
     pub fn fingerprint(&self) -> u128 {
         let mut hash = Hash128::default();
         for version in &self.versions {

@@ -26,7 +26,6 @@ impl World {
     }
 
     /// Whether an append may begin here now.
-    #[must_use]
     pub fn may_append(&self, n: usize, p: usize) -> bool {
         let node = &self.nodes[n];
         node.up

@@ -29,7 +29,6 @@ impl World {
     }
 
     /// Whether a consumer gets a record of `p` from `n`.
-    #[must_use]
     pub fn deliverable(&self, n: usize, p: usize) -> bool {
         let part = &self.nodes[n].parts[p];
         let Some(source) = part.source.as_ref().filter(|s| s.side.may_consume()) else {
@@ -113,7 +112,6 @@ impl World {
 
     /// Every record that an owner shows and no consumer has acked, and that the owner would not
     /// deliver however long one waits.
-    #[must_use]
     pub(crate) fn undeliverable(&self, n: usize, p: usize) -> Option<Record> {
         let part = &self.nodes[n].parts[p];
         let source = part.source.as_ref()?;

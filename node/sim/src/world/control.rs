@@ -15,7 +15,6 @@ use narad_core::planner::{
 use std::collections::BTreeSet;
 
 /// What the real planner wants, as commands.
-#[must_use]
 pub(super) fn planned(state: &MetaState) -> Vec<Command> {
     let plan = compute_rebalance_plan(state, None, ConcurrentMoveLimits::default());
     let cancels = plan.cancels.iter().map(|cancel| cancel.to_raft_command());
@@ -46,7 +45,6 @@ impl World {
     }
 
     /// Whether the controller would do something.
-    #[must_use]
     pub fn plan_wanted(&self) -> bool {
         self.has_leader() && !planned(self.last()).is_empty()
     }
@@ -99,7 +97,6 @@ impl World {
     }
 
     /// Whether nothing holds a drained node back.
-    #[must_use]
     pub fn removable(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         if node.removed || !self.has_leader() || !node.up || !node.confirmed {
@@ -142,7 +139,6 @@ impl World {
     }
 
     /// Whether an operator may give a node up: it is dead, and the first.
-    #[must_use]
     pub fn may_give_up(&self, n: usize) -> bool {
         let gone = self.nodes.iter().any(|node| node.removed);
         !gone && self.has_leader() && self.marked_dead(n)
@@ -163,7 +159,6 @@ impl World {
     }
 
     /// Who takes what a node hands over that was given up; none when there is nothing to do.
-    #[must_use]
     pub fn taker(&self, n: usize) -> Option<usize> {
         let node = &self.nodes[n];
         let holds = !node.wal.is_empty() || node.parts.iter().any(|part| !part.copies.is_empty());

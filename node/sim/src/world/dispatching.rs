@@ -83,7 +83,6 @@ impl World {
     }
 
     /// Whether the dispatcher has something to do that is worth a step.
-    #[must_use]
     pub fn dispatchable(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         if !node.up || !node.confirmed {
@@ -104,7 +103,6 @@ impl World {
     }
 
     /// It waits for time to pass, with something in the WAL.
-    #[must_use]
     pub(super) fn pause_of_dispatch(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         !node.wal.is_empty() && node.dispatches.is_empty() && node.dispatch.next_wake().is_some()

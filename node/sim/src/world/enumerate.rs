@@ -22,7 +22,6 @@ const TORN: &[u8] = &[0b0000_0011, 0b0111_1110, 0b1101_0101];
 
 impl World {
     /// Every action that is possible now.
-    #[must_use]
     pub fn actions(&self) -> Vec<Action> {
         let mut out = Vec::new();
         if self.violation.is_some() {
@@ -248,7 +247,6 @@ impl World {
     }
 
     /// Nobody is going to answer the Freeze call that is under way.
-    #[must_use]
     pub fn freeze_is_lost(&self, n: usize, p: usize) -> bool {
         let Some(worker) = &self.nodes[n].parts[p].worker else {
             return false;

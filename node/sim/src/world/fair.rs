@@ -158,7 +158,6 @@ impl World {
 
     /// Every move has ended, every owner takes appends, nothing is left of ended epochs, every WAL
     /// is empty.
-    #[must_use]
     pub fn at_rest(&self) -> bool {
         let owners = self.last().assignments().all(|(key, a)| {
             let n = self.index_of(&a.owner);

@@ -124,7 +124,6 @@ impl World {
     }
 
     /// The oldest epoch whose table at `n` awaits its handover. It may have been closed meanwhile.
-    #[must_use]
     pub fn asking(&self, n: usize, p: usize) -> Option<Epoch> {
         let part = &self.nodes[n].parts[p];
         let open = part

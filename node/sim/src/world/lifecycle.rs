@@ -30,7 +30,6 @@ const SLICE_MS: u64 = 5_000;
 
 impl World {
     /// The world of a setup at its start.
-    #[must_use]
     pub fn new(setup: Setup) -> Self {
         let state = MetaState::default();
         let digest = Hash128::of(&state);
@@ -438,7 +437,6 @@ impl World {
     }
 
     /// Whether a node is marked dead in the newest version.
-    #[must_use]
     pub fn marked_dead(&self, n: usize) -> bool {
         let member = self.last().members.get(&self.nodes[n].id);
         member.is_some_and(|member| member.status == MemberStatus::Dead)

@@ -16,14 +16,12 @@ use std::sync::Arc;
 
 impl World {
     /// Whether a node takes part in Raft now.
-    #[must_use]
     pub fn in_quorum(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         node.up && !node.cut && !node.mute && !node.removed
     }
 
     /// Whether somebody leads with a quorum.
-    #[must_use]
     pub fn has_leader(&self) -> bool {
         let voters = self.nodes.iter().filter(|node| !node.removed).count();
         let there = (0..self.nodes.len()).filter(|n| self.in_quorum(*n)).count();
@@ -32,7 +30,6 @@ impl World {
     }
 
     /// Whether a proposal or a barrier of `n` gets to the leader.
-    #[must_use]
     pub fn to_leader(&self, n: usize) -> bool {
         self.in_quorum(n) && self.has_leader()
     }
@@ -301,7 +298,6 @@ impl World {
     }
 
     /// The salvage point that the log has of an ended epoch.
-    #[must_use]
     pub fn salvage_from(end: EpochEndCause, copy: &Copy) -> u64 {
         narad_core::reclaim::first_offset_to_salvage(end, Offset(copy.frontier)).0
     }

@@ -15,7 +15,6 @@ use narad_core::reclaim::{
 
 impl World {
     /// What a copy on a disk is, by what the node has applied.
-    #[must_use]
     pub fn standing_of(&self, n: usize, p: usize, epoch: Epoch) -> PartitionCopyStatus {
         let node = &self.nodes[n];
         let mark = node.parts[p].copies.get(&epoch).and_then(|c| c.mark);
@@ -35,7 +34,6 @@ impl World {
     }
 
     /// The ended copy that can be salvaged next.
-    #[must_use]
     pub fn salvageable(&self, n: usize, p: usize) -> Option<Epoch> {
         let node = &self.nodes[n];
         if !node.up || !node.confirmed {
@@ -69,7 +67,6 @@ impl World {
     }
 
     /// The copy that can be reclaimed next.
-    #[must_use]
     pub fn reclaimable(&self, n: usize, p: usize) -> Option<Epoch> {
         let node = &self.nodes[n];
         if !node.up || !node.confirmed {
@@ -194,7 +191,6 @@ impl World {
     }
 
     /// An ended epoch of this node that has no copy here.
-    #[must_use]
     pub fn reportable(&self, n: usize, p: usize) -> Option<Epoch> {
         let node = &self.nodes[n];
         if !node.up || !node.confirmed || !self.to_leader(n) {

@@ -16,7 +16,6 @@ use narad_core::reclaim::partition_log_was_created;
 
 impl World {
     /// The identity of a copy.
-    #[must_use]
     pub fn copy_id(&self, p: usize, epoch: Epoch) -> CopyId {
         CopyId {
             key: self.keys[p],
@@ -84,7 +83,6 @@ impl World {
     }
 
     /// Whether the metadata is still to learn that a log exists.
-    #[must_use]
     pub fn unmarked(&self, n: usize, p: usize) -> bool {
         let source = self.nodes[n].parts[p].source.as_ref();
         source.is_some_and(|source| !source.marked && !source.stopped)
@@ -225,7 +223,6 @@ impl World {
     }
 
     /// Whether the owner's clock has run out.
-    #[must_use]
     pub fn tick_due(&self, n: usize, p: usize) -> bool {
         let source = self.nodes[n].parts[p].source.as_ref();
         let due = source.and_then(|source| source.side.next_deadline());
@@ -255,7 +252,6 @@ impl World {
     }
 
     /// The open copy as its owner tells it.
-    #[must_use]
     pub fn manifest(&self, n: usize, p: usize) -> Option<Manifest> {
         let part = &self.nodes[n].parts[p];
         let source = part.source.as_ref()?;

@@ -168,7 +168,6 @@ impl World {
 }
 
 /// What an action takes from the budget of faults.
-#[must_use]
 pub(super) fn cost(action: Action) -> u8 {
     match action {
         Action::Work(_, _, how)

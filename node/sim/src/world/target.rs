@@ -270,7 +270,6 @@ impl World {
     }
 
     /// Whether some worker is about to make its move known, or has.
-    #[must_use]
     pub fn flip_asked(&self) -> bool {
         let late = |phase| {
             matches!(
@@ -287,7 +286,6 @@ impl World {
     }
 
     /// The phase of the move into a node, if one runs.
-    #[must_use]
     pub fn phase(&self, n: usize, p: usize) -> Option<MovePhase> {
         let worker = self.nodes[n].parts[p].worker.as_ref()?;
         Some(worker.machine.progress().phase)

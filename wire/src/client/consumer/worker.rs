@@ -58,7 +58,6 @@ pub struct WorkerOptions {
 
 impl WorkerOptions {
     /// Options for `concurrency` parallel handlers that run until stopped, with a grace period of 20 s.
-    #[must_use]
     pub fn new(concurrency: u32) -> Self {
         Self {
             concurrency,
@@ -175,7 +174,6 @@ pub struct Worker<R: Runtime> {
 
 impl<R: Runtime> Client<R> {
     /// A worker for one topic, or for a list of [`Topics`] as in `urgent,normal`. It leases nothing before [`Worker::run`].
-    #[must_use]
     pub fn worker(&self, topics: &str, options: WorkerOptions) -> Worker<R> {
         let leasing = ConsumerOptions {
             visibility_ms: options.visibility_ms,

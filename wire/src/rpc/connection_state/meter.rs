@@ -35,7 +35,6 @@ impl ConnectionState {
     }
 
     /// The account against which this connection's memory is counted.
-    #[must_use]
     pub fn account(&self) -> Option<Rc<MemoryAccount>> {
         self.memory_meter().account.borrow().clone()
     }
@@ -115,7 +114,6 @@ impl ConnectionState {
     }
 
     /// The bytes of a memory share that only the peer can free, by reading responses or completing its request.
-    #[must_use]
     pub fn held_bytes(&self, share: MemoryShare) -> u64 {
         let meter = self.memory_meter();
         match share {
@@ -131,7 +129,6 @@ impl ConnectionState {
     }
 
     /// A byte counter that grows when the peer sends, reads or releases anything; it reveals a stalled peer.
-    #[must_use]
     pub fn progress_bytes(&self) -> u64 {
         self.memory_meter().progress_bytes.get()
     }

@@ -41,7 +41,6 @@ pub enum OwnershipChangeOutcome {
 }
 
 /// Judges the ownership change that would make `me` the owner of `copy`, installed under `mark`.
-#[must_use]
 pub fn ownership_change_outcome(
     confirmed: &ConfirmedAssignment,
     me: &NodeId,

@@ -63,7 +63,6 @@ impl Failure {
     }
 
     /// The reason as the log and a dead letter show it: one line of plain text.
-    #[must_use]
     pub fn reason(&self) -> &str {
         &self.reason
     }
@@ -77,20 +76,17 @@ impl Failure {
 
     /// Postpones the job by `delay`, at most 12 h, without counting the delivery. If a member's release is too old for
     /// that, the job waits in the worker instead, and keeps its lease and its slot.
-    #[must_use]
     pub fn postpone(delay: Duration) -> Self {
         Self::of(JobFailureKind::Postpone, "postponed").retry_in(delay)
     }
 
     /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, or a member's release is
     /// too old, the worker warns, and the job is retried as after any failure.
-    #[must_use]
     pub fn reject(reason: impl Display) -> Self {
         Self::of(JobFailureKind::Reject, reason)
     }
 
     /// The handler has passed this time limit.
-    #[must_use]
     pub fn timed_out(limit: Duration) -> Self {
         format!("ran longer than {}", humantime::format_duration(limit)).into()
     }
@@ -106,13 +102,11 @@ impl Failure {
     }
 
     /// A shutdown interrupted the handler. The record is due at once, and the delivery does not count.
-    #[must_use]
     pub fn stopped() -> Self {
         Self::of(JobFailureKind::Stop, "the worker was stopped")
     }
 
     /// The handler cannot start for any record. The delivery does not count, and the worker stops.
-    #[must_use]
     pub fn cannot_start() -> Self {
         Self::of(JobFailureKind::CannotStart, "")
     }
@@ -120,13 +114,11 @@ impl Failure {
     /// The job failed to start, because of either the deployment or this record. The worker tries other records. If
     /// one starts, this record's later failures count as deliveries. If none does, no delivery counts and the worker
     /// exits with an error.
-    #[must_use]
     pub fn not_started(reason: impl Display) -> Self {
         Self::of(JobFailureKind::NotStarted, reason)
     }
 
     /// The failure of a handler that has panicked with this payload.
-    #[must_use]
     pub fn of_panic(payload: &(dyn std::any::Any + Send)) -> Self {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         match text.or_else(|| payload.downcast_ref::<&str>().copied()) {

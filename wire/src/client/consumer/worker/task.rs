@@ -43,14 +43,12 @@ pub struct Task {
 
 impl Task {
     /// The record's topic.
-    #[must_use]
     pub fn topic(&self) -> &str {
         &self.state.topic
     }
 
     /// Whether the record has gone to another consumer, was cancelled, or has passed the time limit, or its topic is
     /// deleted. The handler's result is then ignored.
-    #[must_use]
     pub fn lease_lost(&self) -> bool {
         self.state.is_lost.load(Ordering::Relaxed)
             || self.state.is_timed_out.load(Ordering::Relaxed)
