@@ -27,8 +27,8 @@ const ADVICE: &[(&[&str], &str)] = &[
         "POST /v1/topics/{topic}/nack gives a record back, and nacks many; for requeue=false, POST /v1/topics/{topic}/reject makes a dead letter",
     ),
     (
-        &["no_ack", "peek", "in_flight", "delayed"],
-        "GET /v1/topics/{topic}/records reads without leases, and jobs?state=in_flight or delayed lists those; a leased record is acked only on request",
+        &["no_ack", "peek", "ready", "in_flight", "delayed"],
+        "GET /v1/topics/{topic}/records reads without leases, and jobs?state=ready, in_flight or delayed lists those; a leased record is acked only on request",
     ),
     (
         &[
