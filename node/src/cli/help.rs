@@ -68,7 +68,7 @@ fn short_arg(arg: Arg) -> Arg {
     };
     let text = text.to_string().replace("\n\n", "\n");
     let values = arg.get_possible_values();
-    if values.iter().all(|value| value.get_help().is_none()) {
+    if arg.is_hide_possible_values_set() || values.iter().all(|value| value.get_help().is_none()) {
         return arg.long_help(None).help(text);
     }
     let values = values.iter().map(|value| match value.get_help() {
