@@ -17,7 +17,8 @@ const WORKERS: usize = 4;
 const PARTITIONS: u32 = 2;
 
 async fn fill(client: &Client, partition: u32, count: usize) {
-    for part in vec![text("job"); count].chunks(10_000) {
+    // A consumer of a few records would read a large frame for them, which takes a debug build longer than the burst lasts.
+    for part in vec![text("job"); count].chunks(200) {
         let produced = client.produce_once("t", part, Some(PartitionIndex(partition)));
         assert!(produced.await.unwrap().iter().all(Result::is_ok));
     }
@@ -217,7 +218,8 @@ mod long {
     use super::*;
 
     fn workers_get_the_rate(per_s: usize, measured: Duration) {
-        let mut stage = Stage::start(&format!("rate-long-{per_s}"), per_s, 180);
+        let backlog_s = 3 * measured.as_secs() as usize + 45;
+        let mut stage = Stage::start(&format!("rate-long-{per_s}"), per_s, backlog_s);
         let measure = |stage: &Stage, when: &str| {
             stage.await_deliveries_of(2_000);
             let (began, before) = (Instant::now(), stage.delivered());
