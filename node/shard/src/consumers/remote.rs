@@ -150,7 +150,10 @@ impl ConsumeRouter {
         }
         let got = Box::pin(self.short_poll(spec, true, || false)).await;
         if got.is_none() {
-            (self.turns.borrow_mut()).pause_remote_first_polls(spec.topic, mono_ms());
+            let state = self.shard.applied_metadata();
+            let has_rate = (state.topics.get(&spec.topic))
+                .is_some_and(|topic| topic.settings.max_rate.is_some());
+            (self.turns.borrow_mut()).pause_remote_first_polls(spec.topic, has_rate, mono_ms());
         }
         got
     }

@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 pub(super) const CONSUMES_PER_REMOTE_POLL: u32 = 8;
 /// The pause in trying other owners first after they had no records. Bounds the cost of an empty or hanging owner.
 const REST_MS: u64 = 1_000;
+/// That pause for a topic with a `max_rate`. Its owners are empty between any two tokens, and lose the tokens that exceed
+/// their burst.
+const REST_WITH_RATE_MS: u64 = narad_core::defaults::RATE_BURST_MS / 5;
 /// Most topics whose consume requests a shard counts. Beyond that, all counts are cleared, which drops deleted topics.
 const TOPICS_MAX: usize = 4_096;
 
@@ -32,8 +35,9 @@ impl RemotePollSchedule {
     }
 
     /// Suspends polling remote owners first, because the last such poll returned no records.
-    pub(super) fn pause_remote_first_polls(&mut self, topic: TopicId, now: MonoMs) {
-        self.0.insert(topic, (0, now.plus_ms(REST_MS)));
+    pub(super) fn pause_remote_first_polls(&mut self, topic: TopicId, has_rate: bool, now: MonoMs) {
+        let rest_ms = if has_rate { REST_WITH_RATE_MS } else { REST_MS };
+        self.0.insert(topic, (0, now.plus_ms(rest_ms)));
     }
 
     /// Resets the topic's count, because the other owners are being polled now.
@@ -58,7 +62,8 @@ mod tests {
             due
         };
         assert_eq!(count(&mut turns, 0), [3, 3]);
-        turns.pause_remote_first_polls(TopicId(0), MonoMs(0));
+        turns.pause_remote_first_polls(TopicId(0), false, MonoMs(0));
+        turns.pause_remote_first_polls(TopicId(1), true, MonoMs(0));
         assert_eq!(count(&mut turns, REST_MS - 1), [0, 3]);
         assert_eq!(count(&mut turns, REST_MS), [3, 3]);
     }
