@@ -71,3 +71,10 @@ pub(crate) fn cannot_use(path: &Path) -> impl FnOnce(io::Error) -> RigError + us
         "name another directory with --dir",
     )
 }
+
+/// The error for an answer that is not what its call was for.
+pub(crate) fn wrong(what: impl ToString) -> WireError {
+    WireError::Protocol {
+        message: what.to_string(),
+    }
+}

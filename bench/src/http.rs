@@ -1,7 +1,7 @@
 //! Produce, consume and ack over HTTP, on kept-alive connections.
 
+use crate::error::wrong;
 use crate::limits::CALL_DEADLINE;
-use crate::rig::callers::wrong;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;

@@ -6,11 +6,12 @@
 mod ours;
 mod signed;
 
+use crate::error::wrong;
 use crate::error::{RigError, call};
 use crate::http::Http;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::callers::{Caller, wrong};
+use crate::rig::callers::Caller;
 use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;

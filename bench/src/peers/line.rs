@@ -4,7 +4,8 @@
 //! server has answered it with its id. Both servers answer one stream's requests in order.
 
 use super::server::Kind;
-use crate::rig::callers::{Caller, value, wrong};
+use crate::error::wrong;
+use crate::rig::callers::{Caller, value};
 use futures::channel::{mpsc, oneshot};
 use futures::io::{BufReader, ReadHalf};
 use futures::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, StreamExt};

@@ -27,13 +27,6 @@ pub(crate) const CONSUME_ROUND: ConsumeRequest = ConsumeRequest {
     local_only: false,
 };
 
-/// The error for an answer that is not what its call was for.
-pub(crate) fn wrong(what: impl ToString) -> WireError {
-    WireError::Protocol {
-        message: what.to_string(),
-    }
-}
-
 /// Something that is called over several connections.
 pub trait Caller {
     /// One call, over the connection of this number modulo how many there are; how many records it was for.

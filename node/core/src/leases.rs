@@ -57,13 +57,13 @@ use ranges::OffsetRangeSet;
 pub use rate::RateShare;
 use rate::TokenBucket;
 pub use readiness::Readiness;
+pub use reasons::FailureReason;
 use reasons::ReasonTexts;
-pub use reasons::{FailureReason, ReasonRef};
 pub use schedule::ClockSnapshot;
 pub use settle::{Settle, StaleLease};
 use tracker::ChangeTracker;
 pub use tracker::LeaseSyncRequest;
-pub use update::{JobSnapshot, JobStateChange, LeaseTableUpdate};
+pub use update::{JobSnapshot, JobStateChange, LeaseTableUpdate, ReasonRef};
 use waiting::WaitingJobs;
 
 /// Offsets `from..to`.

@@ -1,8 +1,8 @@
 //! Narad's worker over Cap'n Proto: a Rust client of its own.
 
 use super::{BODY, check_body};
+use crate::error::wrong;
 use crate::limits::{CALL_DEADLINE, TOPIC};
-use crate::rig::callers::wrong;
 use narad_wire::client::calls::{self, ConsumeRequest, Settle};
 use narad_wire::client::{Client, ClientOptions, Credentials, Lease, Record};
 use narad_wire::error::{ErrorCode, WireError};

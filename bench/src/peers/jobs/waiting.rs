@@ -1,10 +1,10 @@
 //! Workers that wait for the jobs of a separate producer.
 
 use super::{BODY, Protocol, Worker, Workers};
-use crate::error::RigError;
+use crate::error::{RigError, wrong};
 use crate::limits::{CALL_DEADLINE, RECORD_BYTES, TOPIC};
 use crate::rig::bench_cluster::Measured;
-use crate::rig::callers::{Caller, wrong};
+use crate::rig::callers::Caller;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, Record};
 use narad_wire::error::WireError;

@@ -6,7 +6,7 @@
 //! Invariants: a reason ends with its record's next lease; a text is kept exactly while a job refers to it; an update
 //! has the texts of its own jobs, each once, and no others.
 
-use super::{Job, JobStateChange, LeaseTable, OffsetRange, Standing};
+use super::{Job, JobStateChange, LeaseTable, OffsetRange, ReasonRef, Standing};
 use crate::budget::MEMORY_PER_REASON_BYTES;
 use crate::defaults::{NACK_REASON_MAX_BYTES, RETRY_REASONS_MAX, RETRY_REASONS_MAX_BYTES};
 use crate::ids::Offset;
@@ -31,30 +31,7 @@ pub enum FailureReason {
     NotKept,
 }
 
-/// A job's reason, as a place in the texts of its table or its update.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(transparent)]
-pub struct ReasonRef(u16);
-
 const _: () = assert!(RETRY_REASONS_MAX + 2 <= u16::MAX as usize);
-
-impl ReasonRef {
-    /// The consumer gave no reason.
-    pub const NONE: Self = Self(0);
-    /// See [`FailureReason::NotKept`].
-    pub const NOT_KEPT: Self = Self(1);
-
-    const fn at(index: usize) -> Self {
-        Self(index as u16 + 2)
-    }
-
-    /// The index of the text, if there is one.
-    pub fn index(self) -> Option<usize> {
-        usize::from(self.0).checked_sub(2)
-    }
-}
 
 pub(super) fn cut_to_limit(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)]

@@ -5,7 +5,7 @@
 //! a hint, so an update that is lost or repeated costs at most a redelivery. Times are relative,
 //! because no two tables share a monotonic clock.
 
-use super::{OffsetRange, ReasonRef};
+use super::OffsetRange;
 use crate::ids::{Nonce, Offset};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -56,4 +56,27 @@ pub struct LeaseTableUpdate {
     /// The different reasons of the update's retries.
     #[serde(skip)]
     pub reasons: Vec<String>,
+}
+
+/// A job's reason, as a place in the texts of its table or its update.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+pub struct ReasonRef(u16);
+
+impl ReasonRef {
+    /// The consumer gave no reason.
+    pub const NONE: Self = Self(0);
+    /// The consumer gave a text, and there was no room for it.
+    pub const NOT_KEPT: Self = Self(1);
+
+    pub(super) const fn at(index: usize) -> Self {
+        Self(index as u16 + 2)
+    }
+
+    /// The index of the text, if there is one.
+    pub fn index(self) -> Option<usize> {
+        usize::from(self.0).checked_sub(2)
+    }
 }
