@@ -23,7 +23,7 @@ class Rate(Case):
             self.assertRaisesRegex(TypeError, "100/s", client.alter_topic, "limited", max_rate=100)
             self.assertRaisesRegex(narad.NaradError, "invalid", client.alter_topic, "limited", max_rate="fast")
 
-    async def test_an_old_node_does_not_drop_it_silently(self):
+    async def test_an_old_node_does_not_drop_the_rate_silently(self):
         async with await self.connect_to_mock(OldNode()) as client:
             for call in client.create_topic, client.alter_topic:
                 with self.assertRaisesRegex(narad.NaradError, "without max_rate.*0.16.0.*unsupported"):
