@@ -34,17 +34,17 @@ pub(crate) fn program(commit: &str) -> String {
 
 #[test]
 fn nodes_of_the_first_release_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(FIRST, Some("stored_times"));
+    upgrade_under_load(FIRST, "stored_times");
 }
 
 #[test]
 fn nodes_of_release_0_3_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(V0_3, Some("alter_without_dead_letter"));
+    upgrade_under_load(V0_3, "alter_without_dead_letter");
 }
 
 #[test]
 fn nodes_of_release_0_9_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(V0_9, Some("redrives"));
+    upgrade_under_load(V0_9, "redrives");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn release_0_3_rejects_a_new_cluster() {
 }
 
 /// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
-fn upgrade_under_load(commit: &str, feature: Option<&str>) {
+fn upgrade_under_load(commit: &str, feature: &str) {
     let old = program(commit);
     let mut cluster = founders(&format!("upgrade-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
@@ -130,10 +130,7 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
             ("n3", ["n3", "n1"]),
         ] {
             let members = ok(&servers, &["cluster", "members"]);
-            match feature {
-                Some(feature) => says(&members, &[&format!("{id} holds back"), feature]),
-                None => assert!(!members.contains("holds back"), "{members}"),
-            }
+            says(&members, &[&format!("{id} holds back"), feature]);
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
             cluster.node(id).restart();
             // Led by an old node first, then by new ones.

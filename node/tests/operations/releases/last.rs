@@ -5,7 +5,7 @@ use crate::saved::{compacted, jobs};
 
 #[test]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(LAST, None);
+    upgrade_under_load(LAST, "max_rate");
 }
 
 #[test]
