@@ -39,7 +39,8 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
 }
 
 /// The module paths that filters and log lines have, each with the path in its crate. The first match counts.
-const TARGETS: [(&str, &str); 6] = [
+const TARGETS: [(&str, &str); 7] = [
+    ("narad::serve::shard", "narad_api::executor"),
     ("narad::consumers", "narad_shard::consumers"),
     ("narad::shard", "narad_shard"),
     ("narad::control", "narad_control"),
