@@ -1,4 +1,4 @@
-//! The HTTP server of a shard, on hyper. Routes only translate to [`crate::api`].
+//! The HTTP server of a shard, on hyper. Routes only translate to calls of `Api`.
 
 mod batches;
 mod bodies;

@@ -1,7 +1,7 @@
 //! Fair scheduling: a shard serves its users, and each user's connections, by deficit round robin.
 //!
 //! A connection pays for its bytes, below TLS, and for its calls. Without credit it is not read. In each round of the
-//! executor, one waiting connection of each user gets [`QUANTUM_BYTES`]. A quiet connection has credit left, so it waits
+//! executor, one waiting connection of each user gets `QUANTUM_BYTES`. A quiet connection has credit left, so it waits
 //! for one round at most.
 //!
 //! Invariants: a wait for credit is bounded and needs nothing of the peer, so a Cap'n Proto Finish or Release message

@@ -55,7 +55,7 @@ pub const HEARTBEATS_IN_FLIGHT_MAX: usize = 4;
 /// How often between two heartbeats a draining node checks whether it is empty. A check may read every assignment.
 pub const DRAIN_CHECKS_PER_HEARTBEAT: u32 = 10;
 /// Raft messages of peers that are worked on at once; the leader sends at most
-/// [`narad_raft::limits::APPENDS_IN_FLIGHT_MAX`] appends at a time, and other peers a few.
+/// `narad_raft::limits::APPENDS_IN_FLIGHT_MAX` appends at a time, and other peers a few.
 pub const RAFT_MESSAGES_IN_FLIGHT_MAX: usize = 512;
 /// Timeout of a status query to the leader or this node, in ms. After it, the local state is shown.
 pub const STATUS_QUERY_TIMEOUT_MS: u64 = 2_000;

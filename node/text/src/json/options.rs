@@ -432,7 +432,7 @@ impl AcceptedFieldNames {
         self.closed
     }
 
-    /// As [`Self::error_for_unknown_name`], for a parameter of a query.
+    /// As `error_for_unknown_name`, for a parameter of a query.
     pub fn error_for_parameter(&self, name: &str, value: Option<&str>) -> Option<InputError> {
         let foreign = || {
             // `backoff[type]` and `repeat.every` are parts of those options.
