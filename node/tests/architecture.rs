@@ -1,6 +1,6 @@
 //! Who may import whom, and that the decisions know nothing of the machine.
 //!
-//! Invariants: a new arrow between crates is a decision that somebody makes here, not an accident.
+//! Invariants: a crate depends only on the crates that `ARROWS` lists for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -172,7 +172,7 @@ mutations! {
     HandoverKeepsTokens = "the target saves up tokens during the handover",
     /// It comes back like a postponed record.
     UnreadKeepsToken = "a record that is given back unread burns its token",
-    /// However long ago it was taken, and whoever has spent since.
+    /// The refund ignores the age of the lease, and the tokens that later leases have taken.
     LateReturnGivesToken = "a record that is given back returns a whole token",
     /// No record arrives to announce a token.
     NoTimerForToken = "the owner sets no timer for a token",
