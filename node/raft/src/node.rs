@@ -322,7 +322,7 @@ impl RaftNode {
     }
 
     /// Founds the cluster with these members, this node among them. Every founding node may call it with the same
-    /// members. A node that has a log already does nothing.
+    /// members. A node that has a log already does nothing. Afterwards the status shows the members.
     pub async fn initialize(&self, members: BTreeMap<String, RaftPeer>) -> Result<(), InitError> {
         if let Some(id) = members
             .keys()
@@ -337,7 +337,8 @@ impl RaftNode {
             .map(|(id, peer)| (RaftNodeId(id), peer))
             .collect();
         match self.inner.raft.initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Ok(()) => self.wait_for_first_members().await,
+            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
                 let id = self.id();
                 Err(InitError::Members(format!(
@@ -345,6 +346,24 @@ impl RaftNode {
                 )))
             }
             Err(RaftError::Fatal(error)) => Err(InitError::Stopped(error.to_string())),
+        }
+    }
+
+    /// Raft answers `initialize`, then syncs its first vote, and only then publishes its status. Callers judge the
+    /// senders of messages by that status.
+    async fn wait_for_first_members(&self) -> Result<(), InitError> {
+        let mut watch = self.watch();
+        loop {
+            let status = watch.status();
+            if let Some(reason) = status.fatal {
+                return Err(InitError::Stopped(reason));
+            }
+            if !status.membership.voters.is_empty() {
+                return Ok(());
+            }
+            if !watch.changed().await {
+                return Err(InitError::Stopped("it was shut down".into()));
+            }
         }
     }
 

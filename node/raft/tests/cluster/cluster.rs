@@ -85,6 +85,20 @@ fn three_nodes_elect_write_and_agree() {
 }
 
 #[test]
+fn the_status_shows_the_members_as_soon_as_a_node_has_founded_or_restarted() {
+    run(async {
+        let cluster = Cluster::new("first-status");
+        let node = cluster.start("a").await;
+        let members = THREE.map(|id| (id.to_owned(), peer(id)));
+        node.initialize(members.into()).await.unwrap();
+        let shown = |node: &Node| (node.status().last_log, node.membership().voters.len());
+        assert_eq!(shown(&node), (Some(0), 3));
+        cluster.stop(node).await;
+        assert_eq!(shown(&cluster.start("a").await), (Some(0), 3));
+    });
+}
+
+#[test]
 fn a_leader_that_is_cut_off_knows_nothing_for_certain() {
     run(async {
         let cluster = Cluster::new("cut");
