@@ -272,8 +272,7 @@ impl<R: Runtime> Client<R> {
                 })
             })
             .await?;
-        let members = MembersView::from(view.clone()).members;
-        self.known_nodes().update_members(&members, true);
+        self.known_nodes().update_members(&view.members, true);
         Ok(view)
     }
 

@@ -15,11 +15,10 @@ pub(super) fn check_settings_applied(
     if (wanted.ordered && !got.ordered)
         || ![0, got.dedup_window_ms].contains(&wanted.dedup_window_ms)
     {
-        let message = "the topic is created, but not ordered and without its dedup window: the node's release does not know those";
-        let fault = WireFault::new(ErrorCode::Unsupported, message);
-        return Err(fault
-            .hint("delete the topic, upgrade every member, and create it again")
-            .into());
+        return Err(left_out(
+            "not ordered and without its dedup window: the node's release does not know those",
+            "delete the topic, upgrade every member, and create it again",
+        ));
     }
     let later = |one: &Settings| {
         (
@@ -31,20 +30,25 @@ pub(super) fn check_settings_applied(
         )
     };
     if (has_backoff(wanted) && !has_backoff(got)) || later(wanted) != later(got) {
-        let message = "the topic is created, but without its retry backoff or quota, delete_acked, feed_only, paused or dedup_until_done: the node's release does not know those";
-        let fault = WireFault::new(ErrorCode::Unsupported, message);
-        return Err(fault
-            .hint("upgrade every member, then alter the topic")
-            .into());
+        return Err(left_out(
+            "without its retry backoff or quota, delete_acked, feed_only, paused or dedup_until_done: the node's release does not know those",
+            "upgrade every member, then alter the topic",
+        ));
     }
     if wanted.has_max_rate() && !got.has_max_rate() {
-        let message = "the topic is created, but without its max_rate, so nothing limits its deliveries: the node's release does not know that";
-        let fault = WireFault::new(ErrorCode::Unsupported, message);
-        return Err(fault
-            .hint("upgrade every member to 0.16.0, then alter the topic")
-            .into());
+        return Err(left_out(
+            "without its max_rate, so nothing limits its deliveries: the node's release does not know that",
+            "upgrade every member to 0.16.0, then alter the topic",
+        ));
     }
     Ok(())
+}
+
+fn left_out(what: &str, hint: &str) -> WireError {
+    let message = format!("the topic is created, but {what}");
+    WireFault::new(ErrorCode::Unsupported, message)
+        .hint(hint)
+        .into()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use crate::limits::CLIENT_MAX_SERVERS;
 use crate::view::{MemberView, NodeView};
+use std::borrow::Borrow;
 use std::rc::Rc;
 
 struct Member {
@@ -71,13 +72,13 @@ impl KnownNodes {
     }
 
     /// Merges `members` into the known members, or with `is_whole` replaces the list.
-    pub(crate) fn update_members(&mut self, members: &[MemberView], is_whole: bool) {
+    pub(crate) fn update_members(&mut self, members: &[impl Borrow<MemberView>], is_whole: bool) {
         // Ignore an empty member list, which comes from a node that is still joining.
         if is_whole && !members.is_empty() {
             self.is_whole = true;
             self.members.clear();
         }
-        for told in members {
+        for told in members.iter().map(Borrow::borrow) {
             let member = Member {
                 id: told.id.clone(),
                 addr: Rc::from(told.addr.as_str()),
@@ -170,7 +171,7 @@ mod tests {
         roster.set_preferred_address("a3");
         roster.update_members(&members(&[3, 4]), true);
         roster.update_members(&members(&[5]), false);
-        roster.update_members(&[], true);
+        roster.update_members(&members(&[]), true);
         assert_eq!(roster.addresses().join(" "), "a1 a3 a4 a5");
         assert_eq!(roster.nth_failover_address(0).as_deref(), Some("a3"));
     }

@@ -3,6 +3,7 @@
 //! In JSON and OpenAPI this type is [`TopicView`] with more fields, so it keeps that name there.
 
 use super::TopicView;
+use narad_core::meta::Rate;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ops::Deref;
@@ -52,14 +53,14 @@ impl Deref for FullTopicView {
 impl TopicView {
     /// Each partition's share of `max_rate`, for people, as in `0.33/s`. `None` without a rate or a list of partitions.
     pub fn max_rate_share(&self) -> Option<String> {
-        let (count, unit) = self.all_settings.max_rate.split_once('/')?;
+        let rate = Rate::parse(&self.all_settings.max_rate).ok()??;
         let partitions = Some(self.partitions.len()).filter(|count| *count > 0)?;
-        let share = f64::from(count.parse::<u32>().ok().filter(|n| *n > 0)?) / partitions as f64;
+        let share = f64::from(rate.count) / partitions as f64;
         // A small share keeps two digits after its leading zeros.
         let decimals = 2 + (-share.log10()) as usize;
         let digits = format!("{share:.decimals$}");
         let digits = digits.trim_end_matches('0').trim_end_matches('.');
-        Some(format!("{digits}/{unit}"))
+        Some(format!("{digits}/{}", rate.per.symbol()))
     }
 }
 
