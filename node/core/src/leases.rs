@@ -411,13 +411,11 @@ impl LeaseTable {
         }
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
-        self.retry_reasons.release(held.job.reason);
         held.job = Job {
             due: grant.until,
             nonce: grant.nonce,
             standing: Standing::Open,
             deliveries: grant.deliveries,
-            reason: ReasonRef::NONE,
             ..held.job
         };
         self.expiry.insert((grant.until, offset));

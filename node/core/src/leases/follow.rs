@@ -198,7 +198,7 @@ impl LeaseTable {
         let until = now.plus_ms(RESTORED_LEASE_GRACE_MS);
         while let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at < until) {
             let Held { job, since } = self.held[&offset];
-            self.remove_job(offset);
+            self.take_job(offset);
             self.hold(Job { due: until, ..job }, since.unwrap_or(now));
         }
     }

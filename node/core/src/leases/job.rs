@@ -39,7 +39,7 @@ pub(super) struct Job {
     pub(super) deliveries: u32,
     /// Consecutive leases that ended without an ack or a nack.
     pub(super) silences: u8,
-    /// The reason that the last lease's consumer gave.
+    /// The reason that a consumer gave for the last failure.
     pub(super) reason: ReasonRef,
 }
 
@@ -79,7 +79,7 @@ impl Job {
         self
     }
 
-    /// Describes a job that waits, or is leased `since` then.
+    /// Describes a job that waits, or is leased `since` then. A lease's reason is left out, so leases need no texts.
     pub(super) fn to_snapshot(self, since: Option<MonoMs>, now: MonoMs) -> JobSnapshot {
         let (nonce, silences) = match self.standing {
             Standing::Settled => (None, self.silences),
@@ -94,7 +94,7 @@ impl Job {
             due_in_ms: self.due.0.wrapping_sub(now.0).cast_signed(),
             nonce,
             held_ms: since.map(|since| now.since(since)),
-            reason: self.reason,
+            reason: since.map_or(self.reason, |_| ReasonRef::NONE),
         }
     }
 

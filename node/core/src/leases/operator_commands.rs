@@ -51,22 +51,25 @@ pub enum GiveBackError {
     Exhausted,
 }
 
-fn listed(job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
-    UnfinishedJob {
-        offset: job.offset,
-        state: match since {
-            Some(_) => JobState::InFlight,
-            None if job.due > now => JobState::Delayed,
-            None => JobState::Waiting,
-        },
-        deliveries: job.deliveries,
-        holder: since.map(|_| LeaseHolderHash::from_nonce(job.nonce)),
-        held_ms: since.map_or(0, |since| now.since(since)),
-        due_in_ms: job.due.since(now),
-    }
-}
-
 impl LeaseTable {
+    fn listed(&self, job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
+        UnfinishedJob {
+            offset: job.offset,
+            state: match since {
+                Some(_) => JobState::InFlight,
+                // A lowered limit can exhaust a record in the middle of its backoff.
+                None if job.due > now && self.exhausted.get(job.offset).is_none() => {
+                    JobState::Delayed
+                }
+                None => JobState::Waiting,
+            },
+            deliveries: job.deliveries,
+            holder: since.map(|_| LeaseHolderHash::from_nonce(job.nonce)),
+            held_ms: since.map_or(0, |since| now.since(since)),
+            due_in_ms: job.due.since(now),
+        }
+    }
+
     /// Whether the table accepts operator commands. It does not while the partition is changing owners.
     pub const fn accepts_operator_commands(&self) -> bool {
         self.is_in_charge()
@@ -79,7 +82,7 @@ impl LeaseTable {
         now: MonoMs,
     ) -> impl Iterator<Item = UnfinishedJob> {
         let leases = self.held.range(from..).map(|(_, held)| held);
-        leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
+        leases.filter_map(move |held| Some(self.listed(&held.job, Some(held.since?), now)))
     }
 
     /// The unfinished records of a range, in offset order. Records without any delivery state are left out unless
@@ -94,14 +97,7 @@ impl LeaseTable {
         let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
         entries.flat_map(move |entry| {
             let (job, unseen) = match entry {
-                UnfinishedEntry::Job(job, since) => {
-                    let mut job = listed(job, since, now);
-                    // A lowered limit can exhaust a record in the middle of its backoff.
-                    if self.exhausted.get(job.offset).is_some() {
-                        job.state = JobState::Waiting;
-                    }
-                    (Some(job), 0..0)
-                }
+                UnfinishedEntry::Job(job, since) => (Some(self.listed(job, since, now)), 0..0),
                 UnfinishedEntry::Unseen(run) => {
                     (None, run.from.max(within.from).0..run.to.min(within.to).0)
                 }
@@ -117,7 +113,7 @@ impl LeaseTable {
             let later = self.later.iter_from_offset(Offset(noted.start)).copied();
             let unseen = fresh.chain(later.take_while(move |job| job.offset.0 < noted.end));
             job.into_iter()
-                .chain(unseen.map(move |job| listed(&job, None, now)))
+                .chain(unseen.map(move |job| self.listed(&job, None, now)))
         })
     }
 

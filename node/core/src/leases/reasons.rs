@@ -3,8 +3,8 @@
 //! Retries mostly share a few texts, so a job has only a [`ReasonRef`] to one. An exhausted record's text is
 //! [kept apart](super::exhausted), so retries cannot take its room.
 //!
-//! Invariants: a reason ends with its record's next lease; a text is kept exactly while a job refers to it; an update
-//! has the texts of its own jobs, each once, and no others.
+//! Invariants: a reason ends with its record's next lease, unless that is given back; a text is kept exactly while a
+//! job refers to it; an update has the texts of its own jobs, each once, and no others.
 
 use super::{Job, JobStateChange, LeaseTable, OffsetRange, ReasonRef, Standing};
 use crate::budget::MEMORY_PER_REASON_BYTES;

@@ -111,7 +111,11 @@ impl LeaseTable {
             // The consumer received the record after all, so its request decides whether the delivery counts.
             (job.nonce, job.deliveries) = (nonce, job.deliveries.saturating_add(1));
         }
-        self.remove_job(offset);
+        self.take_job(offset);
+        // A record that comes back unread has not been tried again, so its last failure stands.
+        if !matches!(how, Settle::Undeliver | Settle::Extend { .. }) {
+            self.retry_reasons.release(core::mem::take(&mut job.reason));
+        }
         self.mark_changed(OffsetRange::single_offset(offset));
         job.due = now;
         match how {

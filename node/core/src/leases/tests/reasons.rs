@@ -120,6 +120,25 @@ fn a_later_expiry_makes_a_dead_letter_without_the_earlier_reason() {
 }
 
 #[test]
+fn a_reason_outlasts_only_a_lease_that_is_given_back() {
+    let postpone = Settle::Postpone { delay_ms: 9 };
+    for (how, expected) in [
+        (Settle::Undeliver, text("first")),
+        (nack(9), None),
+        (postpone, None),
+    ] {
+        let mut t = table();
+        fail(&mut t, 1, |_| "first".into());
+        let (offset, grant) = deliver(&mut t, 50, 1, 1)[0];
+        assert!(describe_to_new_table(&mut t).1[0].reasons.is_empty());
+        t.settle(offset, grant.nonce, how, MonoMs(50)).unwrap();
+        assert_eq!(t.failure_reason(offset), expected, "{how:?}");
+        let (copy, _) = describe_to_new_table(&mut t);
+        assert_eq!(copy.failure_reason(offset), expected, "{how:?}");
+    }
+}
+
+#[test]
 fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
     const RECORDS: u64 = 12;
     for seed in 0..100 {
@@ -134,7 +153,6 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
                             t.release_reservation(offset, NOW);
                         } else {
                             leases.push((offset, t.grant(offset, NOW, VISIBLE).unwrap().nonce));
-                            expected[offset.0 as usize] = None;
                         }
                     }
                 }
@@ -156,14 +174,18 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
                     t.mark_done(OffsetRange::single_offset(Offset(at as u64)));
                     expected[at] = None;
                 }
+                10 => t.extend_leases_by_grace(NOW),
                 _ => {
+                    t.held.keys().for_each(|at| expected[at.0 as usize] = None);
                     let next_nonce = t.next_nonce;
                     t = describe_to_new_table(&mut t).0;
                     t.next_nonce = next_nonce;
                 }
             }
             let found = (0..RECORDS).map(|at| t.failure_reason(Offset(at)));
-            assert_eq!(found.collect::<Vec<_>>(), expected, "seed {seed}");
+            let mut shown = expected.clone();
+            t.held.keys().for_each(|at| shown[at.0 as usize] = None);
+            assert_eq!(found.collect::<Vec<_>>(), shown, "seed {seed}");
         }
         t.mark_done(run(0, RECORDS));
         assert_eq!(t.memory_bytes(), 0, "seed {seed}");
