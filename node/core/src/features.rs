@@ -39,11 +39,13 @@ pub enum Feature {
     Compaction,
     /// Topics with a `max_rate`.
     MaxRate,
+    /// Claims of single dead letters at their owners.
+    RedriveOne,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 15] = [
+    const ALL: [(Self, &str, [u32; 3]); 16] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -63,6 +65,7 @@ impl Feature {
         (Self::JobControl, "job_control", [0, 12, 0]),
         (Self::Compaction, "compaction", [0, 12, 0]),
         (Self::MaxRate, "max_rate", [0, 16, 0]),
+        (Self::RedriveOne, "redrive_one", [0, 16, 0]),
     ];
 
     /// The features that a version does not support, with their names.

@@ -133,6 +133,8 @@ pub(crate) const WAL_DRAIN_TIMEOUT_MS: u64 = 3_000;
 pub(crate) const WAL_DRAIN_POLL_MS: u64 = 10;
 /// Timeout of an operator's command at another node. A purge sends two in sequence, within a client's timeout.
 pub const COMMAND_CALL_TIMEOUT_MS: u64 = WAL_DRAIN_TIMEOUT_MS + COMMAND_METADATA_WAIT_MS;
+/// How long a dead letter stays claimed for a call that is not heard of again: longer than a produce and an ack take.
+pub(crate) const REDRIVE_CLAIM_MS: u64 = 6 * PEER_APPEND_TIMEOUT_MS;
 /// Interval of the search for idle logs. A log without activity for a whole interval is trimmed.
 pub(crate) const IDLE_LOG_CHECK_MS: u64 = 10_000;
 /// Pause after closing files because too many were open. A file in use closes only when its append

@@ -3,6 +3,7 @@
 //! Invariants: the source state machine sees the applied metadata before every check.
 
 mod append;
+mod claims;
 mod counters;
 pub(crate) mod deadlines;
 pub(crate) mod dedup;
@@ -19,6 +20,7 @@ mod write_rate;
 
 use crate::reconcile_queue::ReconcileQueue;
 use append::Appends;
+use claims::RedriveClaims;
 use deadlines::{LeaseExpiryTimers, PartitionTimer};
 use dedup::DedupState;
 use delivery::Delivery;
@@ -69,6 +71,7 @@ pub(crate) struct Partition {
     pub(crate) leases: Rc<RefCell<LeaseTable>>,
     pub(crate) appends: Appends,
     pub(crate) delivery: Delivery,
+    pub(crate) claims: RedriveClaims,
     pub(crate) source: MoveSource,
     pub(crate) saving: TableSaving,
     pub(crate) feeders: ChildFeeders,
@@ -114,6 +117,7 @@ impl Partition {
             leases: Rc::new(RefCell::new(leases)),
             appends: Appends::new(marked_opened),
             delivery: Delivery::default(),
+            claims: RedriveClaims::default(),
             source: MoveSource::new(source),
             feeders: ChildFeeders::default(),
             dedup: DedupState::default(),

@@ -4,6 +4,7 @@ use crate::support::{Cluster, Node, started, wait_for};
 use crate::{fails, json, move_to, on_tokio, produce, run, says, words};
 use narad_wire::client::{Client, ClientOptions, JobState, JobsQuery};
 use narad_wire::runtime::Tokio;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 /// Two nodes, with `t` at the first; the address of the second.
@@ -168,10 +169,10 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
     says(&told, &["record 1 of dead/0 went to u"]);
 
     // Of several calls at once, as after a double click, one stores the record.
-    let click = || post(node, "dead/redrive-one?partition=0&offset=2");
+    let click = |at: usize| post(&cluster.nodes[at], "dead/redrive-one?partition=0&offset=2");
     let mut answers = std::thread::scope(|scope| {
-        [(); 4]
-            .map(|()| scope.spawn(click))
+        [0, 1, 0, 1]
+            .map(|at| scope.spawn(move || click(at)))
             .map(|call| call.join().unwrap())
     });
     answers.sort();
@@ -243,6 +244,49 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
         ],
         [1, 1]
     );
+}
+
+#[test]
+fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
+    let mut cluster = started("failed-claimed", 3, &[]);
+    cluster.lead("n1");
+    let server = cluster.nodes[0].addr();
+    for line in [
+        "cluster pause",
+        "topic create dead --partitions 1 --ordered",
+        "topic create t --partitions 1 --ordered --dead-letter dead --max-deliveries 1",
+    ] {
+        run(&server, line);
+    }
+    for (topic, owner) in [("dead", "n1"), ("t", "n3")] {
+        crate::saved::jobs::gather(&cluster.nodes[0], &[topic], owner);
+    }
+    for key in ["a", "b"] {
+        run(&server, &format!("produce dead --count 1 --key {key}"));
+    }
+    // A produce to an ordered topic waits for its owner.
+    let [first, second, owner] = &cluster.nodes[..] else {
+        unreachable!()
+    };
+    owner.signal(Signal::SIGSTOP);
+    let (answers, answered) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        for node in [first, second] {
+            let click = || answers.send(post(node, "dead/redrive-one?partition=0&offset=0"));
+            scope.spawn(click);
+        }
+        let (status, refusal) = answered.recv().unwrap();
+        let leased = post(first, "dead/leases?redrive=true&wait=10s&visibility=1h").1;
+        owner.signal(Signal::SIGCONT);
+        assert_eq!(status, 409, "{refusal}");
+        says(&refusal, &["on its way back"]);
+        let keys = leased
+            .lines()
+            .map(|line| line.parse::<Value>().unwrap()["key"].take());
+        assert_eq!(Vec::from_iter(keys), ["b"]);
+    });
+    assert_eq!(answered.recv().unwrap().0, 200);
+    assert_eq!(jobs(first, "t", "ready").len(), 1);
 }
 
 #[test]

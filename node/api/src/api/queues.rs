@@ -494,18 +494,19 @@ impl Api {
             .who
             .user()
             .map_or_else(|| "an operator".into(), |user| format!("user {user}"));
-        self.settle_at_owner(&topic, place, action, by).await
+        let what = QueueCommand::Settle { place, action, by };
+        self.send_command_to_owner(&topic, index, what).await
     }
 
     /// Sends a command for one record to its partition's owner, and retries at the new owner after a move.
-    pub(super) async fn settle_at_owner(
+    pub(super) async fn send_command_to_owner(
         &self,
         topic: &Topic,
-        place: RecordPosition,
-        action: JobAction,
-        by: String,
+        index: PartitionIndex,
+        what: QueueCommand,
     ) -> Result<(), WireFault> {
-        let (index, what) = (place.0, QueueCommand::Settle { place, action, by });
+        let gives_back =
+            matches!(what, QueueCommand::Settle { action, .. } if action == JobAction::GiveBack);
         // Set if a former owner executed the command. The change then reaches the new owner with the lease table.
         let was_begun = Cell::new(false);
         let give = async || {
@@ -519,7 +520,7 @@ impl Api {
                 Ok(outcome) => {
                     was_begun.set(was_begun.get() || outcome.records > 0);
                     // Releasing the record a second time could end the lease of the record's next consumer.
-                    let is_final = was_begun.get() && action == JobAction::GiveBack;
+                    let is_final = was_begun.get() && gives_back;
                     Ok(is_final || !outcome.partitions.is_empty())
                 }
                 Err(fault)

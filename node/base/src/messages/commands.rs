@@ -69,6 +69,16 @@ pub enum QueueCommand {
         /// The user who gave the command, for the dead-letter headers.
         by: String,
     },
+    /// Keep a record from consumers and other claims while it is sent back. Settling it ends the claim.
+    Claim {
+        /// The partition and offset of the record.
+        place: RecordPosition,
+    },
+    /// End the claim of a record that could not be sent back.
+    Unclaim {
+        /// The partition and offset of the record.
+        place: RecordPosition,
+    },
     /// Cancel the unfinished records with a given dedup id.
     Cancel {
         /// The partition of the records to cancel.

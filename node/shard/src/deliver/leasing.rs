@@ -28,7 +28,7 @@ struct Taken {
     delivered: Vec<DeliveredRecord>,
     /// Some records were not due yet.
     has_deferred: bool,
-    /// Some records are damaged, or were removed by compaction.
+    /// Some records are damaged, claimed for a redrive, or were removed by compaction.
     has_skipped: bool,
 }
 
@@ -178,6 +178,11 @@ impl Partition {
                 )
             {
                 taken.has_deferred = true;
+                continue;
+            }
+            if self.claims.contains(offset, now) {
+                leases.release_reservation(offset, now.plus_ms(RECONCILE_RETRY_MS));
+                taken.has_skipped = true;
                 continue;
             }
             bytes += record.bytes();

@@ -17,8 +17,8 @@ use narad_base::messages::commands::{
     ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
     RecordPosition,
 };
-use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId};
-use narad_core::leases::{GiveBackError, JobState, OffsetRange};
+use narad_core::ids::{Epoch, MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
@@ -83,7 +83,33 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
     })
 }
 
+fn keep_only(partitions: &mut Vec<Rc<Partition>>, index: PartitionIndex) -> Option<&Rc<Partition>> {
+    partitions.retain(|one| one.key().partition == index);
+    partitions.first()
+}
+
 impl Partition {
+    fn unfinished_job(&self, offset: Offset, now: MonoMs) -> Result<UnfinishedJob, WireFault> {
+        self.expire_leases(now);
+        let (table, run) = (self.leases.borrow(), OffsetRange::single_offset(offset));
+        let job = table.list_unfinished_jobs(run, true, now).next();
+        job.ok_or_else(|| not_given_back(GiveBackError::Done, self, offset))
+    }
+
+    fn claim(&self, offset: Offset) -> Result<(), WireFault> {
+        let now = mono_ms();
+        let (what, hint) = match self.unfinished_job(offset, now)?.state {
+            JobState::InFlight => ("is in flight", "narad peek --in-flight shows who holds it"),
+            _ if self.claims.add(offset, now) => return Ok(()),
+            _ => (
+                "is on its way back already",
+                "send it again only if it is still a dead letter in a minute",
+            ),
+        };
+        let message = format!("record {offset} of {} {what}", self.label());
+        Err(WireFault::new(ErrorCode::Refused, message).hint(hint))
+    }
+
     fn accepts_operator_commands(self: &Rc<Self>) -> bool {
         self.may_consume() && self.leases.borrow().accepts_operator_commands()
     }
@@ -150,15 +176,16 @@ impl Shard {
                     glommio::yield_if_needed().await;
                 }
             }
-            QueueCommand::Settle {
-                place: (index, offset),
-                action,
-                by,
-            } => {
-                partitions.retain(|one| one.key().partition == index);
-                if let Some(partition) = partitions.first() {
-                    return self.settle_job(partition, offset, action, &by).await;
+            QueueCommand::Settle { place, action, by } => {
+                if let Some(partition) = keep_only(&mut partitions, place.0) {
+                    return self.settle_job(partition, place.1, action, &by).await;
                 }
+            }
+            QueueCommand::Claim { place } => {
+                keep_only(&mut partitions, place.0).map_or(Ok(()), |one| one.claim(place.1))?
+            }
+            QueueCommand::Unclaim { place } => {
+                keep_only(&mut partitions, place.0).inspect(|one| one.claims.remove(place.1));
             }
         }
         outcome.partitions = partitions.iter().map(|one| one.key().partition).collect();
@@ -248,13 +275,7 @@ impl Shard {
             return Ok(QueueCommandOutcome::default());
         }
         let (now, run) = (mono_ms(), OffsetRange::single_offset(offset));
-        partition.expire_leases(now);
-        let job = partition
-            .leases
-            .borrow()
-            .list_unfinished_jobs(run, true, now)
-            .next();
-        let job = job.ok_or_else(|| not_given_back(GiveBackError::Done, partition, offset))?;
+        let job = partition.unfinished_job(offset, now)?;
         match action {
             JobAction::GiveBack => {
                 let given = partition
@@ -266,6 +287,7 @@ impl Shard {
             JobAction::DeadLetter => self.dead_letter_by_operator(partition, &job, by).await?,
             JobAction::Discard => partition.leases.borrow_mut().mark_done(run),
         }
+        partition.claims.remove(offset);
         drop(idle);
         self.save_command(partition, 1).await
     }

@@ -1,18 +1,17 @@
 //! Sends one dead letter back, by its partition and offset.
 //!
 //! Invariants: the record is acked only after it is durable in its new place; a caller that hangs up does not come
-//! between the two. No lease is taken, so a consumer of the dead letters may get the record meanwhile.
+//! between the two. Meanwhile its owner keeps it from consumers, redrives and other such calls.
 
 use super::{batch, refused};
 use crate::api::Api;
 use crate::api::records::ParsedProduceRequest;
 use narad_base::faults;
 use narad_base::messages::ReplayRange;
-use narad_base::messages::commands::RecordPosition;
+use narad_base::messages::commands::{QueueCommand, RecordPosition};
 use narad_base::task;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
-use narad_core::ids::TopicId;
 use narad_core::meta::Topic;
 use narad_core::record::Record;
 use narad_core::redrive::{RedriveRecord, source_topic};
@@ -21,31 +20,6 @@ use narad_shard::upkeep::commands::JOB_FINISHED_ERROR_DETAIL;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::JobAction;
 use serde_json::json;
-use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard};
-
-/// The dead letters that calls of this node are sending back. The bound on calls bounds them.
-static UNDER_WAY: Mutex<BTreeSet<(TopicId, RecordPosition)>> = Mutex::new(BTreeSet::new());
-
-/// An entry of [`UNDER_WAY`]. It keeps a double click from storing a record twice.
-struct Claim((TopicId, RecordPosition));
-
-impl Claim {
-    fn all() -> MutexGuard<'static, BTreeSet<(TopicId, RecordPosition)>> {
-        UNDER_WAY.lock().expect("a panic ends the process")
-    }
-
-    fn new(topic: TopicId, place: RecordPosition) -> Option<Self> {
-        let is_new = Self::all().insert((topic, place));
-        is_new.then(|| Self((topic, place)))
-    }
-}
-
-impl Drop for Claim {
-    fn drop(&mut self) {
-        Self::all().remove(&self.0);
-    }
-}
 
 fn record_name(from: &Topic, (partition, offset): RecordPosition) -> String {
     format!("record {offset} of {}/{partition}", from.name)
@@ -59,7 +33,7 @@ impl Api {
         place: RecordPosition,
     ) -> Result<String, WireFault> {
         let from = self.dead_letters(name).await?;
-        self.require(Feature::QueueCommands).await?;
+        self.require(Feature::RedriveOne).await?;
         if place.0.0 as usize >= from.partitions.len() {
             return Err(faults::unknown_partition(
                 name,
@@ -75,10 +49,6 @@ impl Api {
             let message = format!("a redrive of {name} runs, which may take the record too");
             return Err(refused(message, "wait for its end, or cancel it"));
         }
-        let claim = Claim::new(from.id, place).ok_or_else(|| {
-            let message = format!("{} is on its way back already", record_name(&from, place));
-            refused(message, "its topic's owner has not answered yet; send it again only if it is still a dead letter in a minute")
-        })?;
         let letter = self.read_dead_letter(&from, place).await?;
         let (to, request) = self.way_back(&from, place, letter)?;
         let allowed = self.authorize(Operation::Produce, &to).await;
@@ -86,7 +56,8 @@ impl Api {
         self.audit(json!({ "command": "redrive_job", "name": name, "partition": place.0, "offset": place.1, "to": to }));
         let api = self.clone();
         task::finish_even_if_cancelled("a redrive of one record", async move {
-            let _claim = claim;
+            let claim = QueueCommand::Claim { place };
+            api.send_command_to_owner(&from, place.0, claim).await?;
             let sent = api.store_and_ack(request, &from, place, &to).await;
             // The caller may have stopped waiting.
             if let Err(fault) = &sent {
@@ -104,13 +75,18 @@ impl Api {
         place: RecordPosition,
         to: &str,
     ) -> Result<(), WireFault> {
-        let placed = self.produce(request).await?.pop();
-        match placed.expect("a produce has one outcome for each record") {
-            ProducedRecordOutcome::Refused(fault) => Err(*fault),
-            ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
-                self.ack_dead_letter(from, place, to).await
+        let fault = match self.produce(request).await.map(|mut placed| placed.pop()) {
+            Ok(Some(ProducedRecordOutcome::Refused(fault))) => *fault,
+            Ok(Some(ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted)) => {
+                return self.ack_dead_letter(from, place, to).await;
             }
-        }
+            Ok(None) => unreachable!("a produce has one outcome for each record"),
+            Err(fault) => fault,
+        };
+        // A claim that is not ended here runs out.
+        let unclaim = QueueCommand::Unclaim { place };
+        let _ = self.send_command_to_owner(from, place.0, unclaim).await;
+        Err(fault)
     }
 
     /// Reads a record that is unfinished and that no consumer holds.
@@ -151,7 +127,10 @@ impl Api {
         let to = source_topic(&letter, &sources).ok_or_else(|| {
             let record = record_name(from, place);
             let message = format!("{record} names no topic that sends its dead letters there");
-            refused(message, "use narad topic redrive --to")
+            refused(
+                message,
+                "narad topic redrive --to sends dead letters to any topic",
+            )
         })?;
         let (partitions, skips_delay) = batch::partitions_and_delay(&state, from, to);
         let back = RedriveRecord::new(letter, to, partitions, skips_delay);
@@ -172,8 +151,9 @@ impl Api {
         place: RecordPosition,
         to: &str,
     ) -> Result<(), WireFault> {
-        let acked = self.settle_at_owner(from, place, JobAction::Discard, String::new());
-        match acked.await {
+        let (action, by) = (JobAction::Discard, String::new());
+        let ack = QueueCommand::Settle { place, action, by };
+        match self.send_command_to_owner(from, place.0, ack).await {
             Err(fault) if fault.detail != JOB_FINISHED_ERROR_DETAIL => {
                 let (record, why) = (record_name(from, place), fault.message);
                 let message = format!(
