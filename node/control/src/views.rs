@@ -48,7 +48,14 @@ impl ControlCore {
             return Ok(self.members_view(true));
         };
         match self.fetch_members_from_peer(&addr).await {
-            Ok(view) => Ok(view),
+            Ok(mut view) => {
+                // A leader before release 0.16.0 passes on no warnings.
+                let mut members = view.members.iter_mut();
+                if let Some(own) = members.find(|one| one.id == self.id().0) {
+                    own.disk_warning = self.ctx.disk_warning.clone();
+                }
+                Ok(view)
+            }
             Err(error) => {
                 tracing::debug!(%error, "the leader's view is not to be had; answering with this node's");
                 Ok(self.members_view(true))

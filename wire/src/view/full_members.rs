@@ -17,7 +17,7 @@ pub struct FullMemberView {
     #[serde(flatten)]
     pub member: MemberView,
     /// Why the node's disk can lose acknowledged records; absent if no reason is known. It takes release 0.16.0 on
-    /// the node and on the leader.
+    /// the node, and on the leader unless the node itself is asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,
 }

@@ -54,6 +54,16 @@ fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
 }
 
 #[test]
+fn a_new_node_warns_of_its_disk_under_an_old_leader() {
+    let mut cluster = mixed_pair("mixed-warning", LAST, "n1");
+    cluster.lead("n1");
+    let new = &cluster.nodes[1];
+    let shown = new.member("n2").unwrap()["disk_warning"].take();
+    let expected = narad::data_dir::disk_warning(&new.dir);
+    assert_eq!(shown.as_str(), expected.as_deref());
+}
+
+#[test]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
 }
