@@ -113,7 +113,7 @@ fn serve(
     match crate::serve::run_node(args, when_ready) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("narad: {error}");
+            narad_cli::eprintln!("narad: {error}");
             ExitCode::from(error.exit_code())
         }
     }

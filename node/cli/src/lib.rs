@@ -7,6 +7,14 @@
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 
+/// Replaces the standard macro, which panics when the reader of standard error is gone, and so changes the exit code.
+#[macro_export]
+macro_rules! eprintln {
+    ($($text:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)*)));
+    }};
+}
+
 pub mod args;
 pub mod backup;
 pub mod cert;

@@ -5,7 +5,7 @@
 //! escaped.
 
 use crate::error::CliResult;
-use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use narad_core::plural::count_with_noun;
 use serde::Serialize;
@@ -154,6 +154,14 @@ pub(super) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
     let shown = Vec::from_iter((0..heads.len()).filter(is_shown));
     let heads = Vec::from_iter(shown.iter().map(|at| heads[*at].trim_end_matches('?')));
     let mut table = table_with_headers(&heads);
+    // A line that is too long reads better than a number or a head that is broken in two.
+    for (column, head) in table.column_iter_mut().zip(&heads) {
+        let head_width = Width::Fixed(head.len() as u16 + column.padding_width());
+        column.set_constraint(match head.starts_with('>') {
+            true => ColumnConstraint::ContentWidth,
+            false => ColumnConstraint::LowerBoundary(head_width),
+        });
+    }
     for row in rows {
         table.add_row(shown.iter().map(|at| &row[*at]));
     }

@@ -99,6 +99,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_list_with_every_column_breaks_no_head_or_number() {
+        let mut partition = PartitionView {
+            known: true,
+            hwm: 9_000_000,
+            owner: "n1".into(),
+            target: "n2".into(),
+            ..PartitionView::default()
+        };
+        (partition.backlog.blocked, partition.backlog.spent) = (1_000_000, 1_000_000);
+        let topic = TopicView {
+            name: "mails".into(),
+            parent: "events".into(),
+            partitions: vec![partition],
+            ..TopicView::default()
+        };
+        let table = topics_table(&[topic.into()]);
+        for word in ["partitions", "unfinished", "owners", "7,000,000"] {
+            assert!(table.contains(word), "{table}");
+        }
+    }
+
+    #[test]
     fn unknown_figures_are_not_zero() {
         let unknown = partition_row(&PartitionView::default());
         assert!(unknown[4..].iter().all(|cell| cell == "?"), "{unknown:?}");

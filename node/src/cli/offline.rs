@@ -46,7 +46,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
     check_backup_complete(&args.dir)?;
     if report.is_clean() {
         if !as_json {
-            eprintln!("narad: no damage found");
+            narad_cli::eprintln!("narad: no damage found");
         }
         return Ok(());
     }

@@ -294,6 +294,16 @@ fn end_of(mut child: Child) -> (String, Option<i32>) {
     (told, child.wait().expect("ends").code())
 }
 
+#[test]
+fn a_closed_standard_error_leaves_the_exit_code_alone() {
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = narad("127.0.0.1:1", &["context", "use", "nosuch"]);
+    let expected = command.output().unwrap().status.code();
+    assert_ne!(expected, Some(0));
+    assert_eq!(command.stderr(writer).status().unwrap().code(), expected);
+}
+
 /// Interrupts a command that is busy printing: lines that it printed, and how it ended.
 fn interrupted(server: &str, args: &[&str]) -> (usize, String, Option<i32>) {
     let (child, mut output) = piped(server, args);
