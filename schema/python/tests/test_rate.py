@@ -56,3 +56,26 @@ class Rate(Case):
             await worker
         self.assertEqual(answers, [[1], [1]])
         self.assertEqual((await self.client.describe_topic(limited)).failures, 0)
+
+    async def test_a_lone_slot_waits_at_the_limited_topic_while_that_gives_the_jobs(self):
+        limited = await self.new_topic("later")
+        await self.client.alter_topic(limited, max_rate="1/s")
+        await self.client.produce(limited, numbered(2))
+        stop, handled_at = asyncio.Event(), []
+
+        async def handle(_):
+            handled_at.append(polls.call_count)
+
+        def parked_after(job):
+            calls = polls.call_args_list[handled_at[job] :] if job < len(handled_at) else []
+            return [call.args[0] for call in calls if call.args[2] > 1]
+
+        with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
+            worker = asyncio.create_task(self.client.work([self.topic, limited], handle, concurrency=1, stop=stop))
+            await until(lambda: parked_after(1))
+            self.assertEqual(set(parked_after(0)), {limited})
+            await self.client.produce(self.topic, numbered(1))
+            await until(lambda: parked_after(2))
+            stop.set()
+            await worker
+        self.assertEqual(set(parked_after(2)), {self.topic})

@@ -24,10 +24,11 @@ class Rules(NamedTuple):
     has_backoff: bool = False
     max_deliveries: int = 0
     is_paused: bool = False
+    has_rate: bool = False
 
     @classmethod
     def read(cls, settings: Any) -> Rules:
-        return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused)
+        return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused, settings.maxRate != "")
 
 
 def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:

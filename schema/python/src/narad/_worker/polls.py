@@ -6,6 +6,7 @@ back uncounted.
 
 A handler that keeps the interpreter's lock, or blocks the event loop, would keep those records from going back. So
 every parked poll reserves a slot. With fewer free slots than topics, the later topics are probed at short intervals.
+A topic with a rate saves up less than such an interval, so while it gives the jobs, its poll is parked first.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from .._client.calls import Calls
+from .._client.settings import Rules
 from .._errors import TRANSIENT, NaradError
 from .._process.green import log
 from .._records import Delivery
@@ -50,6 +52,7 @@ class Polls:
         start: Start,
         may_poll: Callable[[], bool],
         on_free_slot: Callable[[], None],
+        rules: Mapping[str, Rules],
     ) -> None:
         self._client = client
         self._schedule = schedule
@@ -57,6 +60,8 @@ class Polls:
         self._start = start
         self._may_poll = may_poll
         self._on_free_slot = on_free_slot
+        self._rules = rules
+        self._latest_topic = ""
         self._cut_off: set[str] = set()
         self._hurry_until = dict.fromkeys(schedule.names, 0.0)
         self._returning: list[asyncio.Task[None]] = []
@@ -85,6 +90,7 @@ class Polls:
                 return
             if deliveries := await self._probe(topic, records):
                 self._schedule.charge(topic, len(deliveries))
+                self._latest_topic = topic
                 for delivery in deliveries:
                     self._start(topic, delivery, True)
                 return
@@ -110,6 +116,7 @@ class Polls:
     async def _idle(self, slots: int) -> None:
         """Returns when a record has come, or the topics without a parked poll are to be probed."""
         topics = [topic for topic, _ in self._schedule.plan(slots)]
+        topics.sort(key=lambda topic: not (topic == self._latest_topic and self._rules[topic].has_rate))
         parks_all = slots >= len(topics)
         wait_ms = _POLL_MS if parks_all else max(_PROBE_MS, _PROBE_PER_TOPIC_MS * len(topics))
         self._is_idle = True
@@ -139,7 +146,9 @@ class Polls:
             self._on_free_slot()
         for delivery in deliveries:
             job = self._start(topic, delivery, self._is_idle)
-            if not self._is_idle:
+            if self._is_idle:
+                self._latest_topic = topic
+            else:
                 self._returning.append(job)
             self._is_idle = False
         return bool(deliveries) or time.monotonic() - began >= _PAUSE_S

@@ -139,7 +139,7 @@ class Worker:
         #: Each job gets a copy of it, also one that is started by the job before.
         self._context = contextvars.copy_context()
         self._polls = Polls(
-            self.client, self.schedule, self.visibility_ms, self._start, self._may_poll, self._freed.set
+            self.client, self.schedule, self.visibility_ms, self._start, self._may_poll, self._freed.set, self._rules
         )
         fetching = asyncio.create_task(self._fetch())
         asked = asyncio.create_task(stop.wait())
