@@ -1,4 +1,4 @@
-//! Fault injection for tests: crashes, pauses and lost responses between any two steps of a move or a node's removal.
+//! Fault injection for tests: crashes, pauses and lost responses between steps of a move, a removal or a redrive.
 //!
 //! Invariants: a release build has none of it; a debug build dies only when `NARAD_DIE_BEFORE` names the step, by
 //! SIGKILL, so nothing is flushed or logged first. It stops itself only at the first step that `NARAD_STOP_BEFORE`
@@ -39,6 +39,11 @@ pub fn crash_or_pause_before_removal(step: NodeRemovalStep) {
         NodeRemovalStep::Expel => "expel",
         NodeRemovalStep::Remove => "remove",
     }));
+}
+
+/// The same for the step between claiming one dead letter and storing it.
+pub fn crash_or_pause_before_redrive() {
+    at(Some("redrive"));
 }
 
 fn at(name: Option<&str>) {

@@ -248,45 +248,42 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
 
 #[test]
 fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
+    const PATH: &str = "dead/redrive-one?partition=0&offset=0";
     let mut cluster = started("failed-claimed", 3, &[]);
     cluster.lead("n1");
-    let server = cluster.nodes[0].addr();
+    let caller = cluster.node("n2");
+    (caller.next_env).push(("NARAD_STOP_BEFORE".into(), "redrive".into()));
+    caller.restart();
+    let (owner, caller) = (&cluster.nodes[0], &cluster.nodes[1]);
     for line in [
         "cluster pause",
-        "topic create dead --partitions 1 --ordered",
-        "topic create t --partitions 1 --ordered --dead-letter dead --max-deliveries 1",
+        "topic create dead --partitions 1",
+        "topic create t --partitions 1 --dead-letter dead --max-deliveries 1",
     ] {
-        run(&server, line);
+        run(&owner.addr(), line);
     }
-    for (topic, owner) in [("dead", "n1"), ("t", "n3")] {
-        crate::saved::jobs::gather(&cluster.nodes[0], &[topic], owner);
-    }
-    for key in ["a", "b"] {
-        run(&server, &format!("produce dead --count 1 --key {key}"));
-    }
-    // A produce to an ordered topic waits for its owner.
-    let [first, second, owner] = &cluster.nodes[..] else {
-        unreachable!()
-    };
-    owner.signal(Signal::SIGSTOP);
-    let (answers, answered) = std::sync::mpsc::channel();
+    crate::saved::jobs::gather(owner, &["dead", "t"], "n1");
+    produce(&owner.addr(), "dead", &["first".into(), "second".into()]);
     std::thread::scope(|scope| {
-        for node in [first, second] {
-            let click = || answers.send(post(node, "dead/redrive-one?partition=0&offset=0"));
-            scope.spawn(click);
-        }
-        let (status, refusal) = answered.recv().unwrap();
-        let leased = post(first, "dead/leases?redrive=true&wait=10s&visibility=1h").1;
-        owner.signal(Signal::SIGCONT);
-        assert_eq!(status, 409, "{refusal}");
-        says(&refusal, &["on its way back"]);
-        let keys = leased
-            .lines()
-            .map(|line| line.parse::<Value>().unwrap()["key"].take());
-        assert_eq!(Vec::from_iter(keys), ["b"]);
+        let click = scope.spawn(|| post(caller, PATH));
+        wait_for("the caller stands still with its claim", || {
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", caller.pid()));
+            stat.ok()?.find(") T ")
+        });
+        let refusal = wait_for("an answer", || {
+            Some(post(owner, PATH)).filter(|(status, _)| *status != 503)
+        });
+        let leased = post(owner, "dead/leases?redrive=true&wait=10s&visibility=1h").1;
+        caller.signal(Signal::SIGCONT);
+        says(&refusal.1, &["on its way back"]);
+        let offset = |line: &str| line.parse::<Value>().unwrap()["offset"].take();
+        assert_eq!(Vec::from_iter(leased.lines().map(offset)), [1]);
+        assert_eq!(click.join().unwrap().0, 200);
     });
-    assert_eq!(answered.recv().unwrap().0, 200);
-    assert_eq!(jobs(first, "t", "ready").len(), 1);
+    wait_for("it is back once", || {
+        (jobs(owner, "t", "ready").len() == 1).then_some(())
+    });
+    assert_eq!(post(owner, PATH).0, 409);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 use super::{batch, refused};
 use crate::api::Api;
 use crate::api::records::ParsedProduceRequest;
+use narad_base::failpoint;
 use narad_base::faults;
 use narad_base::messages::ReplayRange;
 use narad_base::messages::commands::{QueueCommand, RecordPosition};
@@ -58,6 +59,7 @@ impl Api {
         task::finish_even_if_cancelled("a redrive of one record", async move {
             let claim = QueueCommand::Claim { place };
             api.send_command_to_owner(&from, place.0, claim).await?;
+            failpoint::crash_or_pause_before_redrive();
             let sent = api.store_and_ack(request, &from, place, &to).await;
             // The caller may have stopped waiting.
             if let Err(fault) = &sent {
