@@ -264,6 +264,9 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
     }
     crate::saved::jobs::gather(owner, &["dead", "t"], "n1");
     produce(&owner.addr(), "dead", &["first".into(), "second".into()]);
+    wait_for("both have left the ingress WAL", || {
+        (jobs(caller, "dead", "ready").len() == 2).then_some(())
+    });
     std::thread::scope(|scope| {
         let click = scope.spawn(|| post(caller, PATH));
         wait_for("the caller stands still with its claim", || {
