@@ -182,6 +182,8 @@ pub struct ReadinessMark {
     board: Arc<TopicBoard>,
     at: waiters::Turn,
     published: Cell<Readiness>,
+    /// The partition has had records ever since the last sweep.
+    was_swept: Cell<bool>,
 }
 
 const fn wakes_consumers(readiness: Readiness) -> bool {
@@ -195,6 +197,7 @@ impl ReadinessMark {
             board,
             at: waiters::Turn { partition, owner },
             published: Cell::default(),
+            was_swept: Cell::default(),
         }
     }
 
@@ -213,7 +216,10 @@ impl ReadinessMark {
         let flagged = &self.board.shards[at.owner.0 as usize].flagged;
         match (before == Readiness::Empty, now == Readiness::Empty) {
             (true, false) => drop(flagged.fetch_add(1, SeqCst)),
-            (false, true) => drop(flagged.fetch_sub(1, SeqCst)),
+            (false, true) => {
+                flagged.fetch_sub(1, SeqCst);
+                self.was_swept.set(false);
+            }
             _ => {}
         }
         match (wakes_consumers(before), wakes_consumers(now)) {
@@ -223,10 +229,13 @@ impl ReadinessMark {
         }
     }
 
-    /// Lets one waiting consumer try the partition, whatever was published.
-    pub fn wake_one(&self) {
+    /// Lets one waiting consumer try a partition that has had records since the last sweep. Newer records are on their way
+    /// to the first consumer, and a second one would take them from it, or lose its place for nothing.
+    pub fn sweep(&self) {
         let at = self.at;
-        (self.board).wake((at, at.owner), |waiters| waiters.wake(at));
+        if self.published() != Readiness::Empty && self.was_swept.replace(true) {
+            (self.board).wake((at, at.owner), |waiters| waiters.wake(at));
+        }
     }
 }
 
@@ -235,5 +244,31 @@ impl Drop for ReadinessMark {
         self.publish(Readiness::Empty);
         let counts = &self.board.shards[self.at.owner.0 as usize];
         counts.marked.fetch_sub(1, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    #[test]
+    fn a_sweep_wakes_a_consumer_only_for_records_that_the_one_before_has_seen() {
+        let board = TopicBoards::default().get_or_create(TopicId(0), 1, &CallCounter::default());
+        let mark = ReadinessMark::new(board.clone(), PartitionIndex(0), ShardIndex(0));
+        let mut waiting = Box::pin(board.wait_for_turn(Waiter {
+            is_local_only: false,
+            partition: None,
+            shard: ShardIndex(0),
+        }));
+        let mut is_woken_after = |readinesses: &[Readiness]| {
+            assert!((&mut waiting).now_or_never().is_none());
+            readinesses.iter().for_each(|now| mark.publish(*now));
+            mark.sweep();
+            !board.has_waiters()
+        };
+        assert!(!is_woken_after(&[]) && !is_woken_after(&[Readiness::Blocked]));
+        assert!(!is_woken_after(&[Readiness::Empty, Readiness::Blocked]));
+        assert!(is_woken_after(&[]));
     }
 }

@@ -63,9 +63,7 @@ impl Partition {
         let is_changing = self.delivery.is_locked()
             || self.timer.is_due(mono_ms())
             || self.delivery.read_failures().has_consumer_error();
-        if self.has_published_records() {
-            self.mark.wake_one();
-        }
+        self.mark.sweep();
         if is_behind && !is_changing {
             self.ctx.metrics.work.missed_wakeups.inc_by(1);
             tracing::warn!(copy = %self.copy, "records were ready and woke no consumer; this is a bug");
