@@ -28,7 +28,7 @@ from ._views import (
     Unreached,
 )
 
-__version__ = "0.16.0"
+__version__ = "0.17.0"
 
 __all__ = [
     "TRY_AGAIN",
