@@ -1,17 +1,20 @@
 //! Opens and locks a node's data directory, checks its identity, and checks that the node's ports are free.
 //!
-//! Invariants: a start that is refused leaves nothing behind; two processes never share a directory; a directory keeps
-//! its node id and its disk identity for ever, so a wiped disk under an old id is recognised; once it is known which
-//! cluster it belongs to, that stays as well.
+//! Invariants: a start that is refused here leaves nothing behind; two processes never share a directory; once a
+//! cluster may count on a directory ([`claim`]), it keeps its node id and its disk identity for ever, so a wiped disk
+//! under an old id is recognised; once it is known which cluster it belongs to, that stays as well.
 
+pub mod claim;
 pub mod contents;
 pub mod copying;
+mod error;
 mod persistence;
 mod ports;
 mod power;
 pub mod private;
 pub mod restored;
 
+pub use error::DataDirError;
 pub use persistence::VolatileStorageKind;
 pub use persistence::{disk_warning, warn_unless_persistent};
 use power::sync_file_system;
@@ -30,103 +33,6 @@ use std::path::{Path, PathBuf};
 pub const FORMAT_VERSION: u32 = 1;
 const LOCK: &str = "LOCK";
 const NODE: &str = "node.json";
-
-/// A startup error that concerns the node's data directory or its ports.
-#[derive(Debug, thiserror::Error)]
-pub enum DataDirError {
-    /// Another process has locked the directory.
-    #[error(
-        "{path} is in use by another narad process{}: stop it first, or give this node its own --data-dir",
-        .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
-    )]
-    InUse {
-        /// The path of the locked data directory.
-        path: PathBuf,
-        /// The process id found in the lock file.
-        pid: Option<u32>,
-    },
-    /// The directory belongs to another node.
-    #[error(
-        "{path} belongs to node {found}, not to {asked}: give --node-id {found}, or another --data-dir"
-    )]
-    OtherNode {
-        /// The data directory's path.
-        path: PathBuf,
-        /// The node id stored in the directory.
-        found: NodeId,
-        /// The configured node id.
-        asked: NodeId,
-    },
-    /// A newer release wrote the directory.
-    #[error(
-        "{path} has format {found}, and this program knows {FORMAT_VERSION} at most: start the newer narad that wrote it"
-    )]
-    NewerFormat {
-        /// The data directory's path.
-        path: PathBuf,
-        /// The directory's format version.
-        found: u64,
-    },
-    /// The directory's node.json cannot be read.
-    #[error(
-        "{path} cannot be understood ({reason}): restore it from a backup; nothing was changed"
-    )]
-    Damaged {
-        /// The path of the unreadable `node.json`.
-        path: PathBuf,
-        /// The parse error.
-        reason: String,
-    },
-    /// The directory contains files that are not Narad's.
-    #[error("{path} is not empty and not a narad data directory: name an empty or a new one")]
-    Foreign {
-        /// The path of the directory with foreign files.
-        path: PathBuf,
-    },
-    /// The path is not a node's data directory.
-    #[error("{path} is not the data directory of a node: name the --data-dir that the node ran on")]
-    NoNode {
-        /// The path that was given as the data directory.
-        path: PathBuf,
-    },
-    /// The directory is new, and neither `--peers` nor `--join` is given.
-    #[error(
-        "{path} is new, so this node is not a member yet: say --peers ID=HOST:PORT,… to found a cluster \
-         (this node included), or --join HOST:PORT to join one"
-    )]
-    NoCluster {
-        /// The path of the new data directory.
-        path: PathBuf,
-    },
-    /// `--restored=false` was given for a directory made by `restore --new-cluster`.
-    #[error("{path} was restored with --new-cluster, so it is a copy: leave out --restored=false")]
-    NotOriginal {
-        /// The path of the restored data directory.
-        path: PathBuf,
-    },
-    /// A port is taken.
-    #[error(
-        "{flag} {addr} cannot be bound ({source}): stop what uses it, which may be a node that runs already, or choose another address"
-    )]
-    Port {
-        /// The flag that set the address.
-        flag: &'static str,
-        /// The address that could not be bound.
-        addr: SocketAddr,
-        /// The bind error.
-        source: std::io::Error,
-    },
-    /// A file operation failed.
-    #[error("cannot {action} {path}: {source}{}", narad_storage::access::explain(.path, .source))]
-    Io {
-        /// The operation that failed.
-        action: &'static str,
-        /// The path of the operation.
-        path: PathBuf,
-        /// The I/O error.
-        source: std::io::Error,
-    },
-}
 
 /// The contents of `node.json`, which identifies the node and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -250,7 +156,10 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
     // Another process may have initialised the directory between the first check and the lock.
     let (node, fresh) = match inspect(path, config)? {
         Some(node) => (node, false),
-        None => (write_node(path, config)?, true),
+        None => {
+            claim::clear_if_free(path)?;
+            (write_node(path, config)?, true)
+        }
     };
     if !fresh {
         sync_file_system(&lock).map_err(io("sync", path))?;
@@ -326,11 +235,9 @@ fn inspect(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, Dat
     for entry in entries {
         let name = entry.map_err(io("read", path))?.file_name();
         if name == NODE {
-            return read_node(path, config).map(Some);
+            return read_node(path, config);
         }
-        // A lock and a half-written node.json are left by a first start that was cut off; an
-        // ext4 root has its lost+found.
-        foreign |= name != LOCK && name != temporary(NODE).as_str() && name != "lost+found";
+        foreign |= !claim::counts_as_empty(&name.to_string_lossy());
     }
     if foreign {
         return Err(DataDirError::Foreign {
@@ -349,16 +256,20 @@ fn allowed_to_make(path: &Path, config: &Config) -> Result<(), DataDirError> {
     }
 }
 
-fn read_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirError> {
+fn read_node(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, DataDirError> {
     let node = read_node_file(path)?;
-    if node.node_id != config.node_id {
-        return Err(DataDirError::OtherNode {
-            path: path.to_path_buf(),
-            found: node.node_id,
-            asked: config.node_id.clone(),
-        });
+    if node.node_id == config.node_id {
+        return Ok(Some(node));
     }
-    Ok(node)
+    if claim::is_free(path) {
+        return allowed_to_make(path, config).map(|()| None);
+    }
+
+    Err(DataDirError::OtherNode {
+        path: path.to_path_buf(),
+        found: node.node_id,
+        asked: config.node_id.clone(),
+    })
 }
 
 fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
@@ -426,16 +337,17 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
 /// Deletes the disk probe files and temporary files that a killed process left behind.
 fn remove_leftovers(path: &Path) {
     for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with(".probe-")
-            || name.starts_with(".bulk-probe-")
-            || name.ends_with(&temporary(".json"))
-        {
+        if is_leftover(&entry.file_name().to_string_lossy()) {
             // A file that cannot be deleted only wastes a few blocks until the next start.
             let _ = std::fs::remove_file(entry.path());
         }
     }
+}
+
+fn is_leftover(name: &str) -> bool {
+    name.starts_with(".probe-")
+        || name.starts_with(".bulk-probe-")
+        || name.ends_with(&temporary(".json"))
 }
 
 fn temporary(name: &str) -> String {
@@ -453,6 +365,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirE
         cluster_name: None,
         backup: None,
     };
+    claim::set_unclaimed(path, true)?;
     save_node(path, &node)?;
     // Sync the parent too, so that a newly created data directory survives a power cut.
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
@@ -471,6 +384,7 @@ pub fn save_cluster_id(path: &Path, cluster: ClusterId) -> Result<(), DataDirErr
         return Ok(());
     }
     node.cluster = Some(cluster);
+    claim::set_unclaimed(path, false)?;
     save_node(path, &node)
 }
 

@@ -3,7 +3,7 @@
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
 use narad_base::data_dir::copying::{DirectoryCopy, list_recursively};
-use narad_base::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
+use narad_base::data_dir::{self, DataDirError, VolatileStorageKind, claim, private, restored};
 use narad_cli::error::{CliError, CliResult};
 use narad_cli::output::print_result;
 use narad_core::ids::NodeId;
@@ -47,11 +47,19 @@ fn not_restored(error: impl std::fmt::Display) -> CliError {
     )
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
-    let mut entries = to.read_dir().into_iter().flatten().flatten();
-    if entries.any(|entry| entry.file_name() != "lost+found") {
-        return Err(io::Error::other(format!("{} is not empty", to.display())));
+fn not_vacant(error: DataDirError) -> CliError {
+    match error {
+        DataDirError::InUse { .. } | DataDirError::NotEmpty { .. } => CliError {
+            hint:
+                "stop the node and move the directory's contents aside, or name an empty --data-dir"
+                    .into(),
+            ..not_restored(error)
+        },
+        _ => not_restored(error),
     }
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
     let (copying, paths) = (
         DirectoryCopy::begin(from, &to.join(STAGE))?,
         list_recursively(from)?,
@@ -138,12 +146,14 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
     private::set_restrictive_umask();
     let owner = to.metadata().or_else(|_| from.metadata());
     let owner = owner.map_err(not_restored)?;
+    let lock = claim::vacate_for_restore(to).map_err(not_vacant)?;
     let copying = copy(from, to).map_err(not_restored)?;
     mark_as_copy(&copying.partial, args).map_err(not_restored)?;
     if args.first {
         make_first(&copying.partial)?;
     }
     install(&copying, to, &owner).map_err(not_restored)?;
+    drop(lock);
     let complete = super::offline::check_backup_complete(from);
     let clean = complete.is_ok()
         && narad_storage::offline::verify(to)

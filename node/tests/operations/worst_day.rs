@@ -1,5 +1,7 @@
 //! The worst day: a node that never comes back, and one that does after all; a quorum that is lost.
 
+mod new_disk;
+
 use crate::service::Manager;
 use crate::support::{Cluster, started, wait_for};
 use crate::{fails, narad, numbered, ok, produce, produce_everywhere, wait_consumed, wait_dead};

@@ -129,7 +129,7 @@ pub fn set_quorum_recovered(dir: &Path, recovered: bool) -> Result<(), DataDirEr
     set_flag(dir, QUORUM_RECOVERED_MARKER_FILE, recovered)
 }
 
-fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
+pub(super) fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
     let path = dir.join(name);
     match (path.exists(), set) {
         (false, true) => drop(File::create(&path).map_err(io("create", &path))?),

@@ -70,7 +70,9 @@ fn what_is_refused_is_left_as_it_was() {
     assert_eq!(place.files(), ["letter"]);
     std::fs::remove_file(place.root.path().join("data/letter")).unwrap();
 
-    drop(open_and_lock(&place.config("a", true)).unwrap());
+    let member = open_and_lock(&place.config("a", true)).unwrap();
+    save_cluster_id(member.path(), ClusterId(5)).unwrap();
+    drop(member);
     let before = place.files();
     let error = open_and_lock(&place.config("b", true)).unwrap_err();
     assert!(matches!(error, DataDirError::OtherNode { .. }), "{error}");
@@ -101,6 +103,56 @@ fn a_first_start_that_was_cut_off_can_be_repeated() {
             .unwrap()
             .is_newly_created()
     );
+}
+
+#[test]
+fn a_directory_that_no_cluster_took_is_free_once_its_node_has_stopped() {
+    let place = Place::new();
+    let first = open_and_lock(&place.config("a", true)).unwrap();
+    let path = first.path().to_owned();
+    let disk = first.disk_id();
+    for error in [
+        open_and_lock(&place.config("b", true)).unwrap_err(),
+        claim::vacate_for_restore(&path).unwrap_err(),
+    ] {
+        assert!(matches!(error, DataDirError::InUse { .. }), "{error}");
+    }
+    drop(first);
+
+    let second = open_and_lock(&place.config("b", true)).unwrap();
+    assert_eq!(second.node_id().as_str(), "b");
+    assert_ne!(second.disk_id(), disk);
+    drop(second);
+
+    let _restoring = claim::vacate_for_restore(&path).unwrap();
+    assert_eq!(place.files(), ["LOCK"]);
+    let error = open_and_lock(&place.config("b", true)).unwrap_err();
+    assert!(matches!(error, DataDirError::InUse { .. }), "{error}");
+}
+
+#[test]
+fn a_vote_a_log_a_record_or_an_unknown_file_keeps_a_directory_from_being_freed() {
+    for name in [
+        "raft/vote",
+        "raft/log-00000000000000000000.seg",
+        "shards/0/wal/00000000000000000000-1.seg",
+        "partitions/t4-p0-e1/meta",
+        "letter",
+    ] {
+        let place = Place::new();
+        drop(open_and_lock(&place.config("a", true)).unwrap());
+        let path = place.root.path().join("data");
+        let file = path.join(name);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, [0, 0, 1]).unwrap();
+        let before = place.files();
+
+        let error = open_and_lock(&place.config("b", true)).unwrap_err();
+        assert!(matches!(error, DataDirError::OtherNode { .. }), "{error}");
+        let error = claim::vacate_for_restore(&path).unwrap_err();
+        assert!(matches!(error, DataDirError::NotEmpty { .. }), "{error}");
+        assert_eq!(place.files(), before);
+    }
 }
 
 #[test]
