@@ -1,5 +1,6 @@
 //! `narad cert`: a cluster's authority, and certificates for its nodes and users.
 
+mod hosts;
 mod issuer;
 
 use crate::contexts::GlobalArgs;
@@ -11,7 +12,7 @@ use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use narad_text::certificates;
 use narad_text::units::parse_seconds;
-use narad_wire::tls::{self, CA_FILE, File, NODE_NAME};
+use narad_wire::tls::{self, CA_FILE, File};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -40,7 +41,7 @@ pub enum CertCommand {
         /// The certificates to sign
         #[command(flatten)]
         leaves: LeafArgs,
-        /// Names and addresses for curl and browsers, beside localhost
+        /// Names and addresses for curl and browsers, beside localhost. Default with --renew: the old certificate's
         #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
         host: Vec<String>,
     },
@@ -89,7 +90,7 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
     let files = match command {
         CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
         CertCommand::Node { leaves, host } => {
-            let mut hosts = narad_text::user_input::split_list(&host);
+            let hosts = narad_text::user_input::split_list(&host);
             if let Some(wrong) = hosts
                 .iter()
                 .find(|host| !narad_text::user_input::is_valid_host(host.trim_start_matches("*.")))
@@ -99,7 +100,6 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
                     "name it without scheme and port",
                 ));
             }
-            hosts.push(NODE_NAME.into());
             sign(dir, &leaves, &hosts, Principal::Node, note)?
         }
         CertCommand::User(leaves) => {
@@ -223,7 +223,12 @@ fn sign(
         if !leaves.renew {
             keep(&files, "--renew")?;
         }
-        let mut issued = issuer.issue(&holder, hosts, leaves.lifetime)?;
+
+        let hosts = match holder {
+            Principal::Node(_) => hosts::choose(&files[0], hosts, leaves.renew, &mut notes),
+            _ => Vec::new(),
+        };
+        let mut issued = issuer.issue(&holder, &hosts, leaves.lifetime)?;
         notes.extend(issued.notes.drain(..));
         made.push((files, issued));
     }

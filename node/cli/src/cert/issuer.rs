@@ -19,7 +19,7 @@ use std::time::Duration;
 use x509_parser::extensions::ParsedExtension;
 
 /// A node's names beside those asked for: the first list that the name constraints of the authority permit.
-const LOOPBACK: [&[&str]; 4] = [
+pub(super) const LOOPBACK: [&[&str]; 4] = [
     &["localhost", "127.0.0.1", "::1"],
     &["127.0.0.1", "::1"],
     &["localhost"],

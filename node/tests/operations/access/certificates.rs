@@ -77,6 +77,39 @@ fn errors_say_which_it_was_and_files_are_renewed_without_a_restart() {
 }
 
 #[test]
+fn a_renewal_keeps_the_hosts_of_each_node_and_names_those_that_it_drops() {
+    let secure = Secure::prepare("access-hosts", 1);
+    let file = |node: &str| format!("{}/node.{node}.crt", secure.certs);
+    let names = |node: &str| {
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args(["x509", "-noout", "-ext", "subjectAltName", "-in"]);
+        done(openssl.arg(file(node)))
+    };
+    let notices = |line: &str| {
+        let output = secure.narad(line).output().unwrap();
+        assert!(output.status.success(), "{}", crate::text(&output));
+        String::from_utf8(output.stderr).unwrap()
+    };
+
+    let hosts = "queue.example.org,*.example.org,10.0.0.1,[fd00::1]";
+    cert(&secure.certs, &format!("node n1 --renew --host {hosts}"));
+    cert(&secure.certs, "node n2 --renew --host 10.0.0.2");
+    let before = ["n1", "n2", "n3"].map(names);
+    says(&before[0], &["queue.example.org", "10.0.0.1"]);
+
+    cert(&secure.certs, "ca --rotate");
+    assert!(!notices("cert node n1 n2 n3 --renew").contains("--host"));
+    assert_eq!(["n1", "n2", "n3"].map(names), before);
+
+    let told = notices("cert node n1 --renew --host QUEUE.example.org,[fd00:0::1]");
+    says(&told, &["no longer valid for *.example.org, 10.0.0.1;"]);
+    assert!(!names("n1").contains("10.0.0.1"));
+
+    std::fs::remove_file(file("n2")).unwrap();
+    says(&notices("cert node n2 --renew"), &["no hosts are kept"]);
+}
+
+#[test]
 fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
     let secure = Secure::start("access-peers", 1);
     cert(&secure.certs, "user root");

@@ -1,0 +1,77 @@
+//! Chooses the hosts of a node's certificate. A renewal never drops one silently, since Narad's own clients would
+//! go on while every HTTP client refuses the node.
+
+use super::issuer::LOOPBACK;
+use narad_text::certificates::parse_der_certificate;
+use narad_wire::tls::{File, NODE_NAME};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use x509_parser::extensions::GeneralName;
+
+/// The hosts for the certificate that goes to `file`: those that are `named`, or else those that the file has.
+pub(super) fn choose(
+    file: &Path,
+    named: &[String],
+    is_renewal: bool,
+    notes: &mut BTreeSet<String>,
+) -> Vec<String> {
+    let shown = file.display();
+    let old = read_hosts(file);
+    if old.is_none() && named.is_empty() && is_renewal {
+        notes.insert(format!(
+            "the old {shown} could not be read, so no hosts are kept; renew it again with --host"
+        ));
+    }
+
+    let old = old.unwrap_or_default();
+    let mut hosts = match named {
+        [] => old.clone(),
+        _ => named.to_vec(),
+    };
+
+    let dropped: Vec<&str> = old
+        .iter()
+        .map(String::as_str)
+        .filter(|old| !hosts.iter().any(|new| is_same_host(old, new)))
+        .collect();
+    if !dropped.is_empty() {
+        notes.insert(format!(
+            "{shown} is no longer valid for {}; to keep a host, name it in --host",
+            dropped.join(", ")
+        ));
+    }
+
+    hosts.push(NODE_NAME.into());
+    hosts
+}
+
+fn is_same_host(one: &str, other: &str) -> bool {
+    let address = |host: &str| host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    one.eq_ignore_ascii_case(other) || (address(one).is_some() && address(one) == address(other))
+}
+
+/// The hosts of a file's first certificate, without those that every node gets anyway.
+fn read_hosts(file: &Path) -> Option<Vec<String>> {
+    let chain = File::read(file).ok()?.certificates().ok()?;
+    let leaf = parse_der_certificate(chain.first()?)?;
+    let extension = leaf.subject_alternative_name().ok()?;
+
+    let names = extension.iter().flat_map(|all| &all.value.general_names);
+    let hosts = names
+        .filter_map(as_host)
+        .filter(|host| host != NODE_NAME && !LOOPBACK[0].contains(&host.as_str()));
+    Some(hosts.collect())
+}
+
+fn as_host(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => <[u8; 4]>::try_from(bytes)
+            .map(IpAddr::from)
+            .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+            .ok()
+            .map(|address| address.to_string()),
+        _ => None,
+    }
+}
