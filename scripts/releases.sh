@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # usage: [NARAD=PROGRAM] scripts/releases.sh [--all]
 # Checks the promises to users against the last release: old and new nodes in one cluster, its examples unchanged with
-# today's packages, and its Python client with today's nodes. --all also builds and checks 0.9.0, 0.3.1 and 0.1.0.
+# today's packages, and its Python client with today's nodes. --all adds 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 FIRST=93ab33d
 # node/tests/operations/releases.rs names them too.
-RELEASES=(e4bef835)
+RELEASES=(50a25699)
 TESTS=releases::last::
 if [[ "${1:-}" == --all ]]; then
-  RELEASES+=(2d3ea5f e1ba752 "$FIRST")
+  RELEASES+=(e4bef835 2d3ea5f e1ba752 "$FIRST")
   TESTS=releases::
   shift
 fi

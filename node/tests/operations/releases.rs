@@ -1,8 +1,10 @@
 //! Earlier releases, built from history, beside this one. `scripts/releases.sh` runs the tests of [`last`], and with
-//! `--all` those of this file too.
+//! `--all` all others too.
 
 mod last;
+mod v0_12;
 
+use crate::saved::compacted;
 use crate::saved::jobs::{self, Jobs};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
@@ -16,8 +18,9 @@ const FIRST: &str = "93ab33d";
 pub(crate) const V0_3: &str = "e1ba752";
 pub(crate) const V0_9: &str = "2d3ea5f";
 pub(crate) const V0_12: &str = "e4bef835";
+pub(crate) const V0_16: &str = "50a25699";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_12;
+const LAST: &str = V0_16;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {
@@ -34,17 +37,17 @@ pub(crate) fn program(commit: &str) -> String {
 
 #[test]
 fn nodes_of_the_first_release_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(FIRST, "stored_times");
+    upgrade_under_load(FIRST, Some("stored_times"));
 }
 
 #[test]
 fn nodes_of_release_0_3_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(V0_3, "alter_without_dead_letter");
+    upgrade_under_load(V0_3, Some("alter_without_dead_letter"));
 }
 
 #[test]
 fn nodes_of_release_0_9_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(V0_9, "redrives");
+    upgrade_under_load(V0_9, Some("redrives"));
 }
 
 #[test]
@@ -100,6 +103,16 @@ fn move_jobs(commit: &str, old: &str) -> Cluster {
     cluster
 }
 
+fn move_compacted(commit: &str, old: &str) {
+    let cluster = mixed_pair("mixed-compacted", commit, old);
+    let source = &cluster.nodes[0];
+    compacted::create_topics(source);
+    jobs::gather(source, &[compacted::TOPIC], "n1");
+    let left = compacted::OldJobs::leave(source);
+    jobs::gather(source, &[compacted::TOPIC], "n2");
+    left.go_on(source);
+}
+
 #[test]
 fn the_first_release_rejects_a_new_cluster() {
     crate::drills::rejects_a_new_cluster(FIRST);
@@ -111,7 +124,7 @@ fn release_0_3_rejects_a_new_cluster() {
 }
 
 /// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
-fn upgrade_under_load(commit: &str, feature: &str) {
+fn upgrade_under_load(commit: &str, feature: Option<&str>) {
     let old = program(commit);
     let mut cluster = founders(&format!("upgrade-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
@@ -130,7 +143,10 @@ fn upgrade_under_load(commit: &str, feature: &str) {
             ("n3", ["n3", "n1"]),
         ] {
             let members = ok(&servers, &["cluster", "members"]);
-            says(&members, &[&format!("{id} holds back"), feature]);
+            match feature {
+                Some(feature) => says(&members, &[&format!("{id} holds back"), feature]),
+                None => assert!(!members.contains("holds back"), "{members}"),
+            }
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
             cluster.node(id).restart();
             // Led by an old node first, then by new ones.

@@ -3,10 +3,11 @@
 //! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that write it.
 
 pub(crate) mod compacted;
+pub(crate) mod failures;
 pub(crate) mod jobs;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, printed};
+use crate::releases::{V0_3, V0_9, V0_12, V0_16, printed};
 use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
@@ -109,6 +110,13 @@ fn fill_0_12(node: &mut Node) {
     fill_with_jobs(node, Some(old_jobs));
 }
 
+fn fill_0_16(node: &mut Node) {
+    failures::create_topics(node);
+    jobs::gather(node, &failures::TOPICS, "n1");
+    failures::leave(node);
+    fill_0_12(node);
+}
+
 fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
     let users = Users::add(node);
     jobs::create_topics(node);
@@ -126,7 +134,7 @@ fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
 #[test]
 fn jobs_and_users_go_on_from_the_directory_and_the_backup_of_release_0_9() {
     write_if_asked(V0_9, fill_0_9);
-    go_on_from(V0_9);
+    go_on_from(V0_9, |_| {});
 }
 
 #[test]
@@ -134,10 +142,20 @@ fn compacted_jobs_go_on_from_the_directory_and_the_backup_of_release_0_12() {
     write_if_asked(V0_12, fill_0_12);
     let files = printed(Command::new("tar").args(["-tzf", &archive(V0_12)]));
     assert_eq!(files.matches("-c1.seg").count(), 2, "{files}");
-    go_on_from(V0_12);
+    go_on_from(V0_12, |_| {});
 }
 
-fn go_on_from(commit: &str) {
+#[test]
+fn reasons_and_a_rate_go_on_from_the_directory_and_the_backup_of_release_0_16() {
+    write_if_asked(V0_16, fill_0_16);
+    go_on_from(V0_16, |node| {
+        jobs::gather(node, &failures::TOPICS, "n1");
+        failures::go_on(node);
+    });
+}
+
+/// `check_more` checks what only this release's archive holds.
+fn go_on_from(commit: &str, check_more: fn(&Node)) {
     for from_backup in [false, true] {
         let mut cluster = unpack(commit, from_backup);
         let notes = std::fs::read(cluster.dir.join(NOTES)).unwrap();
@@ -150,6 +168,7 @@ fn go_on_from(commit: &str) {
                 jobs::gather(node, &[compacted::TOPIC, "rejected"], "n1");
                 old_jobs.go_on(node);
             }
+            check_more(node);
         });
         run_at(node, notes.written_ms + 48 * HOUR_MS, |node| {
             jobs::assert_due(node);

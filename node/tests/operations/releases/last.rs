@@ -1,66 +1,44 @@
 //! The last release beside this one. CI builds no other.
 
-use super::{LAST, assert_surface_listed, mixed_pair, move_jobs, upgrade_under_load};
-use crate::saved::{compacted, jobs};
+use super::{LAST, assert_surface_listed, move_compacted, move_jobs, upgrade_under_load};
+use crate::saved::{failures, jobs};
+use narad_core::features::Feature;
 
 #[test]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(LAST, "max_rate");
+    let lacked = Feature::unsupported_by_version("0.16.0").next();
+    upgrade_under_load(LAST, lacked.map(|(_, name)| name));
 }
 
 #[test]
-fn running_jobs_move_from_an_old_node_to_a_new_one() {
-    move_jobs(LAST, "n1");
+fn running_and_failed_jobs_and_a_rate_move_from_an_old_node_to_a_new_one() {
+    move_jobs_and_failures("n1");
 }
 
 #[test]
-fn running_jobs_move_from_a_new_node_to_an_old_one() {
-    move_jobs(LAST, "n2");
+fn running_and_failed_jobs_and_a_rate_move_from_a_new_node_to_an_old_one() {
+    move_jobs_and_failures("n2");
+}
+
+fn move_jobs_and_failures(old: &str) {
+    let cluster = move_jobs(LAST, old);
+    let source = &cluster.nodes[0];
+
+    failures::create_topics(source);
+    jobs::gather(source, &failures::TOPICS, "n1");
+    failures::leave(source);
+    jobs::gather(source, &failures::TOPICS, "n2");
+    failures::go_on(source);
 }
 
 #[test]
 fn compacted_segments_move_from_an_old_node_to_a_new_one() {
-    move_compacted("n1");
+    move_compacted(LAST, "n1");
 }
 
 #[test]
 fn compacted_segments_move_from_a_new_node_to_an_old_one() {
-    move_compacted("n2");
-}
-
-fn move_compacted(old: &str) {
-    let cluster = mixed_pair("mixed-compacted", LAST, old);
-    let source = &cluster.nodes[0];
-    compacted::create_topics(source);
-    jobs::gather(source, &[compacted::TOPIC], "n1");
-    let left = compacted::OldJobs::leave(source);
-    jobs::gather(source, &[compacted::TOPIC], "n2");
-    left.go_on(source);
-}
-
-#[test]
-fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
-    let cluster = mixed_pair("mixed-rate", LAST, "n1");
-    for (node, refusal) in cluster
-        .nodes
-        .iter()
-        .zip(["without its max_rate", "held back by n1"])
-    {
-        let (server, name) = (node.addr(), node.id.as_str());
-        let refused = |verb, name| crate::fails(&server, &["topic", verb, name, "--max-rate=5/s"]);
-        crate::says(&refused("create", name), &[refusal]);
-        crate::says(&refused("alter", "n1"), &["upgrade"]);
-    }
-}
-
-#[test]
-fn a_new_node_warns_of_its_disk_under_an_old_leader() {
-    let mut cluster = mixed_pair("mixed-warning", LAST, "n1");
-    cluster.lead("n1");
-    let new = &cluster.nodes[1];
-    let shown = new.member("n2").unwrap()["disk_warning"].take();
-    let expected = narad::data_dir::disk_warning(&new.dir);
-    assert_eq!(shown.as_str(), expected.as_deref());
+    move_compacted(LAST, "n2");
 }
 
 #[test]
