@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # usage: NARAD=PROGRAM scripts/handbook.sh
 # Runs the `sh` blocks of the cluster guide, the drain guide and the handbook, in one script, against five machines.
+# Before that, it lets each step of the handbook fail in turn, and checks that its block stops there.
 #
 # A machine is a set of namespaces with a systemd of its own, which knows only the guides' units. It sees
 # this machine's /usr through an overlay, and /proc/sys and /sys read-only. The network between them has no
@@ -9,6 +10,7 @@ set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
 source "$(dirname "$SELF")/lib.sh"
 DOCS="$ROOT/node/docs"
+HANDBOOK="$DOCS/guides/handbook.md"
 
 # Far beyond what a busy machine needs.
 PATIENCE_SECONDS=600
@@ -35,7 +37,8 @@ outside() {
   fi
   local part
   for part in "n4 is out of the cluster" "bills/0 stays where it is" "no more moves are started" \
-    "restored into the new cluster drill" "nothing was changed" "n5 is given up" "handed to the cluster" "n3 is the only voter now" "n2 is given up"; do
+    "restored into the new cluster drill" "nothing was changed" "n5 is given up" "handed to the cluster" "n2 is given up" \
+    "n3 is the only voter now" "n6 is given up"; do
     grep -qF "$part" "$RUN/output" || die "no command has said: $part"
   done
   say "every command of the handbook does what it says"
@@ -44,7 +47,7 @@ outside() {
 # machine N: becomes its systemd.
 machine() {
   local root="$RUN/n$1" dir
-  mkdir -p "$root"/{usr,proc,sys,dev,run,tmp,layer,old,var/{lib,log,tmp},etc/{narad,systemd/system}}
+  mkdir -p "$root"/{usr,proc,sys,dev,run,tmp,layer,old,var/{lib/{narad,disk},log,tmp},etc/{narad,systemd/system}}
   mount --bind "$root" "$root"
   cd "$root"
   for dir in bin sbin lib lib64; do ln -s "usr/$dir" "$dir"; done
@@ -52,6 +55,8 @@ machine() {
   mkdir layer/{upper,work}
   mount -t overlay -o lowerdir=/usr,upperdir=layer/upper,workdir=layer/work none usr
   cp -a /dev/{null,zero,random,urandom} dev/
+  # The data directory is a disk of its own, which cannot be renamed.
+  mount --bind var/lib/disk var/lib/narad
   mount -t proc none proc
   mount --bind -o ro proc/sys proc/sys
   mount -t sysfs -o ro none sys
@@ -64,7 +69,7 @@ machine() {
   printf '[Manager]\nDefaultStandardOutput=null\n' >etc/systemd/system.conf
   mkdir etc/systemd/system/{narad,mail-worker}.service.d
   printf '[Service]\nStandardOutput=append:/var/log/worker\n' >etc/systemd/system/mail-worker.service.d/log.conf
-  printf '[Service]\nStandardError=append:/var/log/narad\n' >etc/systemd/system/narad.service.d/log.conf
+  printf '[Service]\nStandardError=append:/var/log/narad\nRestartSec=10ms\n' >etc/systemd/system/narad.service.d/log.conf
   # Small nodes with short waits.
   printf 'Environment=NARAD_%s\n' CPUS=none SHARDS=1 HEARTBEAT_MS=250 MOVE_LEASE_MS=3s CLOCK_DRIFT_MS=200 \
     DEAD_AFTER_MS=4s PLANNER_TICK_MS=1s SEGMENT_BYTES=16MiB >>etc/systemd/system/narad.service.d/log.conf
@@ -93,21 +98,105 @@ boot() {
 }
 
 ssh() { nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${*:2}"; }
-scp() { cp "$1" "/proc/$(<"$RUN/${2%%:*}.pid")/root${2#*:}"; }
+scp() {
+  local to="${*: -1}"
+  cp "${@:1:$#-1}" "/proc/$(<"$RUN/${to%%:*}.pid")/root${to#*:}"
+}
 
 # An operator ends a --watch with ctrl-c after a while.
 narad() {
   if [[ "$*" == *--watch* ]]; then timeout --preserve-status -s INT 3 ./narad "$@"; else ./narad "$@"; fi
 }
 
+# block N: the handbook's Nth block of commands.
+block() { awk -v wanted="$1" '/^```/ { inside = $0 == "```sh" && ++count == wanted; next } inside' "$HANDBOOK"; }
+
+# with_failure BLOCK LINE: runs a block as an operator's shell would, with commands that only note their line in
+# `called`, and fail in that line.
+with_failure() {
+  rm -f called
+  # shellcheck disable=SC2016
+  failing="$2" backup=name deaths=1 timeout 10 bash -c '
+    step() { echo "${BASH_LINENO[1]}" >>called && ((BASH_LINENO[1] != failing)) && echo saved; }
+    ssh() { step; }; scp() { step; }; narad() { step; }
+    source "$0"' "$1" >/dev/null
+}
+
+check_that_blocks_stop() (
+  mkdir blocks && cd blocks
+  touch name-n{1,2,3,5}.tar
+  local number line status
+  for ((number = 1; number <= $(grep -c '^```sh$' "$HANDBOOK"); number++)); do
+    block "$number" >block
+    with_failure ./block 0
+    for line in $(sort -nu called); do
+      status=0
+      with_failure ./block "$line" || status=$?
+      # A block that repeats the step runs into the timeout, whose status is 124.
+      [[ "$status" == 1 && "$(sed -n "/^$line\$/,\$p" called | sort -u)" == "$line" ]] ||
+        die "block $number of the handbook goes on after this fails: $(sed -n "${line}p" block)"
+    done
+  done
+)
+
 # What the pages' `<!-- test: … -->` lines ask for: what happens to machines, and what is promised of them.
 lose() {
   local node
   for node in "$@"; do
-    ssh "$node" 'systemctl kill -s KILL narad; systemctl stop narad; mv /var/lib/narad /var/lib/lost'
+    ssh "$node" 'systemctl kill -s KILL narad; systemctl stop narad; umount /var/lib/narad'
   done
 }
-find_disk() { ssh "$1" mv /var/lib/lost /var/lib/narad; }
+find_disk() { ssh "$1" mount --bind /var/lib/disk /var/lib/narad; }
+# replace_disk NODE: systemd starts it on the new disk until it has been refused too often.
+replace_disk() {
+  lose "$1"
+  # shellcheck disable=SC2016
+  ssh "$1" 'disk=$(mktemp -d /var/lib/disk.XXX) && mkdir $disk/lost+found && mount --bind $disk /var/lib/narad'
+  ssh "$1" systemctl start --no-block narad
+  until ssh "$1" systemctl is-failed narad; do sleep 0.5; done
+  [[ "$(ssh "$1" tail -n 3 /var/log/narad)" == *"another data directory"* ]]
+}
+member() { narad cluster members --json | jq -r --arg id "$1" ".members[] | select(.id == \$id) | .$2"; }
+votes() { until [[ "$(member "$1" role)" =~ voter|leader ]]; do sleep 0.5; done; }
+# wait_dead ID: also sets `deaths`, which an operator reads in the list of the loss.
+wait_dead() {
+  until [[ "$(member "$1" status)" == dead ]]; do sleep 0.5; done
+  deaths="$(narad cluster forget "$1" --dry-run | sed -n 's/.* --deaths \([0-9]*\) .*/\1/p')"
+}
+give_up() {
+  local id
+  for id in "$@"; do
+    wait_dead "$id"
+    narad cluster forget "$id" --accept-loss --deaths "$deaths"
+  done
+}
+has_saved() { narad peek bills | grep -ax saved; }
+# An upgrade to a program that fails its check touches no node.
+fail_upgrade() {
+  local before
+  processes() { for node in n1 n2 n3 n5; do ssh "$node" 'systemctl show narad -p MainPID && ls -i /usr/bin/narad'; done; }
+  before="$(processes)"
+  mkdir faulty
+  printf '#!/bin/sh\nexit 2\n' | install /dev/stdin faulty/narad
+  if (cd faulty && RUN="$RUN" bash -c "$(declare -f ssh scp; block 1)"); then die "a faulty program was installed"; fi
+  ssh n1 grep -x "'exit 2'" /usr/bin/narad.new
+  [[ "$(processes)" == "$before" ]]
+}
+# The steps of security.md, on n3 and its worker. Afterwards, HTTP clients and the worker still reach the node.
+replace_authority() {
+  distribute() { scp certs/ca.crt n3:/etc/narad/certs/ && scp certs/ca.crt n3:/etc/mail-worker/; }
+  narad cert ca --rotate
+  distribute
+  ssh n3 systemctl restart mail-worker
+  narad cert node n3 --renew
+  scp certs/node.n3.* n3:/etc/narad/certs/
+  sed -i '/^-----END/q' certs/ca.crt
+  distribute
+  ssh n3 systemctl restart narad
+  curl -fsS --cacert certs/ca.crt https://10.0.0.3:7422/healthz
+  echo renewed | narad produce mails
+  until grep -x 'mail to renewed' n3/var/log/worker; do sleep 0.5; done
+}
 owned() { [[ "$(narad cluster members --json | jq '.members[].owned' | xargs)" == "$*" ]]; }
 # mailed N: the worker has run so many jobs, each of them once.
 mailed() {
@@ -135,6 +224,7 @@ workstation() {
   ip link add switch type bridge
   ip addr add 10.0.0.100/24 dev switch
   ip link set switch up
+  check_that_blocks_stop
   local n
   for n in 1 2 3 4 5; do boot "$n"; done
   cp "$DOCS"/narad{,-worker}.service .
@@ -146,6 +236,6 @@ workstation() {
 case "${1:-}" in
 "") outside ;;
 workstation | machine) [[ $$ == 1 ]] || wrong_usage "that is a step of the script itself" && "$@" ;;
--h | --help) sed -n '2,7s/^# \?//p' "$SELF" ;;
+-h | --help) sed -n '2,8s/^# \?//p' "$SELF" ;;
 *) wrong_usage "unknown argument '$1'" ;;
 esac

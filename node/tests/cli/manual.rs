@@ -109,6 +109,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         "cluster.md",
         "handbook.md#a-lost-quorum",
         "handbook.md#leaving-a-bad-disk",
+        "handbook.md#replacing-a-dead-disk",
         "handbook.md#restoring",
         "install.md#going-back",
         "machines.md",
