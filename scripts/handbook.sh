@@ -69,7 +69,7 @@ machine() {
   printf '[Manager]\nDefaultStandardOutput=null\n' >etc/systemd/system.conf
   mkdir etc/systemd/system/{narad,mail-worker}.service.d
   printf '[Service]\nStandardOutput=append:/var/log/worker\n' >etc/systemd/system/mail-worker.service.d/log.conf
-  printf '[Service]\nStandardError=append:/var/log/narad\nRestartSec=10ms\n' >etc/systemd/system/narad.service.d/log.conf
+  printf '[Service]\nStandardError=append:/var/log/narad\n' >etc/systemd/system/narad.service.d/log.conf
   # Small nodes with short waits.
   printf 'Environment=NARAD_%s\n' CPUS=none SHARDS=1 HEARTBEAT_MS=250 MOVE_LEASE_MS=3s CLOCK_DRIFT_MS=200 \
     DEAD_AFTER_MS=4s PLANNER_TICK_MS=1s SEGMENT_BYTES=16MiB >>etc/systemd/system/narad.service.d/log.conf
@@ -147,12 +147,13 @@ lose() {
   done
 }
 find_disk() { ssh "$1" mount --bind /var/lib/disk /var/lib/narad; }
-# replace_disk NODE: systemd starts it on the new disk until it has been refused too often.
+# replace_disk NODE: systemd starts it on the new disk, and gives up after one refusal instead of ten.
 replace_disk() {
   lose "$1"
   # shellcheck disable=SC2016
   ssh "$1" 'disk=$(mktemp -d /var/lib/disk.XXX) && mkdir $disk/lost+found && mount --bind $disk /var/lib/narad'
-  ssh "$1" systemctl start --no-block narad
+  printf '[Unit]\nStartLimitBurst=1\n' >"$1/etc/systemd/system/narad.service.d/limit.conf"
+  ssh "$1" 'systemctl daemon-reload && systemctl reset-failed narad && systemctl start --no-block narad'
   until ssh "$1" systemctl is-failed narad; do sleep 0.5; done
   [[ "$(ssh "$1" tail -n 3 /var/log/narad)" == *"another data directory"* ]]
 }
