@@ -3,6 +3,7 @@
 //! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
 
 use crate::ControlCore;
+use narad_base::data_dir::claim::claim_and_join;
 use narad_base::limits;
 use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
@@ -138,11 +139,13 @@ impl ControlCore {
         write_join(call.get().init_request(), request);
         // Joining is idempotent, so a request that times out is simply retried.
         let limit = Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS);
-        let answer = rpc::call(limit, call.send(), |results| {
-            convert::check(results.has_error(), results.get_error())?;
-            let cluster = results.get_cluster();
-            let cluster = (cluster != 0).then_some(ClusterId(cluster));
-            Ok((RaftIndex(results.get_index()), cluster))
+        let answer = claim_and_join(&self.ctx.config.data_dir, || {
+            rpc::call(limit, call.send(), |results| {
+                convert::check(results.has_error(), results.get_error())?;
+                let cluster = results.get_cluster();
+                let cluster = (cluster != 0).then_some(ClusterId(cluster));
+                Ok((RaftIndex(results.get_index()), cluster))
+            })
         });
         noted(&self.peers, addr, answer.await)
     }

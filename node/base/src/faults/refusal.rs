@@ -51,7 +51,8 @@ fn words(refusal: &Refusal) -> (String, &'static str) {
         ),
         Refusal::OtherDisk => (
             "the member's data directory is another one than before".into(),
-            "start it with its own data directory, or join under a new id",
+            "start it on its own data directory or a restored backup; failing that, run narad cluster forget ID, and \
+             then join under a new id",
         ),
         Refusal::OldIncarnation => (
             "a newer process of the node has registered".into(),
