@@ -6,6 +6,7 @@
 //! created beside the survivors.
 
 use crate::ids::NodeId;
+use crate::quorum::majority_of;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
@@ -70,7 +71,7 @@ pub fn decide_bootstrap(
         let is_empty =
             |id: &&NodeId| *id == me || answers.get(*id) == Some(&FounderRaftState::Empty);
         let empty: Vec<NodeId> = voters.iter().filter(is_empty).cloned().collect();
-        let majority = voters.len() / 2 + 1;
+        let majority = majority_of(voters.len());
         if voters.contains(me) && voters.len() - empty.len() < majority {
             let (at, voters) = (at.clone(), voters.len());
             return BootstrapDecision::Lost { at, empty, voters };

@@ -29,6 +29,8 @@ pub mod peer_addresses;
 pub mod planner;
 pub mod plural;
 pub mod poll_line;
+pub mod quorum;
+pub mod raft_senders;
 pub mod reclaim;
 pub mod record;
 pub mod redrive;
@@ -36,6 +38,7 @@ pub mod restore;
 pub mod retention;
 pub mod routing;
 pub mod throttle;
+pub mod voters;
 pub mod waiters;
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! a run is a setup and a list of actions.
 
 pub mod action;
+pub mod barrier;
 pub mod bound;
 pub mod bytes;
 pub mod check;
@@ -23,6 +24,7 @@ pub mod labs;
 pub mod limits;
 pub mod models;
 pub mod mutation;
+pub mod namesakes;
 pub mod ordered;
 pub mod orders;
 mod partition;
@@ -37,6 +39,7 @@ pub mod setup;
 pub mod shared;
 pub mod until_done;
 pub mod verdicts;
+pub mod voters;
 pub mod waking;
 pub mod walk;
 pub mod world;

@@ -20,37 +20,75 @@ fn every_rule_that_is_switched_off_is_noticed() {
 #[test]
 fn votes_and_sequences_survive_a_restore_and_each_of_their_rules_is_needed() {
     use narad_sim::forgetting::{Mutation, check};
-    report::say(&format!(
-        "votes and sequences: {} states",
-        check(None).unwrap()
-    ));
-    for (off, what) in [
+    let mutations = [
         (Mutation::VoteOvertakesEntry, "lacks a committed entry"),
         (Mutation::CopyVotesAtOnce, "leader"),
         (Mutation::LearnerVotes, "lacks a committed entry"),
         (Mutation::WalKeepsItsId, "dispatched record"),
-    ] {
-        assert!(
-            check(Some(off)).is_err_and(|found| found.contains(what)),
-            "{off:?}"
-        );
-    }
+    ];
+    holds_only_with_each_rule("votes and sequences", check, &mutations);
 }
 
 #[test]
 fn a_copy_never_touches_its_original_and_each_of_its_rules_is_needed() {
     use narad_sim::drill::{Mutation, check};
-    report::say(&format!("restore drills: {} states", check(None).unwrap()));
-    for (off, what) in [
+    let mutations = [
         (Mutation::KeepsAddresses, "address of a running original"),
         (Mutation::IgnoresLeader, "leads beside a leader"),
         (Mutation::AsksSavedAddresses, "settings do not name"),
         (Mutation::KeepsIdentity, "accepts a node of a new cluster"),
-    ] {
-        let found = check(Some(off));
-        assert!(
-            found.as_ref().is_err_and(|found| found.contains(what)),
-            "{off:?}: {found:?}"
-        );
+    ];
+    holds_only_with_each_rule("restore drills", check, &mutations);
+}
+
+/// Checks a small model, and that each mutation breaks it in the named way.
+fn holds_only_with_each_rule<M: Copy + std::fmt::Debug>(
+    name: &str,
+    check: fn(Option<M>) -> Result<usize, String>,
+    mutations: &[(M, &str)],
+) {
+    report::say(&format!("{name}: {} states", check(None).unwrap()));
+    for (off, what) in mutations {
+        let found = check(Some(*off));
+        let is_caught = found.as_ref().is_err_and(|found| found.contains(what));
+        assert!(is_caught, "{off:?}: {found:?}");
     }
+}
+
+#[test]
+fn no_deposed_leader_passes_a_barrier_and_each_of_its_rules_is_needed() {
+    use narad_sim::barrier::{Mutation, check};
+    let mutations = [
+        (Mutation::AnswerCountsForLaterRequest, "deposed leader"),
+        (Mutation::OnlyOldVoters, "deposed leader"),
+        (Mutation::LearnerCounts, "deposed leader"),
+    ];
+    holds_only_with_each_rule("barriers", check, &mutations);
+}
+
+#[test]
+fn votes_go_to_living_nodes_and_each_of_their_rules_is_needed() {
+    use narad_sim::voters::{Mutation, check};
+    let mutations = [
+        (Mutation::DeadVoterKeepsItsVote, "keeps its vote"),
+        (Mutation::RestartCostsTheVote, "short absence"),
+        (Mutation::ReplacedInTwoChanges, ""),
+        (Mutation::ReplacedVoterIsExpelled, "dropped out"),
+        (Mutation::SilenceIsNotSeen, "costs the quorum"),
+        (Mutation::LeavesWithoutCounting, "leaving costs the quorum"),
+    ];
+    holds_only_with_each_rule("voters", check, &mutations);
+}
+
+#[test]
+fn clusters_with_the_same_ids_stay_apart_and_each_of_their_rules_is_needed() {
+    use narad_sim::namesakes::{Mutation, check};
+    let mutations = [
+        (Mutation::TrustsBareId, "another cluster's message"),
+        (Mutation::AnyProcessVouches, "another cluster's message"),
+        (Mutation::DisksAreNotCompared, "another cluster's message"),
+        (Mutation::OnlyFoundersCallBack, "another cluster's message"),
+        (Mutation::FoundersWaitForIdentity, "refuses a member"),
+    ];
+    holds_only_with_each_rule("namesakes", check, &mutations);
 }
