@@ -17,7 +17,7 @@ const ARROWS: [(&str, &str); 21] = [
     ("node/core", ""),
     ("schema", ""),
     ("storage", "core hooks"),
-    ("node/raft", "hooks storage"),
+    ("node/raft", "core hooks storage"),
     ("node/sqs", "core"),
     ("wire", "core hooks schema"),
     ("wire/client", "wire"),

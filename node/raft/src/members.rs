@@ -140,6 +140,11 @@ impl RaftNode {
             .await
     }
 
+    async fn change_and_keep_former_voters(&self, change: Change) -> Result<(), MembershipError> {
+        self.finish(self.raft().change_membership(change, true))
+            .await
+    }
+
     /// Adds a node that receives the log and does not vote. A member keeps its place and its address.
     pub async fn add_learner(&self, id: &str, peer: RaftPeer) -> Result<(), MembershipError> {
         check_member(id, &peer)?;
@@ -150,6 +155,15 @@ impl RaftNode {
             .await
     }
 
+    /// Gives the vote of `voter` to `learner` in one change. The former voter stays as a learner.
+    pub async fn replace_voter(&self, voter: &str, learner: &str) -> Result<(), MembershipError> {
+        let change = Change::Batch(vec![
+            Change::AddVoterIds(BTreeSet::from([RaftNodeId::from(learner)])),
+            Change::RemoveVoters(BTreeSet::from([RaftNodeId::from(voter)])),
+        ]);
+        self.change_and_keep_former_voters(change).await
+    }
+
     /// Makes a learner a voter. A voter stays one. Returns once the new majority is in force.
     pub async fn promote(&self, id: &str) -> Result<(), MembershipError> {
         self.change(Change::AddVoterIds(BTreeSet::from([RaftNodeId::from(id)])))
@@ -157,9 +171,11 @@ impl RaftNode {
     }
 
     /// Ends a change whose second half nobody makes any more: the leader that had begun it is gone, or stopped
-    /// waiting. Until then both majorities are needed.
+    /// waiting. Until then both majorities are needed. Former voters stay as learners, because the
+    /// log does not say whether they were to be removed.
     pub async fn finish_change(&self) -> Result<(), MembershipError> {
-        self.change(Change::AddVoterIds(BTreeSet::new())).await
+        self.change_and_keep_former_voters(Change::AddVoterIds(BTreeSet::new()))
+            .await
     }
 
     /// Removes a voter from the cluster altogether. The last voter cannot be removed; a leader should hand over first.

@@ -13,6 +13,7 @@ use super::runtime::GlommioRuntime;
 use super::store::{self, LogStore, StoreError};
 use super::types::{Proposal, RaftNodeId, RaftPeer, TypeConfig};
 use futures::future::LocalBoxFuture;
+use narad_core::quorum::RequestNumber;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
@@ -196,7 +197,7 @@ pub(super) struct Inner {
     pub(super) log: LogStore,
     machine: Rc<RefCell<dyn Machine>>,
     applied: watch::Receiver<Option<u64>>,
-    answers: Rc<PeerAnswers>,
+    pub(super) answers: Rc<PeerAnswers>,
     /// Held by an append until it has room in the log, so that later ones do not overtake it.
     pub(super) append_turn: Mutex<()>,
     arriving: RefCell<Option<Arriving>>,
@@ -439,16 +440,17 @@ impl RaftNode {
 
     /// Waits until a majority has answered requests sent after number `began`. With several appends in flight, openraft
     /// may report that too early; see [`PeerAnswers`].
-    async fn wait_for_majority(&self, began: u64, term: u64) -> Result<(), BarrierError> {
+    async fn wait_for_majority(&self, began: RequestNumber, term: u64) -> Result<(), BarrierError> {
         let Inner {
             answers,
             raft,
             options,
             ..
         } = &*self.inner;
+        let leader = RaftNodeId::from(self.id());
         loop {
             let members = raft.metrics().borrow_watched().membership_config.clone();
-            if answers.majority_since(began, (self.id(), term), &members) {
+            if answers.majority_since(began, &leader, term, &members) {
                 return Ok(());
             }
             if !raft.is_leader() || raft.metrics().borrow_watched().current_term != term {

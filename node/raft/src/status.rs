@@ -196,6 +196,13 @@ impl RaftNode {
         Some(metrics.last_log_index?.saturating_sub(matched))
     }
 
+    /// Whether member `id` has accepted this node as its leader, in this term and at most so long ago.
+    pub fn has_answered_within(&self, id: &str, limit: Duration) -> bool {
+        let term = self.raft().metrics().borrow_watched().current_term;
+        let answered = self.inner.answers.last_answer(&RaftNodeId::from(id), term);
+        answered.is_some_and(|at| at.elapsed() <= limit)
+    }
+
     /// A read barrier on any node: the leader confirms itself after this call began, and what was committed then is
     /// applied here on return. Looks for the leader again until `limit` is over.
     pub async fn barrier(&self, limit: Duration) -> Result<u64, BarrierError> {

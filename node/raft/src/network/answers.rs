@@ -4,9 +4,11 @@
 //! that are still in flight, so its word alone does not show that a majority answered after some moment.
 
 use crate::types::{LogId, RaftNodeId, StoredMembership, TypeConfig, Vote};
+use narad_core::quorum::{LeaderConfirmations, RequestNumber};
 use openraft::raft::AppendEntriesRequest;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::Instant;
 use tokio::sync::Notify;
 
 /// What one peer answered to the leader with `vote`.
@@ -14,22 +16,21 @@ struct Answered {
     vote: Vote,
     /// How far it confirmed the log.
     confirmed: Option<LogId>,
-    /// The latest request in which it accepted that leader.
-    number: u64,
+    /// When its latest answer came.
+    at: Instant,
 }
 
 #[derive(Default)]
 pub(crate) struct PeerAnswers {
     peers: RefCell<BTreeMap<RaftNodeId, Answered>>,
-    numbers: Cell<u64>,
+    confirmations: RefCell<LeaderConfirmations<RaftNodeId>>,
     recorded: Notify,
 }
 
 impl PeerAnswers {
     /// A number above those of all requests sent so far, and below those of all later ones.
-    pub(crate) fn next_number(&self) -> u64 {
-        self.numbers.update(|number| number + 1);
-        self.numbers.get()
+    pub(crate) fn next_number(&self) -> RequestNumber {
+        self.confirmations.borrow_mut().next_number()
     }
 
     /// Records that `peer` accepted the leader with `vote` in request `number`.
@@ -37,24 +38,32 @@ impl PeerAnswers {
         &self,
         peer: &RaftNodeId,
         vote: &Vote,
-        number: u64,
+        number: RequestNumber,
         confirmed: Option<LogId>,
     ) {
+        let at = Instant::now();
         let mut peers = self.peers.borrow_mut();
         match peers.get_mut(peer).filter(|known| known.vote == *vote) {
             Some(known) => {
                 known.confirmed = known.confirmed.max(confirmed);
-                known.number = known.number.max(number);
+                known.at = at;
             }
             None => {
-                let answered = Answered {
-                    vote: vote.clone(),
-                    confirmed,
-                    number,
-                };
-                peers.insert(peer.clone(), answered);
+                let vote = vote.clone();
+                peers.insert(
+                    peer.clone(),
+                    Answered {
+                        vote,
+                        confirmed,
+                        at,
+                    },
+                );
             }
         }
+
+        self.confirmations
+            .borrow_mut()
+            .record(peer, vote.leader_id.term, number);
         self.recorded.notify_waiters();
     }
 
@@ -76,19 +85,23 @@ impl PeerAnswers {
             .is_some_and(|known| known.vote == sent.vote && sent.prev_log_id <= known.confirmed)
     }
 
-    /// Whether a majority of each set of voters accepted `leader` in `term`, in requests sent after `number`.
+    /// When `peer` last accepted this node as its leader in `term`.
+    pub(crate) fn last_answer(&self, peer: &RaftNodeId, term: u64) -> Option<Instant> {
+        let peers = self.peers.borrow();
+        let known = peers.get(peer)?;
+        (known.vote.leader_id.term == term).then_some(known.at)
+    }
+
+    /// Whether a majority of each set of voters accepted `leader` in `term`, in requests sent after `began`.
     pub(crate) fn majority_since(
         &self,
-        number: u64,
-        (leader, term): (&str, u64),
+        began: RequestNumber,
+        leader: &RaftNodeId,
+        term: u64,
         members: &StoredMembership,
     ) -> bool {
-        let peers = self.peers.borrow();
-        let is_recent =
-            |known: &Answered| known.vote.leader_id.term == term && known.number > number;
-        let accepts = |id: &&RaftNodeId| id.0 == leader || peers.get(*id).is_some_and(is_recent);
-        let mut sets = members.get_joint_config().iter();
-        sets.all(|voters| 2 * voters.iter().filter(accepts).count() > voters.len())
+        let confirmations = self.confirmations.borrow();
+        confirmations.is_confirmed_since(began, leader, term, members.get_joint_config())
     }
 
     /// Waits for the next answer.

@@ -13,6 +13,7 @@ use crate::types::{LogId, TypeConfig};
 use crate::wire::{RaftMessageKind, to_bytes};
 use futures::future::{Either, select};
 use futures::{Stream, StreamExt};
+use narad_core::quorum::RequestNumber;
 use openraft::error::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 use openraft::{AsyncRuntime, RPCTypes};
@@ -33,7 +34,7 @@ pub(super) fn last_log_id(request: &Request) -> Option<LogId> {
 pub(super) struct Append {
     request: Request,
     /// See [`super::answers::PeerAnswers::next_number`].
-    number: u64,
+    number: RequestNumber,
     sent: Instant,
     bytes: usize,
     /// Entries were left out to fit the message.

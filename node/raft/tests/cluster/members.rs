@@ -122,6 +122,31 @@ fn a_change_that_nobody_waits_for_any_more_can_be_finished() {
 }
 
 #[test]
+fn a_replaced_voter_stays_as_a_learner_also_if_another_call_ends_the_change() {
+    run(async {
+        let cluster = Cluster::new("replaced");
+        let mut nodes = cluster.found(&THREE).await;
+        write(&nodes, "founded").await;
+        let joiner = cluster.start("d").await;
+        let lead = leader(&nodes).await;
+        lead.add_learner("d", peer("d")).await.unwrap();
+        caught_up(&nodes, &joiner).await;
+        nodes.push(joiner);
+
+        let former = THREE.into_iter().find(|id| *id != lead.id()).unwrap();
+        assert!(lead.replace_voter(former, "d").now_or_never().is_none());
+        until("both majorities are needed", || lead.membership().joint).await;
+        write(&nodes, "goes on").await;
+        lead.finish_change().await.unwrap();
+        assert!(lead.membership().learners.keys().eq([former]));
+
+        lead.replace_voter("d", former).await.unwrap();
+        assert!(lead.membership().learners.keys().eq(["d"]));
+        assert!(lead.membership().voters.keys().eq(THREE));
+    });
+}
+
+#[test]
 fn a_learner_can_be_removed_and_a_member_can_move() {
     run(async {
         let cluster = Cluster::new("learner");
