@@ -17,6 +17,7 @@ use crate::runtime::{DefaultRuntime, Runtime, within};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
+use slots::PooledConnection;
 use std::rc::Rc;
 
 /// A node's connections to its peers. There is one pool per executor, which clones share.
@@ -105,26 +106,68 @@ impl<R: Runtime> PeerPool<R> {
     /// [`WireError::Connect`] when there is no connection (nothing was sent; it says when the next
     /// attempt makes sense); [`WireError::Fault`] when the node refuses us.
     pub async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
+        Ok(self.greet(node, addr).await?.0)
+    }
+
+    /// As [`Self::peer`], with the process that answers; 0 if it does not say.
+    ///
+    /// # Errors
+    /// As [`Self::peer`].
+    pub async fn peer_and_process(
+        &self,
+        node: &NodeId,
+        addr: &str,
+    ) -> Result<(peer::Client, NodeIncarnation), WireError> {
+        let (peer, conn) = self.greet(node, addr).await?;
+        let incarnation = conn.remote_node_info().map_or(0, |info| info.incarnation);
+        Ok((peer, NodeIncarnation(incarnation)))
+    }
+
+    async fn greet(
+        &self,
+        node: &NodeId,
+        addr: &str,
+    ) -> Result<(peer::Client, Rc<PooledConnection>), WireError> {
         let conn = self.nodes.get_or_connect(addr).await?;
         if let Some(info) = conn.remote_node_info()
             && info.id != node.0
         {
-            self.nodes.drop_connection(addr, &conn);
+            // The connection stays: it may be that of a living member at a dead one's address.
+            self.nodes.look_for_another_process(addr, &conn);
             return Err(WireError::Connect {
                 addr: addr.to_owned(),
                 message: format!("node {} answers there, expected {node}", info.id),
                 retry_after_ms: 0,
             });
         }
-        if let Some(peer) = conn.cached_peer_rpc_client() {
-            return Ok(peer);
+
+        // A node that has learnt its cluster since the handshake has not been checked against it.
+        let cluster = (self.cluster)();
+        if let Some(peer) = conn.cached_peer_rpc_client(cluster) {
+            return Ok((peer, conn));
         }
+
+        let peer = self
+            .shake_hands(addr, &conn, cluster)
+            .await
+            .inspect_err(|_| {
+                self.nodes.look_for_another_process(addr, &conn);
+            })?;
+        conn.cache_peer_rpc_client(cluster, peer.clone());
+        Ok((peer, conn))
+    }
+
+    async fn shake_hands(
+        &self,
+        addr: &str,
+        conn: &PooledConnection,
+        cluster: Option<ClusterId>,
+    ) -> Result<peer::Client, WireError> {
         let mut request = conn.node_rpc_client().peer_request();
         request.get().set_node(&self.me.0.0);
         request.get().set_incarnation(self.me.1.0);
-        request
-            .get()
-            .set_cluster((self.cluster)().map_or(0, |id| id.0));
+        request.get().set_cluster(cluster.map_or(0, |id| id.0));
+
         let runtime = self.nodes.runtime();
         let deadline = self.nodes.options().connect_deadline;
         let response = within(runtime, deadline, request.send().promise).await;
@@ -140,6 +183,7 @@ impl<R: Runtime> PeerPool<R> {
                 });
             }
         };
+
         let results = response.get()?;
         check(results.has_error(), results.get_error())?;
         if !results.has_peer() {
@@ -148,9 +192,7 @@ impl<R: Runtime> PeerPool<R> {
                 format!("the node at {addr} offers no peer interface"),
             )));
         }
-        let peer = results.get_peer()?;
-        conn.cache_peer_rpc_client(peer.clone());
-        Ok(peer)
+        Ok(results.get_peer()?)
     }
 
     /// The client interface of node `node` at `addr`. That interface does not check the cluster id, so the peer
@@ -159,8 +201,8 @@ impl<R: Runtime> PeerPool<R> {
     /// # Errors
     /// [`WireError::Connect`] when there is no connection, or the node is of another cluster.
     pub async fn member(&self, node: &NodeId, addr: &str) -> Result<node::Client, WireError> {
-        match self.peer(node, addr).await {
-            Ok(_) => self.node(addr).await,
+        match self.greet(node, addr).await {
+            Ok((_, conn)) => Ok(conn.node_rpc_client().clone()),
             Err(error @ WireError::Connect { .. }) => Err(error),
             Err(error) => Err(WireError::Connect {
                 addr: addr.to_owned(),

@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Shared, join_all};
 use narad_core::access::Principal;
+use narad_core::ids::ClusterId;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use std::cell::{Cell, RefCell};
@@ -52,8 +53,11 @@ pub(crate) struct PooledConnection {
     /// The RPC interface for calls to the node: the logged-in session, or without a login the bootstrap capability.
     node: node::Client,
     info: Option<NodeView>,
-    peer: RefCell<Option<peer::Client>>,
+    /// The node-to-node interface, with the cluster that was named to get it.
+    peer: RefCell<Option<(Option<ClusterId>, peer::Client)>>,
     since: Instant,
+    /// When its address was last dialled, to see who answers there.
+    dialled: Cell<Instant>,
 }
 
 impl PooledConnection {
@@ -67,12 +71,16 @@ impl PooledConnection {
         self.info.as_ref()
     }
 
-    pub(crate) fn cached_peer_rpc_client(&self) -> Option<peer::Client> {
-        self.peer.borrow().clone()
+    pub(crate) fn cached_peer_rpc_client(
+        &self,
+        cluster: Option<ClusterId>,
+    ) -> Option<peer::Client> {
+        let (named, peer) = self.peer.borrow().clone()?;
+        (named == cluster).then_some(peer)
     }
 
-    pub(crate) fn cache_peer_rpc_client(&self, peer: peer::Client) {
-        *self.peer.borrow_mut() = Some(peer);
+    pub(crate) fn cache_peer_rpc_client(&self, cluster: Option<ClusterId>, peer: peer::Client) {
+        *self.peer.borrow_mut() = Some((cluster, peer));
     }
 }
 
@@ -302,17 +310,29 @@ impl<R: Runtime> NodePool<R> {
         drop(removed);
     }
 
-    /// Removes `conn` from the pool, unless a newer connection to `addr` has replaced it.
-    pub(crate) fn drop_connection(&self, addr: &str, conn: &Rc<PooledConnection>) {
-        let mut slots = self.inner.slots.borrow_mut();
-        let removed = match slots.get_mut(addr) {
-            Some(slot) if matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, conn)) => {
-                Some(std::mem::replace(&mut slot.state, State::Idle))
+    /// Dials `addr` again beside `conn`, whose node a caller did not expect: a host name may lead to
+    /// another machine by now. The new connection is used only if another process answers.
+    pub(super) fn look_for_another_process(&self, addr: &str, conn: &Rc<PooledConnection>) {
+        if conn.dialled.get().elapsed() < self.inner.options.backoff_max {
+            return;
+        }
+        conn.dialled.set(Instant::now());
+
+        let inner = self.inner.clone();
+        let addr = addr.to_owned();
+        let known = conn.clone();
+        let task = async move {
+            let Ok(found) = establish(&inner, &addr).await else {
+                return;
+            };
+            if found.info != known.info
+                && let Some(slot) = inner.slots.borrow_mut().get_mut(&addr)
+                && matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, &known))
+            {
+                slot.state = State::Live(found);
             }
-            _ => None,
         };
-        drop(slots);
-        drop(removed);
+        self.inner.runtime.spawn(task.boxed_local());
     }
 
     /// Ends every connection to an address that `keep` does not name.
@@ -516,6 +536,7 @@ async fn establish_at<R: Runtime>(
         info,
         peer: RefCell::new(None),
         since: Instant::now(),
+        dialled: Cell::new(Instant::now()),
     }))
 }
 

@@ -238,6 +238,25 @@ fn another_node_at_the_address_and_a_stranger_are_told() {
 }
 
 #[test]
+fn a_call_for_a_former_node_leaves_the_connection_to_the_present_one() {
+    run(async {
+        let cluster = Cluster::start(1, 1);
+        let addr = cluster.addr(0);
+        let pool = pool();
+        let present = pool.member(&NodeId("n0".into()), &addr).await.unwrap();
+
+        // The second connection only looks whether the address leads elsewhere by now.
+        while cluster.connections.get() < 2 {
+            assert!(pool.peer(&NodeId("n7".into()), &addr).await.is_err());
+            glommio::timer::sleep(Duration::from_millis(10)).await;
+        }
+
+        let answer = rpc::call(DEADLINE, present.info_request().send(), |_| Ok(()));
+        answer.await.expect("the first connection is open");
+    });
+}
+
+#[test]
 fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
     use futures::io::{AsyncReadExt, AsyncWriteExt};
     run(async {
