@@ -23,7 +23,7 @@ use narad_wire::rpc::serve_over_library;
 use narad_wire::view::NodeView;
 use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 /// The leader keeps so much of each member's warning about its disk, which is one sentence.
 const DISK_WARNING_MAX_CHARS: usize = 512;
@@ -61,12 +61,34 @@ pub(crate) fn wrong_cluster_error(
     })
 }
 
-/// Checks that the caller may use the node-to-node RPC interface, and returns its identity.
+/// Checks that the caller may use a shard's node-to-node RPC interface, and returns its identity.
 pub fn authorize_peer(
     ctx: &NodeContext,
     caller: &Caller,
     params: &node::PeerParams,
 ) -> Result<PeerIdentity, WireFault> {
+    let (sender, named) = identify_peer(ctx, caller, params)?;
+
+    // The connection outlasts this moment, and its later calls name no cluster. Topic ids and epochs
+    // are much the same in every cluster, so a stranger's records would be stored.
+    if named.is_some() && ctx.known_cluster_id().is_none() {
+        return Err(cluster_unknown());
+    }
+    Ok(sender)
+}
+
+/// The refusal of a node that may not answer for any cluster yet.
+pub(crate) fn cluster_unknown() -> WireFault {
+    let why = "this node is still finding out which cluster it belongs to";
+    WireFault::new(ErrorCode::Unavailable, why).retry_after_ms(100)
+}
+
+/// Checks that the caller is a node, and returns its identity and the cluster that it names.
+fn identify_peer(
+    ctx: &NodeContext,
+    caller: &Caller,
+    params: &node::PeerParams,
+) -> Result<(PeerIdentity, Option<ClusterId>), WireFault> {
     // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS settings retries.
     caller
         .authorize(ctx, Operation::Peer, "")
@@ -96,11 +118,28 @@ pub fn authorize_peer(
         certified,
     };
     sender.check_claimed_id(id.as_str())?;
-    if let Some(fault) = wrong_cluster_error(ctx, cluster(params.get_cluster())) {
+
+    let named = cluster(params.get_cluster());
+    if let Some(fault) = wrong_cluster_error(ctx, named) {
+        warn_of_other_cluster(&id, &fault);
         return Err(fault);
     }
     refuse_removed(ctx, &id)?;
-    Ok(sender)
+    Ok((sender, named))
+}
+
+/// A sole founder on an empty disk founds a second cluster, and only its old members' calls show it.
+/// They never stop calling, so this is said once.
+fn warn_of_other_cluster(caller: &NodeId, fault: &WireFault) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!(
+            %caller,
+            "{}. If this node is that cluster's member on a new disk, stop it and follow \"Replacing a dead \
+             disk\" in the handbook",
+            fault.message
+        );
+    });
 }
 
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
@@ -126,6 +165,8 @@ fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
 pub struct ControlCalls {
     ctx: Arc<NodeContext>,
     pub sender: Arc<PeerIdentity>,
+    /// The cluster that the peer named at the control core, which admits it before it knows its own.
+    named_cluster: Option<ClusterId>,
 }
 
 impl ControlCalls {
@@ -134,7 +175,16 @@ impl ControlCalls {
         Self {
             ctx,
             sender: Arc::new(sender),
+            named_cluster: None,
         }
+    }
+
+    /// Refuses a call that names no cluster, if the connection has turned out to be a stranger's.
+    fn check_cluster(&self) -> Result<(), WireFault> {
+        if self.named_cluster.is_some() && self.ctx.known_cluster_id().is_none() {
+            return Err(cluster_unknown());
+        }
+        wrong_cluster_error(&self.ctx, self.named_cluster).map_or(Ok(()), Err)
     }
 
     pub fn ctx(&self) -> &NodeContext {
@@ -172,6 +222,7 @@ impl ControlCalls {
         params: peer::ProposeParams,
         results: &mut peer::ProposeResults,
     ) -> RpcResult {
+        self.check_cluster()?;
         let bytes = params.get()?.get_command()?;
         check_size_limit("bytes of a command", bytes.len(), RAFT_BODY_MAX_BYTES)?;
         let command: Command = serde_json::from_slice(bytes).map_err(|error| {
@@ -199,6 +250,7 @@ impl ControlCalls {
         _: peer::ReadIndexParams,
         results: &mut peer::ReadIndexResults,
     ) -> RpcResult {
+        self.check_cluster()?;
         let request = |answer| ControlPlaneRequest::ReadIndexHere { answer };
         let index = self.ctx.control.send_and_await_reply(request).await??;
         results.get().set_index(index.0);
@@ -210,6 +262,7 @@ impl ControlCalls {
         params: peer::HeartbeatParams,
         results: &mut peer::HeartbeatResults,
     ) -> RpcResult {
+        self.check_cluster()?;
         let (beat, sender) = (read_beat(&params)?, self.sender.clone());
         sender.check_claimed_id(beat.node.as_str())?;
         let request = |answer| ControlPlaneRequest::Beat {
@@ -247,6 +300,7 @@ impl ControlCalls {
         params: peer::RestoredParams,
         results: &mut peer::RestoredResults,
     ) -> RpcResult {
+        self.check_cluster()?;
         let (disk, sender) = (params.get()?.get_disk(), self.sender.clone());
         let request = |answer| ControlPlaneRequest::Restored {
             sender,
@@ -263,6 +317,7 @@ impl ControlCalls {
         params: peer::TransferLeaderParams,
         _: &mut peer::TransferLeaderResults,
     ) -> RpcResult {
+        self.check_cluster()?;
         let to = parse_node_id(params.get()?.get_to()?.to_str()?)?;
         let request = |answer| ControlPlaneRequest::TransferLeader { to, answer };
         self.ctx.control.send_and_await_reply(request).await?
@@ -385,9 +440,12 @@ async fn control_peer(
     params: node::PeerParams,
     results: &mut node::PeerResults,
 ) -> RpcResult {
-    let sender = authorize_peer(&bootstrap.ctx, &bootstrap.caller, &params)?;
+    let (sender, named) = identify_peer(&bootstrap.ctx, &bootstrap.caller, &params)?;
     tracing::debug!(?sender, "a peer connects to the control core");
-    let calls = ControlCalls::new(bootstrap.ctx.clone(), sender);
+    let calls = ControlCalls {
+        named_cluster: named,
+        ..ControlCalls::new(bootstrap.ctx.clone(), sender)
+    };
     results.get().set_peer(narad_wire::rpc::new_client(calls));
     Ok(())
 }

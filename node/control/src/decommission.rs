@@ -1,4 +1,4 @@
-//! Changes of Raft's membership: promoting learners to voters, and removing drained nodes.
+//! Changes of Raft's membership: promoting learners, replacing dead voters, and removing drained nodes.
 //!
 //! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted before a voter
 //! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
@@ -13,7 +13,8 @@ use narad_core::meta::{Command, MetaState, Reply};
 use narad_core::planner::{
     NodeRemovalObstacle, RaftMembershipView, RebalancePlan, list_node_removal_obstacles,
 };
-use narad_raft::{MembershipError, RaftPeer};
+use narad_core::voters::VoterChange;
+use narad_raft::{MembershipError, MembershipView, RaftPeer};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -48,7 +49,7 @@ enum Change {
         id: NodeId,
         addr: String,
     },
-    Promote(NodeId),
+    Voters(VoterChange),
     Expel(NodeId),
     /// Completes a joint-consensus change that another leader, or an earlier pass, left unfinished.
     Finish,
@@ -104,7 +105,7 @@ impl ControlCore {
             let addr = member.addr.clone();
             match membership.peer(member.id.as_str()) {
                 // A drained node that has left the Raft group must not be added again.
-                None if !member.draining => return Some(Change::Admit { id, addr }),
+                None if !state.is_leaving(&id) => return Some(Change::Admit { id, addr }),
                 Some(peer) if peer.addr != addr => return Some(Change::Readdress { id, addr }),
                 None | Some(_) => {}
             }
@@ -116,41 +117,29 @@ impl ControlCore {
         {
             return Some(Change::Expel(gone));
         }
-        if membership.voters.len() < self.ctx.config.max_voters {
-            return self
-                .promotable(state, &membership.learners)
-                .map(Change::Promote);
-        }
-        None
+        self.wanted_voter_change(state, &membership)
+            .map(Change::Voters)
     }
 
-    /// Whether a caught-up learner should be promoted, or a membership change is unfinished. No metadata change
+    fn wanted_voter_change(
+        &self,
+        state: &MetaState,
+        membership: &MembershipView,
+    ) -> Option<VoterChange> {
+        if membership.learners.is_empty() {
+            return None;
+        }
+        self.voter_group(state, membership).next_change()
+    }
+
+    /// Whether a learner should get a vote, or a membership change is unfinished. No metadata change
     /// signals either, only Raft's own progress.
     pub(super) fn is_voter_change_due(&self) -> bool {
         let membership = self.raft.membership();
-        let more = || {
-            membership.voters.len() < self.ctx.config.max_voters
-                && !membership.learners.is_empty()
-                && self
-                    .promotable(&self.state(), &membership.learners)
-                    .is_some()
-        };
-        membership.joint || more()
-    }
-
-    /// Finds a learner that is alive, is not draining, and has caught up with the Raft log.
-    fn promotable(
-        &self,
-        state: &MetaState,
-        learners: &std::collections::BTreeMap<String, RaftPeer>,
-    ) -> Option<NodeId> {
-        learners.keys().map(|id| NodeId(id.clone())).find(|id| {
-            state.can_receive_partitions(id)
-                && self
-                    .raft
-                    .lag(id.as_str())
-                    .is_some_and(|lag| lag <= limits::LEARNER_PROMOTION_LAG_MAX)
-        })
+        membership.joint
+            || self
+                .wanted_voter_change(&self.state(), &membership)
+                .is_some()
     }
 
     async fn make(&self, change: &Change) -> Result<(), MembershipError> {
@@ -158,7 +147,14 @@ impl ControlCore {
         match change {
             Change::Admit { id, addr } => self.raft.add_learner(id.as_str(), peer(addr)).await,
             Change::Readdress { id, addr } => self.raft.set_address(id.as_str(), peer(addr)).await,
-            Change::Promote(id) => {
+            Change::Voters(VoterChange::Replace { dead, learner }) => {
+                self.raft
+                    .replace_voter(dead.as_str(), learner.as_str())
+                    .await?;
+                tracing::warn!(%dead, %learner, "a voter stays dead, so a learner has its vote now");
+                Ok(())
+            }
+            Change::Voters(VoterChange::Promote(id)) => {
                 let promoting = self.raft.promote(id.as_str());
                 if failpoint::should_abandon_voter_promotion() {
                     // Polling the future once starts the promotion.
@@ -224,10 +220,18 @@ impl ControlCore {
             _ => None,
         });
         if let Some(learner) = learner {
-            return self.promote_for(learner, id).await;
+            return self.is_ready_to_vote(state, learner) && self.promote_for(learner, id).await;
         }
         if !holds.is_empty() {
             return self.give_leadership_away(id).await;
+        }
+
+        // The obstacles count a voter as alive until it is marked dead.
+        if !self
+            .voter_group(state, &self.raft.membership())
+            .keeps_quorum_without(id)
+        {
+            return false;
         }
         failpoint::crash_or_pause_before_removal(NodeRemovalStep::Expel);
         if self.raft.membership().contains(id.as_str())

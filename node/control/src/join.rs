@@ -71,6 +71,11 @@ impl ControlCore {
             .read_barrier()
             .await
             .map_err(|error| proposal_error_to_fault(self.map_barrier_error(error)))?;
+        if self.state().cluster.is_none() {
+            // Without it, a founder's namesake from another cluster would pass as that founder.
+            let why = "the cluster is being founded, and has no identity yet";
+            return Err(WireFault::new(ErrorCode::Unavailable, why));
+        }
         self.refuse_stranger(&request)?;
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
@@ -191,7 +196,7 @@ impl ControlCore {
                         count_with_noun(membership.voters.len() - 1, "voter", "voters")
                     ),
                 )
-                .hint("join with a new id, then decommission the old one")
+                .hint("restore its backup; or give it up with narad cluster forget, and then join under a new id")
                 .detail(refused::REASON_DISK_ID_MISMATCH));
             }
             self.raft.remove_voter(id).await

@@ -21,18 +21,21 @@ mod heartbeat;
 mod heartbeat_reports;
 mod join;
 mod leader;
+mod leaderless;
 mod machine;
 pub mod other_leader;
 pub mod pacing;
 mod peers;
 pub mod plans;
 mod propose;
+mod raft_messages;
 mod reach;
 pub(crate) mod registration;
 mod requests;
 pub mod restore;
 mod transport;
 pub mod views;
+mod voters;
 
 pub use machine::MetadataStateMachine;
 pub use machine::{encode_raft_command, rebuild_metadata_from_log};
@@ -46,7 +49,7 @@ use narad_base::context::{NodeContext, PendingSalvage};
 use narad_base::data_dir::restored::QUORUM_RECOVERED_MARKER_FILE;
 use narad_base::limits;
 use narad_base::messages::ControlPlaneRequest;
-use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
+use narad_core::ids::{ClusterId, MonoMs, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use narad_core::meta::{MetaState, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
 use narad_core::restore::RaftParticipation;
 use narad_raft::{RaftNode, RaftOptions};
@@ -57,7 +60,7 @@ use narad_wire::rpc::Endpoint;
 use reach::PeerAddresses;
 use restore::StartupMembership;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -104,7 +107,9 @@ pub enum FatalControlError {
     /// The cluster has a different data directory registered under this node's id.
     #[error(
         "the cluster knows another data directory under the id {id}: {reason}. Start the node on its \
-         old --data-dir, or join with a new --node-id"
+         old --data-dir. If that disk is lost, restore a backup onto this one. Without a backup, first give the node \
+         up (narad cluster forget {id}), then --join with a new --node-id, an empty --data-dir and, with TLS, a new \
+         certificate. See \"Replacing a dead disk\" in the handbook"
     )]
     OtherDisk {
         /// This node's id.
@@ -268,6 +273,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     heartbeat::spawn_heartbeat_sender(core.clone());
     clock_watch::spawn_clock_jump_monitor(core.clone());
     other_leader::spawn_split_brain_probe(core.clone());
+    leaderless::spawn_leaderless_report(core.clone());
     pacing::spawn_copy_throttle_updater(core.clone(), bulk.clone());
     leader::spawn_leadership_watchers(core.clone(), bulk);
     let ended = {
@@ -358,6 +364,10 @@ struct ControlCore {
     /// Whether Raft messages are accepted. Set once it is certain that this data directory is the one that the cluster
     /// knows under this id (or that there is no cluster yet).
     open: Cell<bool>,
+    /// The process of each member that was called back while one of the two had no cluster id.
+    verified_senders: RefCell<BTreeMap<NodeId, NodeIncarnation>>,
+    /// When this node last became the leader.
+    leading_since: Cell<MonoMs>,
     /// Founding members that announced their exit with an empty disk, and have reported no other disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
     /// The extent to which this node participates in Raft: fully, except after a restore from backup.
@@ -407,6 +417,8 @@ impl ControlCore {
             clock,
             beats: RefCell::default(),
             open: Cell::new(false),
+            verified_senders: RefCell::default(),
+            leading_since: Cell::default(),
             ended_founders: RefCell::default(),
             part: Cell::new(part),
             remembered,

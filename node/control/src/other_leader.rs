@@ -6,6 +6,7 @@ use crate::peers::connect_and_identify;
 use crate::{ControlCore, FatalControlError};
 use narad_base::limits;
 use narad_core::ids::NodeId;
+use narad_schema::peer_capnp::peer;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;
 use narad_wire::{convert, rpc};
@@ -45,10 +46,14 @@ pub(super) async fn is_own_address(peers: &PeerPool, addr: &str) -> Option<bool>
 
 async fn confirm(peers: &PeerPool, addr: &str) -> Result<NodeId, WireError> {
     let (node, peer) = connect_and_identify(peers, addr).await?;
+    confirm_leader(&peer).await.map(|()| node)
+}
+
+/// Succeeds if a majority confirms that `peer` leads.
+pub(super) async fn confirm_leader(peer: &peer::Client) -> Result<(), WireError> {
     let limit = Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS);
     rpc::call(limit, peer.read_index_request().send(), |results| {
-        convert::check(results.has_error(), results.get_error())?;
-        Ok(node)
+        convert::check(results.has_error(), results.get_error())
     })
     .await
 }

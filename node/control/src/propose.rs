@@ -139,8 +139,7 @@ impl ControlCore {
     /// The member that is reached at `addr`.
     pub(super) fn member_at_address(&self, addr: &str) -> Option<(NodeId, String)> {
         let state = self.state();
-        let mut members = state.members.values();
-        let member = members.find(|member| member.has_address() && member.addr == addr)?;
+        let member = state.member_at_address(addr)?;
         Some((member.id.clone(), member.addr.clone()))
     }
 

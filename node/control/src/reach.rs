@@ -95,6 +95,7 @@ impl ControlCore {
     /// Remembers the address in a member's join request, even while there is no leader to register it.
     pub(super) fn record_advertised_address(&self, request: &JoinRequest) {
         if request.heritage.has_log
+            && request.heritage.cluster == self.ctx.known_cluster_id()
             && request.addr.len() <= narad_core::defaults::MEMBER_FIELD_MAX_BYTES
             && self.raft.membership().contains(request.node.as_str())
         {

@@ -3,12 +3,12 @@
 //! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
 //! so that a flood of proposals cannot cost an election.
 
-use crate::{ControlCore, FatalControlError};
+use crate::ControlCore;
 use narad_base::limits;
 use narad_base::messages::{ControlPlaneRequest, ProposeError, ReplySender};
-use narad_core::ids::{ClusterId, NodeId};
+use narad_core::ids::NodeId;
 use narad_core::restore::PeerContact;
-use narad_raft::{RaftHandleError, RaftMessage, RaftMessageKind, TransferError, Unfit};
+use narad_raft::{RaftMessageKind, TransferError};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::future::Future;
 use std::rc::Rc;
@@ -121,13 +121,6 @@ async fn reply<T>(answer: ReplySender<T>, value: impl Future<Output = T>) {
 
 async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
     match request {
-        ControlPlaneRequest::Raft { sender, answer, .. }
-            if !core.accept_unless_duplicate_process(&sender) =>
-        {
-            let why = format!("another process speaks as node {}", sender.node);
-            let fault = WireFault::new(ErrorCode::Unavailable, why).hint("stop one of the two");
-            send(answer, Err(fault));
-        }
         ControlPlaneRequest::Raft {
             sender,
             kind,
@@ -137,7 +130,7 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
         } => {
             reply(
                 answer,
-                raft_message(core, &sender.node, kind, body, cluster),
+                core.handle_raft_message(&sender, kind, body, cluster),
             )
             .await
         }
@@ -191,67 +184,6 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
             crate::calls::serve_control_connection(core.ctx.clone(), socket);
         }
     }
-}
-
-async fn raft_message(
-    core: &Rc<ControlCore>,
-    sender: &NodeId,
-    kind: u16,
-    body: Vec<u8>,
-    cluster: Option<ClusterId>,
-) -> Result<Vec<u8>, WireFault> {
-    if kind == crate::peers::BOOTSTRAP_QUERY_MESSAGE_KIND {
-        return Ok(core.answer_bootstrap_query(&body));
-    }
-    let Some(kind) = RaftMessageKind::from_number(kind) else {
-        return Err(WireFault::new(
-            ErrorCode::Unsupported,
-            format!("Raft message kind {kind} is of a newer release"),
-        )
-        .hint("upgrade this node"));
-    };
-    if let Some(fault) = core.foreign(cluster) {
-        return Err(fault);
-    }
-    let allowed = match kind {
-        RaftMessageKind::AppendEntries
-        | RaftMessageKind::SnapshotChunk
-        | RaftMessageKind::ReadIndex => core.part.get().accepts_entries(),
-        RaftMessageKind::Vote | RaftMessageKind::PreVote | RaftMessageKind::TransferLeader => {
-            core.part.get().may_vote()
-        }
-    };
-    if !core.open.get() || !allowed || may_be_foreign(core, sender, cluster) {
-        // A node whose disk was wiped has forgotten its votes: it must not vote before the cluster
-        // has said that it knows this directory, or that it does not know this node.
-        return Err(WireFault::new(
-            ErrorCode::Unavailable,
-            "this node is still finding out which cluster it belongs to",
-        )
-        .retry_after_ms(100));
-    }
-    let handled = core.raft.handle(RaftMessage { kind, body }).await;
-    handled.map_err(|error| {
-        let text = error.to_string();
-        if let RaftHandleError::Unfit(unfit) = error {
-            let id = core.id().to_string();
-            core.fail(match unfit {
-                Unfit::Diverged(reason) => FatalControlError::Diverged { id, reason },
-                Unfit::Newer(reason) => FatalControlError::Newer(reason),
-            });
-        }
-        WireFault::new(ErrorCode::Unavailable, text)
-    })
-}
-
-/// Whether a message may be of another cluster, which this node cannot tell before it knows its own. A founder may have
-/// the id and address of that cluster's former member, and Raft would mix the two logs.
-fn may_be_foreign(core: &ControlCore, sender: &NodeId, cluster: Option<ClusterId>) -> bool {
-    if cluster.is_none() || core.ctx.known_cluster_id().is_some() {
-        return false;
-    }
-    let members = core.raft.membership();
-    !members.voters.is_empty() && !members.contains(sender.as_str())
 }
 
 /// Gives leadership to any other voter that is alive.

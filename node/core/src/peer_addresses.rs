@@ -7,6 +7,7 @@
 //! registers another one, and is never part of the metadata.
 
 use crate::ids::{NodeId, NodeIncarnation};
+use crate::meta::{Member, MetaState};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
@@ -45,6 +46,17 @@ impl FallbackAddresses {
             }
             _ => self.known.remove(id).is_some(),
         }
+    }
+}
+
+impl MetaState {
+    /// The member that registered last at `addr`. A dead member keeps its address in the metadata
+    /// when another node takes it.
+    pub fn member_at_address(&self, addr: &str) -> Option<&Member> {
+        let members = self.members.values().map(|member| &**member);
+        members
+            .filter(|member| member.has_address() && member.addr == addr)
+            .max_by_key(|member| member.registered)
     }
 }
 

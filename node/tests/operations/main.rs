@@ -33,6 +33,7 @@ mod failed_jobs;
 mod forwarding;
 mod founding;
 mod goodbye;
+mod identity;
 mod job_control;
 mod load;
 mod logs;
@@ -55,6 +56,7 @@ mod strangers;
 mod surface;
 mod tokio_client;
 mod tokio_worker;
+mod voters;
 mod watching;
 mod worst_day;
 

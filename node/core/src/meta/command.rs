@@ -496,8 +496,7 @@ impl fmt::Display for Refusal {
                 "the member was removed from the cluster; join with a new id and an empty data directory",
             ),
             Self::OtherDisk => f.write_str(
-                "the cluster knows another data directory under this id and still needs what is on \
-                 it; start the node on its old directory, or join with a new id",
+                "the cluster knows another data directory under this id and still needs what is on it",
             ),
             Self::OldIncarnation => {
                 f.write_str("a newer process of the node has registered; stop this one or restart it")

@@ -1,0 +1,58 @@
+//! A voter that stays dead gives its vote to a learner.
+
+use crate::support::{Cluster, started, votes, wait_for};
+use crate::{ok, produce_everywhere, wait_consumed};
+
+const THREE_VOTERS: &str = "--max-voters=3";
+
+/// The voters as n5 lists them.
+fn voters(cluster: &mut Cluster) -> Option<Vec<String>> {
+    let view = cluster.node("n5").get("/v1/cluster/members")?;
+    let voters = view["members"]
+        .as_array()?
+        .iter()
+        .filter(|member| votes(member));
+    voters
+        .map(|member| member["id"].as_str().map(String::from))
+        .collect()
+}
+
+fn wait_voters(cluster: &mut Cluster, ids: [&str; 3]) {
+    wait_for(&format!("{ids:?} vote"), || {
+        voters(cluster).filter(|voters| *voters == ids)
+    });
+}
+
+#[test]
+fn losses_in_a_row_leave_a_leader_and_the_dead_return_as_learners_with_their_records() {
+    let mut cluster = started("votes-move-on", 3, &[THREE_VOTERS]);
+    let join = format!("--join={}", cluster.addrs().join(","));
+    for id in ["n4", "n5"] {
+        cluster.add(id, &[THREE_VOTERS, &join]);
+        cluster.node(id).start_ready();
+    }
+    let server = cluster.node("n5").addr();
+    ok(&server, &["topic", "create", "t", "--partitions", "5"]);
+    let lines = produce_everywhere(&server, "t", 5, 10);
+
+    // A draining node that dropped out of Raft would never hear of its moves.
+    ok(&server, &["cluster", "pause"]);
+    ok(&server, &["cluster", "decommission", "n1"]);
+    cluster.node("n1").kill();
+    wait_voters(&mut cluster, ["n2", "n3", "n4"]);
+    assert_eq!(cluster.node("n5").member("n1").unwrap()["role"], "learner");
+
+    // None of the first three voters is left.
+    cluster.node("n2").kill();
+    wait_voters(&mut cluster, ["n3", "n4", "n5"]);
+    cluster.node("n3").kill();
+    cluster.node("n2").start_ready();
+    ok(&server, &["topic", "create", "later", "--partitions", "1"]);
+
+    cluster.node("n3").start_ready();
+    cluster.node("n1").start_ready();
+    assert_eq!(cluster.node("n5").member("n1").unwrap()["role"], "learner");
+    ok(&server, &["cluster", "resume"]);
+    assert!(cluster.node("n1").wait_end().success());
+    wait_consumed(&server, "t", &lines);
+}
