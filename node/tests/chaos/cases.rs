@@ -226,6 +226,20 @@ fn disks_fill_fail_decay_and_lose_power() {
 }
 
 #[test]
+fn nodes_are_wiped_renamed_swapped_restored_and_of_another_cluster() {
+    survives(
+        &Options::light(),
+        &[
+            ("pass", 1_500, &[(Stranger, Leader)]),
+            ("pass", 1_500, &[(Wiped, Other)]),
+            ("flip", 2_500, &[(Renamed, Source)]),
+            ("freeze", 2_500, &[(Swapped, Source)]),
+            ("install", 0, &[(Restored, Target)]),
+        ],
+    );
+}
+
+#[test]
 fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
     sandboxed(|dir| {
         let options = Options {

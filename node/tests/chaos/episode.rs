@@ -293,6 +293,13 @@ impl World {
                 self.load.recorder.get().clocks.push(clock);
                 machine.set_clock(leap_ms);
             }
+            Fault::Wiped | Fault::Renamed | Fault::Stranger => self.start_stand_in(fault, host)?,
+            Fault::Swapped => self.swap_addresses(host),
+            Fault::Restored => {
+                machine.kill();
+                machine.restore = true;
+                machine.is_held = true;
+            }
             Fault::Flip(part) => {
                 // The test's write must not race with the node's.
                 if part != Part::Sealed {

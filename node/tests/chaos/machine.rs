@@ -34,8 +34,13 @@ pub(crate) struct Machine {
     /// The latest start, until its end has been seen.
     node: Option<Node>,
     stopping: bool,
-    restore: bool,
     crashed: Option<Time>,
+    /// Its next start is that of a restored copy.
+    pub(crate) restore: bool,
+    /// The host whose address it has for an episode, and the command that enters that network.
+    pub(crate) away: Option<(usize, Vec<String>)>,
+    /// It does not start before the episode is healed.
+    pub(crate) is_held: bool,
     /// What its next start runs.
     pub(crate) program: String,
     pub(crate) disk: Disk,
@@ -69,6 +74,8 @@ impl Machine {
             node: None,
             stopping: false,
             restore: false,
+            away: None,
+            is_held: false,
             crashed: None,
             program: setup::program(),
             disk,
@@ -100,6 +107,10 @@ impl Machine {
         fs::write(self.clock(), leap_ms.to_string()).unwrap();
     }
 
+    pub(crate) fn args(&self) -> Vec<String> {
+        setup::node_args(self.host, self.generation, self.hosts)
+    }
+
     /// Starts the node unless it runs.
     pub(crate) fn start(&mut self) {
         if let Some(node) = &mut self.node {
@@ -108,7 +119,7 @@ impl Machine {
             };
             self.ended(status);
         }
-        if self.disk.is_dead() {
+        if self.disk.is_dead() || self.is_held {
             return;
         }
         if let Some(at) = self.crashed.take() {
@@ -117,7 +128,14 @@ impl Machine {
         let mut node = Node::new(&self.program, &self.id(), &self.data(), 0);
         node.log_file = self.disk.dir.with_extension("log");
         node.starter.clone_from(&self.enter);
-        node.set_all(&setup::node_args(self.host, self.generation, self.hosts));
+        node.set_all(&self.args());
+        if let Some((place, enter)) = &self.away {
+            node.starter.clone_from(enter);
+            node.unset("--peers");
+            node.set_all(&[setup::join_arg(*place, self.hosts)]);
+            node.set("--listen", &setup::addr(*place));
+            node.set("--http", &setup::http_addr(*place));
+        }
         if std::mem::take(&mut self.restore) {
             node.set_all(&["--restored"]);
         }

@@ -14,6 +14,7 @@ mod episode;
 mod extras;
 mod found;
 mod history;
+mod identity;
 mod job_control;
 mod limits;
 mod load;

@@ -35,12 +35,22 @@ pub(crate) enum Fault {
     DeadDisk,
     Clock,
     Flip(Part),
+    /// An empty disk under its id answers at its address.
+    Wiped,
+    /// An empty disk under a new id joins at its address.
+    Renamed,
+    /// Another cluster with the same ids is founded at its address.
+    Stranger,
+    /// It and the next machine have each other's address.
+    Swapped,
+    /// It comes back as a restored copy.
+    Restored,
 }
 
 /// Each step meets these on its own side first.
 pub(crate) const BASIC: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Error, Fault::Delay];
 
-pub(crate) const FAULTS: [Fault; 25] = {
+pub(crate) const FAULTS: [Fault; 30] = {
     use Fault::*;
     [
         Kill,
@@ -68,6 +78,11 @@ pub(crate) const FAULTS: [Fault; 25] = {
         Flip(Part::RaftLog),
         Flip(Part::Vote),
         Flip(Part::Snapshot),
+        Wiped,
+        Renamed,
+        Stranger,
+        Swapped,
+        Restored,
     ]
 };
 
@@ -77,6 +92,12 @@ impl Fault {
             self,
             Self::Flip(Part::RaftLog | Part::Vote | Part::Snapshot)
         )
+    }
+
+    /// Two voters without their logs may be a lost quorum, and an address has room for one stand-in.
+    fn comes_once(self) -> bool {
+        use Fault::*;
+        self.damages_raft() || matches!(self, Wiped | Renamed | Stranger | Swapped | Restored)
     }
 
     pub(crate) fn breaks_connections(self) -> bool {
@@ -270,8 +291,7 @@ fn random(rng: &mut StdRng) -> Episode {
     let count = rng.random_range(1..=4);
     while faults.len() < count {
         let fault = *FAULTS.choose(rng).unwrap();
-        // Two voters without their logs may be a lost quorum.
-        let second = fault.damages_raft() && faults.iter().any(|(other, _)| other.damages_raft());
+        let second = fault.comes_once() && faults.iter().any(|(other, _)| other.comes_once());
         if !second && !fault.needs_step() {
             faults.push((fault, *ROLES.choose(rng).unwrap()));
         }

@@ -111,6 +111,11 @@ fn shards(host: usize) -> String {
     std::env::var("NARAD_CHAOS_SHARDS").unwrap_or(["1", "2", "1", "8"][host % 4].into())
 }
 
+pub(crate) fn join_arg(host: usize, hosts: usize) -> String {
+    let others = (0..hosts).filter(|other| *other != host).map(addr);
+    format!("--join={}", Vec::from_iter(others).join(","))
+}
+
 pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<String> {
     let cluster = if generation == 0 {
         let peers: Vec<_> = (0..hosts)
@@ -118,11 +123,7 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
             .collect();
         format!("--peers={}", peers.join(","))
     } else {
-        let others: Vec<_> = (0..hosts)
-            .filter(|other| *other != host)
-            .map(addr)
-            .collect();
-        format!("--join={}", others.join(","))
+        join_arg(host, hosts)
     };
     let security = match access::tls() {
         Some(_) => format!("--certs-dir={}", access::CERTS_DIR),

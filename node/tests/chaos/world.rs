@@ -2,6 +2,7 @@
 
 use crate::extras::Extras;
 use crate::history::{Counts, Id, Key, Recorder, say};
+use crate::identity::StandIn;
 use crate::load::{FULL, Job, LIGHT, Load, Running};
 use crate::machine::{Machine, Trouble};
 use crate::sandbox::sleep_ms;
@@ -30,6 +31,9 @@ pub(crate) struct World {
     pub(crate) aim: Option<&'static str>,
     /// Episodes move a partition to or from this host.
     pub(crate) party: Option<usize>,
+    pub(crate) stand_in: Option<StandIn>,
+    /// How many stand-ins have had a new id.
+    pub(crate) newcomers: u32,
     jobs: Vec<Running>,
 }
 
@@ -90,6 +94,8 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             aim: None,
             party: None,
+            stand_in: None,
+            newcomers: 0,
             jobs: Vec::new(),
         };
         if let Some(old) = &options.old_program {
@@ -257,6 +263,7 @@ impl World {
 
     /// Ends every fault, and waits until every node is ready.
     pub(crate) fn heal(&mut self) -> Result<(), String> {
+        let newcomer = self.restore_addresses();
         self.network.heal();
         for machine in &mut self.machines {
             if machine.disk.is_dead() {
@@ -268,6 +275,9 @@ impl World {
             machine.signal(Signal::SIGCONT);
         }
         self.until(|world| world.machines.iter().try_for_each(Machine::ready))?;
+        if let Some(id) = newcomer {
+            self.forget_newcomer(&id)?;
+        }
         for machine in &mut self.machines {
             machine.excuse_failed_writes();
             machine.trouble = Trouble::default();
