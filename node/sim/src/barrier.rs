@@ -33,7 +33,6 @@ struct State {
     confirmations: LeaderConfirmations<u8>,
     rounds: u8,
     latest: RequestNumber,
-    requests: BTreeSet<(u8, RequestNumber)>,
     /// Accepted requests whose answers are on their way.
     answers: BTreeSet<(u8, RequestNumber)>,
     /// Peers that have voted in a later term, and accept nothing from this leader.
@@ -63,9 +62,6 @@ impl State {
             step(&|next| next.turned.extend([peer]));
         }
 
-        for request in &self.requests {
-            step(&|next| next.deliver(*request));
-        }
         for answer in &self.answers {
             step(&|next| next.take_answer(*answer, off));
         }
@@ -75,14 +71,10 @@ impl State {
     fn send_round(&mut self) {
         self.rounds += 1;
         self.latest = self.confirmations.next_number();
-        self.requests.extend(PEERS.map(|peer| (peer, self.latest)));
-    }
 
-    fn deliver(&mut self, (peer, number): (u8, RequestNumber)) {
-        self.requests.remove(&(peer, number));
-        if !self.turned.contains(&peer) {
-            self.answers.insert((peer, number));
-        }
+        // A request that arrives later could only be refused, which is as if its answer were lost.
+        let loyal = PEERS.into_iter().filter(|peer| !self.turned.contains(peer));
+        self.answers.extend(loyal.map(|peer| (peer, self.latest)));
     }
 
     fn take_answer(&mut self, (peer, number): (u8, RequestNumber), off: Option<Mutation>) {
@@ -121,7 +113,6 @@ impl State {
     fn broken(&self, off: Option<Mutation>) -> Option<&'static str> {
         let is_answered = self.barrier.is_some_and(|(began, _)| began < self.latest)
             && self.turned.is_empty()
-            && self.requests.is_empty()
             && self.answers.is_empty();
 
         match self.passed(off) {

@@ -31,6 +31,8 @@ pub enum Mutation {
 const NODES: usize = 6;
 const MAX_VOTERS: usize = 5;
 const MIN_VOTERS: usize = 3;
+/// With fewer nodes that answer, five voters have no quorum, and nothing is decided.
+const ANSWERING_MIN: usize = 3;
 /// The one node that is drained at some time.
 const DRAINED: usize = 0;
 
@@ -65,8 +67,14 @@ impl State {
             ..self.clone()
         }];
 
+        let answering = self
+            .health
+            .iter()
+            .filter(|health| **health == VoterHealth::Answering);
+        let may_fail = answering.count() > ANSWERING_MIN;
         for node in 0..NODES {
             let healths: &[VoterHealth] = match self.health[node] {
+                VoterHealth::Answering if !may_fail => &[],
                 VoterHealth::Answering => &[VoterHealth::Silent],
                 VoterHealth::Silent => &[VoterHealth::Answering, VoterHealth::LongDead],
                 VoterHealth::LongDead => &[VoterHealth::Answering],
@@ -181,7 +189,7 @@ impl State {
 
     fn broken(&self, off: Option<Mutation>) -> Option<&'static str> {
         if self.voters.len() > MAX_VOTERS {
-            return Some("there are too many voters");
+            return Some("a change leaves too many voters");
         }
         if (0..NODES).any(|node| node != DRAINED && !self.group.contains(&node)) {
             return Some("a member has dropped out of the group");

@@ -72,7 +72,7 @@ fn votes_go_to_living_nodes_and_each_of_their_rules_is_needed() {
     let mutations = [
         (Mutation::DeadVoterKeepsItsVote, "keeps its vote"),
         (Mutation::RestartCostsTheVote, "short absence"),
-        (Mutation::ReplacedInTwoChanges, ""),
+        (Mutation::ReplacedInTwoChanges, "a change"),
         (Mutation::ReplacedVoterIsExpelled, "dropped out"),
         (Mutation::SilenceIsNotSeen, "costs the quorum"),
         (Mutation::LeavesWithoutCounting, "leaving costs the quorum"),
