@@ -52,13 +52,25 @@ pub(crate) fn wrong_cluster_error(
     ctx: &NodeContext,
     cluster: Option<ClusterId>,
 ) -> Option<WireFault> {
-    let (theirs, ours) = (cluster?, ctx.known_cluster_id()?);
-    (theirs != ours).then(|| {
-        let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
-        WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
-            .detail(narad_wire::error::refused::REASON_WRONG_CLUSTER)
-            .hint("correct the address that leads here instead of to the node's own cluster")
-    })
+    static LOGGED: Once = Once::new();
+
+    let theirs = cluster?;
+    let ours = ctx.known_cluster_id().filter(|ours| *ours != theirs)?;
+    let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
+
+    // A sole founder on an empty disk founds a second cluster, and only its old members' calls show
+    // that. They never stop calling, so it is said once.
+    LOGGED.call_once(|| {
+        tracing::error!(
+            "a node is refused: {stranger}. Correct the address that leads it here; if this node is that \
+             cluster's member on a new disk, stop it and see \"Replacing a dead disk\" in the handbook"
+        );
+    });
+
+    let fault = WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
+        .detail(narad_wire::error::refused::REASON_WRONG_CLUSTER)
+        .hint("correct the address that leads here instead of to the node's own cluster");
+    Some(fault)
 }
 
 /// Checks that the caller may use a shard's node-to-node RPC interface, and returns its identity.
@@ -121,25 +133,10 @@ fn identify_peer(
 
     let named = cluster(params.get_cluster());
     if let Some(fault) = wrong_cluster_error(ctx, named) {
-        warn_of_other_cluster(&id, &fault);
         return Err(fault);
     }
     refuse_removed(ctx, &id)?;
     Ok((sender, named))
-}
-
-/// A sole founder on an empty disk founds a second cluster, and only its old members' calls show it.
-/// They never stop calling, so this is said once.
-fn warn_of_other_cluster(caller: &NodeId, fault: &WireFault) {
-    static WARNED: Once = Once::new();
-    WARNED.call_once(|| {
-        tracing::warn!(
-            %caller,
-            "{}. If this node is that cluster's member on a new disk, stop it and follow \"Replacing a dead \
-             disk\" in the handbook",
-            fault.message
-        );
-    });
 }
 
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {

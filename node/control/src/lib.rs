@@ -54,7 +54,6 @@ use narad_core::meta::{MetaState, MetadataProvenance, ProvenanceMismatch, RaftLo
 use narad_core::restore::RaftParticipation;
 use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
-use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
 use reach::PeerAddresses;
@@ -98,7 +97,8 @@ pub enum FatalControlError {
     /// An operator removed this node with `narad cluster forget` while it was dead.
     #[error(
         "node {0} was given up while it was away, and its partitions began anew on other nodes: it cannot come \
-         back under this id. What only its disk holds is handed to the cluster now"
+         back under this id. What only its disk holds is handed to the cluster now. Afterwards, join with a new \
+         --node-id and an empty --data-dir"
     )]
     Forgotten(String),
     /// This node's decommission was completed while it ran: a clean shutdown.
@@ -380,8 +380,6 @@ struct ControlCore {
     confirmed: watch::Sender<bool>,
     /// Wakes the leader's reconcile loop before its next periodic run.
     replan: Rc<tokio::sync::Notify>,
-    /// The last foreign cluster id that was logged, to avoid repeating the log line.
-    foreign: Cell<Option<ClusterId>>,
     /// The cluster id is being written to the data directory.
     is_saving_cluster_id: Cell<bool>,
     /// Where the next heartbeat resumes listing this node's partitions, when they do not all fit into one.
@@ -425,7 +423,6 @@ impl ControlCore {
             registered: watch::Sender::new(false),
             confirmed,
             replan: Rc::new(tokio::sync::Notify::new()),
-            foreign: Cell::new(None),
             is_saving_cluster_id: Cell::new(false),
             next_reported_partition: Cell::new(0),
             skew_warned: Cell::default(),
@@ -461,15 +458,6 @@ impl ControlCore {
                 index: RaftIndex(index),
             },
         }
-    }
-
-    /// The error for a peer that belongs to another cluster. Repeats for the same cluster are not logged.
-    fn foreign(&self, cluster: Option<ClusterId>) -> Option<WireFault> {
-        let fault = crate::calls::wrong_cluster_error(&self.ctx, cluster)?;
-        if self.foreign.replace(cluster) != cluster {
-            tracing::error!("{fault}");
-        }
-        Some(fault)
     }
 
     /// Stores the cluster id in the data directory, once it is known.

@@ -4,7 +4,7 @@
 //! a node with a wiped disk does not vote before its cluster has accepted that disk.
 
 use crate::peers::BOOTSTRAP_QUERY_MESSAGE_KIND;
-use crate::{ControlCore, FatalControlError};
+use crate::{ControlCore, FatalControlError, calls};
 use narad_base::limits;
 use narad_base::messages::PeerIdentity;
 use narad_core::ids::{ClusterId, NodeId};
@@ -40,11 +40,11 @@ impl ControlCore {
             return Err(WireFault::new(ErrorCode::Unsupported, why).hint("upgrade this node"));
         };
 
-        if let Some(fault) = self.foreign(cluster) {
+        if let Some(fault) = calls::wrong_cluster_error(&self.ctx, cluster) {
             return Err(fault);
         }
         if !self.takes_part_in(kind) {
-            return Err(crate::calls::cluster_unknown());
+            return Err(calls::cluster_unknown());
         }
         if SenderCluster::compare(self.ctx.known_cluster_id(), cluster) != SenderCluster::Same {
             self.verify_sender(sender).await?;

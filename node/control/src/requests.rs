@@ -148,7 +148,7 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
             sender,
             beat,
             answer,
-        } => match core.foreign(beat.cluster) {
+        } => match crate::calls::wrong_cluster_error(&core.ctx, beat.cluster) {
             None => {
                 // Always respond: the response tells a replaced process that it is no longer registered.
                 core.accept_unless_duplicate_process(&sender);
