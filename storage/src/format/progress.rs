@@ -7,8 +7,7 @@ use crate::error::StorageError;
 use crate::format::list::{ListEntry, Marks, Totals};
 use crate::limits::FORMAT_VERSION;
 use narad_core::ids::{Epoch, Offset, WalId, WalSeq, WallMs};
-use narad_core::manifest::SegmentId;
-use narad_core::moves::target::SourcePartitionReport;
+use narad_core::manifest::{SegmentId, SegmentState};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -18,8 +17,6 @@ pub(crate) struct Progress {
     pub(crate) segments: Vec<SegmentProgress>,
     /// WAL, sequence, offset after the batch.
     marks: Vec<(u64, u64, u64)>,
-    #[serde(default, rename = "told")]
-    pub(crate) source_report: Option<SourcePartitionReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,6 +35,9 @@ pub(crate) struct SegmentProgress {
     last_due_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_ids: bool,
+    /// The length and digest of all staged bytes, if they end inside a group, beyond `len`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) staged: Option<(u64, u32)>,
 }
 
 impl SegmentProgress {
@@ -54,6 +54,16 @@ impl SegmentProgress {
             last_time_ms: t.last_time.0,
             has_ids: t.has_ids,
             last_due_ms: t.has_extras.then_some(t.last_due.0),
+            staged: None,
+        }
+    }
+
+    /// The progress of a segment whose scan can resume at `resume_point`.
+    pub(crate) fn of_staged(state: SegmentState, resume_point: &Totals) -> Self {
+        let has_rest = state.durable_len > resume_point.len;
+        Self {
+            staged: has_rest.then_some((state.durable_len, state.digest)),
+            ..Self::of(state.id, resume_point)
         }
     }
 
@@ -81,14 +91,7 @@ impl SegmentProgress {
 }
 
 impl Progress {
-    pub(crate) fn from_parts(
-        segments: impl Iterator<Item = (SegmentId, Totals)>,
-        marks: &Marks,
-        source_report: Option<SourcePartitionReport>,
-    ) -> Self {
-        let segments: Vec<_> = segments
-            .map(|(id, t)| SegmentProgress::of(id, &t))
-            .collect();
+    pub(crate) fn new(segments: Vec<SegmentProgress>, marks: &Marks) -> Self {
         Self {
             version: crate::format::version(
                 segments
@@ -97,21 +100,13 @@ impl Progress {
             ),
             segments,
             marks: marks.iter().map(|(w, (s, e))| (w.0, s.0, e.0)).collect(),
-            source_report,
         }
     }
 
     /// The progress of a finished copy that returns to staging.
-    pub(crate) fn of_list(
-        entries: &[ListEntry],
-        marks: &Marks,
-        source_report: Option<SourcePartitionReport>,
-    ) -> Self {
-        Self::from_parts(
-            entries.iter().map(|e| (e.id, e.totals)),
-            marks,
-            source_report,
-        )
+    pub(crate) fn of_list(entries: &[ListEntry], marks: &Marks) -> Self {
+        let segments = entries.iter().map(|e| SegmentProgress::of(e.id, &e.totals));
+        Self::new(segments.collect(), marks)
     }
 
     pub(crate) fn marks(&self) -> Marks {

@@ -6,7 +6,7 @@
 use super::Staging;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
-use crate::format::progress::Progress;
+use crate::format::progress::{Progress, SegmentProgress};
 use crate::layout;
 use futures::future::join_all;
 use std::cell::RefCell;
@@ -31,11 +31,9 @@ struct CheckpointTask {
 
 impl Staging {
     pub(super) fn progress_to_save(&self) -> Progress {
-        Progress::from_parts(
-            self.segments.iter().map(|s| (s.id(), *s.resume_point())),
-            &self.marks,
-            self.source_report.clone(),
-        )
+        let segments = self.segments.iter();
+        let segments = segments.map(|s| SegmentProgress::of_staged(s.state(), s.resume_point()));
+        Progress::new(segments.collect(), &self.marks)
     }
 
     /// Requests a [`Self::sync`] of all bytes so far in the background, while writes continue. Does nothing if a

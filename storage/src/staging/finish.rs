@@ -16,10 +16,9 @@ use crate::format::segment::Owner;
 use crate::layout;
 use crate::layout::proof::{CAPTURED_GENERATION, is_provable};
 use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
-use crate::limits::{ACKED_SLOT_BYTES, MIN_BLOCK_BYTES};
+use crate::limits::ACKED_SLOT_BYTES;
 use crate::store::age::JUST_STORED;
 use crate::store::installed::InstalledCopy;
-use crate::store::opening::pad;
 use crate::store::queued::raise_mark;
 use futures::future::{join, join_all};
 use narad_core::ids::{CopyId, Offset};
@@ -175,7 +174,7 @@ impl Staging {
     /// frame. The result lets the caller open the copy without reading it.
     ///
     /// # Errors
-    /// [`StageError::Mismatch`] or [`StageError::Short`]: nothing was written. [`StageError::OutOfOrder`]
+    /// [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written. [`StageError::OutOfOrder`]
     /// before the install. After the disk's error, roll the copy back.
     pub async fn finish(
         &mut self,
@@ -199,7 +198,13 @@ impl Staging {
         self.check_usable()?;
         self.compare(capture)?;
         let promote = mark.handoff_id.is_none();
-        let entries = self.entries(capture, promote)?;
+        if promote {
+            let ended = self.end_with_whole_frame().await;
+            self.failed |= ended.is_err();
+            ended?;
+        }
+
+        let entries = self.entries(capture)?;
         let end = entries.last().map_or(capture.hwm, |e| e.totals.end);
         if end < capture.hwm {
             return Err(StageError::Short {
@@ -246,6 +251,22 @@ impl Staging {
             &meta,
             &acked,
         ))
+    }
+
+    /// Ends a promoted copy with its last whole frame. Only the last segment can lack a part of one.
+    async fn end_with_whole_frame(&mut self) -> Result<(), StageError> {
+        self.drain().await?;
+
+        while let Some(empty) = self
+            .segments
+            .pop_if(|last| last.scanner.end() == last.id().base)
+        {
+            self.remove_segment(&empty).await?;
+        }
+        if let Some(last) = self.segments.last_mut() {
+            last.drop_incomplete_frame().await?;
+        }
+        Ok(())
     }
 
     /// Makes the data durable, and then the mark.
@@ -327,12 +348,12 @@ impl Staging {
         Ok(())
     }
 
-    fn entries(&self, capture: &Manifest, promote: bool) -> Result<Vec<ListEntry>, StageError> {
+    fn entries(&self, capture: &Manifest) -> Result<Vec<ListEntry>, StageError> {
         let mut entries: Vec<ListEntry> = Vec::new();
         let stored: std::collections::BTreeMap<_, _> = capture.stored.iter().copied().collect();
         for segment in self.segments.iter().filter(|s| s.len() > 0) {
             let want = capture.segments.iter().find(|s| s.id == segment.id());
-            let mut totals = self.end_totals(segment, want, promote)?;
+            let mut totals = self.end_totals(segment, want)?;
             totals.missing = self.lost_records(segment.id(), totals.missing);
             if let Some(last) = entries.last()
                 && last.totals.end > segment.id().base
@@ -363,14 +384,8 @@ impl Staging {
         &self,
         segment: &StagedSegment,
         want: Option<&SegmentState>,
-        promote: bool,
     ) -> Result<Totals, StageError> {
         let whole = segment.scanner.totals();
-        if promote {
-            // Pad to the smallest block, not to this disk's: the source's next group may begin there.
-            let edge = pad(*segment.scanner.edge(), MIN_BLOCK_BYTES);
-            return Ok(if edge.len <= whole.len { edge } else { whole });
-        }
         // The source counts records that are lost at the end of a damaged segment.
         let end = want.map_or(whole.end, |s| s.end);
         if end < whole.end {

@@ -27,10 +27,9 @@ use crate::limits::MAX_SEGMENTS;
 use crate::options::Options;
 use checkpoint::Checkpoint;
 use finish::Prepared;
-use narad_core::ids::{MoveId, PartitionKey};
+use narad_core::ids::{MoveId, Offset, PartitionKey};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
-use narad_core::moves::target::SourcePartitionReport;
 use segment::{StagedSegment, Verdict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -45,7 +44,6 @@ pub struct Staging {
     options: Options,
     segments: Vec<StagedSegment>,
     marks: Marks,
-    source_report: Option<SourcePartitionReport>,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
     /// The offsets that the source has declared damaged on its own disk, in order, and the records that they had.
@@ -94,7 +92,6 @@ impl Staging {
             options: options.bounded(),
             segments: Vec::new(),
             marks: Marks::new(),
-            source_report: None,
             pending: VecDeque::new(),
             gate: None,
             declared: BTreeMap::new(),
@@ -170,19 +167,15 @@ impl Staging {
         &self.dir
     }
 
-    /// The source's last report, as saved with the staged bytes.
-    pub const fn source_report(&self) -> Option<&SourcePartitionReport> {
-        self.source_report.as_ref()
-    }
-
-    /// Records the source's report; durable with the next [`Self::sync`].
-    pub fn set_source_report(&mut self, source_report: SourcePartitionReport) {
-        self.source_report = Some(source_report);
-    }
-
     /// Everything staged, in offset order, with running digests.
     pub fn progress(&self) -> Vec<SegmentState> {
         self.segments.iter().map(StagedSegment::state).collect()
+    }
+
+    /// The offset after the last whole frame of a staged segment.
+    pub fn end_of(&self, segment: SegmentId) -> Option<Offset> {
+        let at = self.segments.binary_search_by_key(&segment, |s| s.id());
+        Some(self.segments[at.ok()?].scanner.end())
     }
 
     /// Records in staged frames that are damaged at the source.
@@ -400,13 +393,15 @@ impl Staging {
                 continue;
             }
             let ident = self.ident(s.id());
-            let segment = StagedSegment::resume(ident, file, s.totals()).await?;
+            let mut segment = StagedSegment::resume(ident, file, s.totals()).await?;
+            if let Some((len, digest)) = s.staged {
+                segment.resume_inside_group(len, digest).await?;
+            }
             self.segments.push(segment);
         }
         self.segments.sort_by_key(StagedSegment::id);
         self.marks = saved.marks();
         self.drop_high_marks();
-        self.source_report = saved.source_report;
         Ok(())
     }
 

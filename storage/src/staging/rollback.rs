@@ -25,8 +25,13 @@ async fn read_meta(dir: &Path) -> Result<Option<Meta>, StorageError> {
     Ok(bytes.and_then(|bytes| decode_file(&bytes).ok()?.newest))
 }
 
-/// The captured manifest, without segments, of a copy that move `by` installed and finished. `None` if there is no such
-/// copy.
+/// Whether the end state is the source's. That of a forced promotion only repeats the staging.
+fn has_source_capture(mark: InstallMark) -> bool {
+    mark.is_captured() && mark.handoff_id.is_some()
+}
+
+/// The captured manifest, without segments, of a copy that move `by` installed and finished in a handoff.
+/// `None` if there is no such copy.
 pub async fn installed_manifest(
     root: &Path,
     copy: CopyId,
@@ -38,7 +43,7 @@ pub async fn installed_manifest(
     };
     if meta
         .install
-        .is_none_or(|mark| mark.move_id != by || !mark.is_captured())
+        .is_none_or(|mark| mark.move_id != by || !has_source_capture(mark))
     {
         return Ok(None);
     }
@@ -88,16 +93,12 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
         return Err(StorageError::Exists { path: dir });
     }
     let list = disk::read_small(&from.join(LIST_FILE), MAX_LIST_BYTES).await?;
-    let staged = from.join(layout::STAGED_FILE);
-    let reported = match disk::read_small(&staged, 4 * MAX_LIST_BYTES).await? {
-        Some(bytes) => Progress::decode(&staged, &bytes)?.source_report,
-        None => None,
-    };
-    // Without a capture the list may be ahead of the bytes.
-    let list = list.filter(|_| mark.is_some_and(InstallMark::is_captured));
+    // Without a capture the list may be ahead of the bytes. A promotion's may end with zeros where
+    // the source has a frame.
+    let list = list.filter(|_| mark.is_some_and(has_source_capture));
     if let Some(Ok(list)) = list.map(|b| SegmentList::decode(&b)) {
-        let saved = Progress::of_list(&list.entries, &list.marks, reported);
-        disk::replace_file(&staged, saved.encode()).await?;
+        let saved = Progress::of_list(&list.entries, &list.marks);
+        disk::replace_file(&from.join(layout::STAGED_FILE), saved.encode()).await?;
     }
     if let Some(parent) = dir.parent() {
         disk::create_dir(parent).await?;

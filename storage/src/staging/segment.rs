@@ -1,7 +1,7 @@
 //! One segment of a copy in progress.
 //!
 //! Invariants: the scanner has seen exactly the staged bytes. `resume_point` is the last frame boundary that is also a
-//! block boundary; copying continues there after a restart.
+//! block boundary; after a restart the scan continues there.
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
@@ -13,6 +13,8 @@ use crate::scan::{FrameScanner, ScanEvent};
 use crate::staging::StageBuf;
 use crate::store::append::push_point;
 use crate::store::index::{footer_at, write_footer};
+use crate::store::opening::pad;
+use crate::store::repair;
 use crate::store::scanning::scan_file;
 use glommio::io::DmaBuffer;
 use narad_core::ids::{Offset, Origin};
@@ -82,14 +84,64 @@ impl StagedSegment {
         segment.resume_point = saved;
         segment.indexed = saved.len == 0;
         segment.scanner = FrameScanner::resume(ident, saved);
-        let block = segment.file.block();
-        let begin = saved.len - saved.len % block;
-        if begin < saved.len {
-            let bytes = segment.file.read(begin, block as usize).await?;
-            let have = ((saved.len - begin) as usize).min(bytes.len());
-            segment.tail = bytes[..have].to_vec();
-        }
+        segment.read_tail().await?;
         Ok(segment)
+    }
+
+    /// Scans on from the resume point to `len`, where the staged bytes had ended inside a group.
+    /// The source may be gone, and with it the frames that are whole there. Bytes that cannot be
+    /// read or no longer have this digest are left to be copied again.
+    pub(super) async fn resume_inside_group(
+        &mut self,
+        len: u64,
+        digest: u32,
+    ) -> Result<(), StorageError> {
+        // The source sends only from the beginning of a block.
+        if !len.is_multiple_of(MIN_BLOCK_BYTES) {
+            return Ok(());
+        }
+
+        let from = self.resume_point;
+        let scanned = scan_file(&self.file, self.ident, from, len, &mut |_| {}).await;
+        let is_same = |scanner: &FrameScanner| scanner.fed() == len && scanner.digest() == digest;
+        let Some(scanner) = scanned.ok().map(|(scanner, _)| scanner).filter(is_same) else {
+            return Ok(());
+        };
+
+        self.scanner = scanner;
+        self.indexed = false;
+        self.read_tail().await
+    }
+
+    /// Reads the bytes of the last, partial block, which the next write repeats.
+    async fn read_tail(&mut self) -> Result<(), StorageError> {
+        let block = self.file.block();
+        let partial = self.len() % block;
+
+        self.tail.clear();
+        if partial > 0 {
+            let bytes = self.file.read(self.len() - partial, block as usize).await?;
+            self.tail = bytes[..bytes.len().min(partial as usize)].to_vec();
+        }
+        Ok(())
+    }
+
+    /// Ends the segment with its last whole frame, because the rest of the next will never come.
+    /// A segment that ends between frames stays as its source has it. No write may be in flight.
+    pub(super) async fn drop_incomplete_frame(&mut self) -> Result<(), StorageError> {
+        if self.scanner.between_frames() && self.len().is_multiple_of(MIN_BLOCK_BYTES) {
+            return Ok(());
+        }
+
+        let edge = *self.scanner.edge();
+        self.allocated = repair::clear_from(&self.file, edge.len, self.file.len()?).await?;
+        self.stale_to = self.allocated;
+        self.footer = false;
+        self.completed = false;
+
+        self.resume_point = pad(edge, MIN_BLOCK_BYTES);
+        self.scanner = FrameScanner::resume(self.ident, self.resume_point);
+        self.read_tail().await
     }
 
     pub(super) const fn id(&self) -> SegmentId {

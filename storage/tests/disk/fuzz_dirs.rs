@@ -161,7 +161,7 @@ async fn use_staging(root: PathBuf) -> bool {
         return false;
     };
     let progress = staging.progress();
-    let _ = (staging.damaged_records(), staging.source_report());
+    let _ = staging.damaged_records();
     drop(staging);
     for state in progress {
         assert!(state.durable_len <= 1 << 20, "{state:?}");

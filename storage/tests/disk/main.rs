@@ -25,6 +25,7 @@ mod model;
 mod other_disks;
 mod power;
 mod power_moves;
+mod promotion;
 mod read_cost;
 mod readers;
 mod recovery;

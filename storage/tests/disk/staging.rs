@@ -4,7 +4,6 @@ use crate::common::*;
 use futures::future::{Either, select};
 use narad_core::ids::{HandoffId, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::SourcePartitionReport;
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::layout;
 use narad_storage::{
@@ -19,7 +18,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const MOVE: MoveId = MoveId(40);
+pub(crate) const MOVE: MoveId = MoveId(40);
 
 fn mark() -> InstallMark {
     InstallMark {
@@ -41,7 +40,7 @@ fn staged_len(staging: &Staging, id: SegmentId) -> u64 {
 }
 
 /// Copies the manifest's unstaged bytes in chunks of `chunk` bytes.
-async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest, chunk: usize) {
+pub(crate) async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest, chunk: usize) {
     for s in &manifest.segments {
         let mut at = staged_len(staging, s.id);
         while at < s.durable_len {
@@ -68,7 +67,7 @@ async fn source(root: &Path, count: u64) -> Log {
     log
 }
 
-async fn open_staging(root: &Path) -> Staging {
+pub(crate) async fn open_staging(root: &Path) -> Staging {
     Staging::open_or_create(root, key(), MOVE, &options())
         .await
         .unwrap()
@@ -149,15 +148,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 400).await;
         let manifest = log.manifest();
-        let source_report = SourcePartitionReport {
-            move_id: MOVE,
-            manifest: Manifest {
-                segments: vec![],
-                ..manifest.clone()
-            },
-        };
         let mut staging = open_staging(&b).await;
-        staging.set_source_report(source_report.clone());
         let half = Manifest {
             segments: manifest.segments[..2].to_vec(),
             ..manifest.clone()
@@ -171,7 +162,6 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
         drop(staging);
         let mut staging = open_staging(&b).await;
         assert_eq!(staging.progress(), saved);
-        assert_eq!(staging.source_report(), Some(&source_report));
         // A position inside a frame is no resume point.
         let next = manifest.segments[2];
         let bytes = bytes_of(&log, next.id, 0, 5000);
