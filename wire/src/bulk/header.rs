@@ -10,8 +10,8 @@
 //! | version (1) | 2 | | version (1) | 2 |
 //! | kind (1: range, 2: [pieces](super::Piece)) | 2 | | status | 2 |
 //! | topic incarnation | 8 | | CRC of the request that it answers | 4 |
-//! | partition | 4 | | zero | 4 |
-//! | flags (1: drain) | 4 | | from | 8 |
+//! | partition | 4 | | flags (1: below the high-watermark) | 4 |
+//! | flags (1: drain, 2: name the high-watermark) | 4 | | from | 8 |
 //! | move id | 8 | | bytes that follow | 8 |
 //! | token | 8 | | durable length at the source | 8 |
 //! | segment base, segment epoch | 16 | | zero | 4 |
@@ -32,14 +32,19 @@ pub const VERSION: u16 = 1;
 
 const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
 const FLAG_DRAIN: u32 = 1;
+const FLAG_NAME_HWM: u32 = 2;
+const FLAG_BELOW_HWM: u32 = 1;
 
-/// How a request is answered. The numbers are stable.
+/// How a request is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
     /// At once and whole, or not at all.
-    Range = 1,
+    Range,
     /// In pieces, as its bytes become durable.
-    Pieces = 2,
+    Pieces {
+        /// Each piece says whether it lies below the high-watermark. Targets ask since 0.17.0.
+        names_hwm: bool,
+    },
 }
 
 /// A request for bytes of one segment.
@@ -235,6 +240,12 @@ impl RangeRequest {
     }
 
     pub(super) fn encode_as(&self, kind: RequestKind) -> ([u8; REQUEST_BYTES], u32) {
+        let (number, kind_flags): (u16, u32) = match kind {
+            RequestKind::Range => (1, 0),
+            RequestKind::Pieces { names_hwm: false } => (2, 0),
+            RequestKind::Pieces { names_hwm: true } => (2, FLAG_NAME_HWM),
+        };
+
         let mut bytes = [0; REQUEST_BYTES];
         let mut w = Writer {
             out: &mut bytes,
@@ -242,10 +253,10 @@ impl RangeRequest {
         };
         w.put(&REQUEST_MAGIC);
         w.put(&VERSION.to_le_bytes());
-        w.put(&(kind as u16).to_le_bytes());
+        w.put(&number.to_le_bytes());
         w.put(&self.key.topic.0.to_le_bytes());
         w.put(&self.key.partition.0.to_le_bytes());
-        let flags = if self.drain { FLAG_DRAIN } else { 0 };
+        let flags = kind_flags | if self.drain { FLAG_DRAIN } else { 0 };
         w.put(&flags.to_le_bytes());
         w.put(&self.move_id.0.to_le_bytes());
         w.put(&self.token.to_le_bytes());
@@ -271,20 +282,26 @@ impl RangeRequest {
         bytes: &[u8; REQUEST_BYTES],
     ) -> Result<(Self, RequestKind, u32), HeaderError> {
         let mut r = checked(bytes, REQUEST_MAGIC)?;
-        let kind = match r.u16() {
+        let number = r.u16();
+        let topic = TopicId(r.u64());
+        let partition = PartitionIndex(r.u32());
+
+        // Unknown flags from a newer peer are ignored.
+        let flags = r.u32();
+        let drain = flags & FLAG_DRAIN != 0;
+        let kind = match number {
             1 => RequestKind::Range,
-            2 => RequestKind::Pieces,
-            number => {
+            2 => RequestKind::Pieces {
+                names_hwm: flags & FLAG_NAME_HWM != 0,
+            },
+            _ => {
                 return Err(HeaderError::Unknown {
                     what: "kind",
                     number,
                 });
             }
         };
-        let topic = TopicId(r.u64());
-        let partition = PartitionIndex(r.u32());
-        // Unknown flags from a newer peer are ignored.
-        let drain = r.u32() & FLAG_DRAIN != 0;
+
         let request = Self {
             key: PartitionKey { topic, partition },
             move_id: MoveId(r.u64()),
@@ -305,6 +322,12 @@ impl RangeRequest {
 impl Response {
     /// Serializes the header, with its CRC.
     pub fn encode(&self) -> [u8; RESPONSE_BYTES] {
+        self.encode_with(false)
+    }
+
+    pub(super) fn encode_with(&self, is_below_hwm: bool) -> [u8; RESPONSE_BYTES] {
+        let flags = if is_below_hwm { FLAG_BELOW_HWM } else { 0 };
+
         let mut bytes = [0; RESPONSE_BYTES];
         let mut w = Writer {
             out: &mut bytes,
@@ -314,7 +337,7 @@ impl Response {
         w.put(&VERSION.to_le_bytes());
         w.put(&(self.status as u16).to_le_bytes());
         w.put(&self.request_crc.to_le_bytes());
-        w.put(&[0; 4]);
+        w.put(&flags.to_le_bytes());
         w.put(&self.from.to_le_bytes());
         w.put(&self.len.to_le_bytes());
         w.put(&self.durable_len.to_le_bytes());
@@ -329,6 +352,11 @@ impl Response {
     /// # Errors
     /// [`HeaderError`] if a check fails.
     pub fn decode(bytes: &[u8; RESPONSE_BYTES]) -> Result<Self, HeaderError> {
+        Self::decode_with(bytes).map(|(response, _)| response)
+    }
+
+    /// Also returns whether the bytes that follow lie below the high-watermark.
+    pub(super) fn decode_with(bytes: &[u8; RESPONSE_BYTES]) -> Result<(Self, bool), HeaderError> {
         let mut r = checked(bytes, RESPONSE_MAGIC)?;
         let number = r.u16();
         let status = BulkStatus::from_number(number).ok_or(HeaderError::Unknown {
@@ -336,14 +364,15 @@ impl Response {
             number,
         })?;
         let request_crc = r.u32();
-        let _zero = r.u32();
-        Ok(Self {
+        let is_below_hwm = r.u32() & FLAG_BELOW_HWM != 0;
+        let response = Self {
             status,
             request_crc,
             from: r.u64(),
             len: r.u64(),
             durable_len: r.u64(),
-        })
+        };
+        Ok((response, is_below_hwm))
     }
 }
 
@@ -381,6 +410,21 @@ mod tests {
             durable_len: 4096,
         };
         assert_eq!(Response::decode(&response.encode()), Ok(response));
+    }
+
+    #[test]
+    fn the_hwm_takes_only_flags_that_earlier_releases_leave_zero_and_ignore() {
+        let headers = [false, true].map(|names_hwm| {
+            let kind = RequestKind::Pieces { names_hwm };
+            let (bytes, crc) = request().encode_as(kind);
+            let decoded = RangeRequest::decode_with_kind(&bytes);
+            assert_eq!(decoded, Ok((request(), kind, crc)));
+            bytes
+        });
+
+        let differs = |at: &usize| headers[0][*at] != headers[1][*at];
+        let changed: Vec<_> = (0..REQUEST_BYTES - 4).filter(differs).collect();
+        assert_eq!(changed, [20]);
     }
 
     #[test]

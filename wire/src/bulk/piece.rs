@@ -4,6 +4,10 @@
 //! each of which begins at the next multiple of 4096. The range may lie beyond the durable end. The source answers it
 //! with pieces as the bytes become durable, and with an empty piece while it waits.
 //!
+//! A target may ask the source to name its high-watermark. A piece then says whether all its records
+//! lie below it, and so names the end of each frame that arrives whole. It gives no number beyond
+//! that, because a copy that has heard of a record cannot be promoted without it.
+//!
 //! Invariants: a piece lies in one segment; its header and trailer end in a CRC32C.
 //!
 //! | part of a piece | bytes |
@@ -33,6 +37,9 @@ pub struct Piece {
     pub len: u64,
     /// Positions of the request that later pieces answer.
     pub rest: u64,
+    /// The source shows every record up to the piece's end. False if it was not asked, or is older
+    /// than 0.17.0.
+    pub is_below_hwm: bool,
 }
 
 fn with_crc(mut bytes: Vec<u8>) -> Vec<u8> {
@@ -58,6 +65,7 @@ impl Piece {
     pub(super) fn decode(
         from: u64,
         len: u64,
+        is_below_hwm: bool,
         place: &[u8; PLACE_BYTES],
     ) -> Result<Self, HeaderError> {
         let mut r = without_crc(place)?;
@@ -69,6 +77,7 @@ impl Piece {
             from,
             len,
             rest: r.u64(),
+            is_below_hwm,
         })
     }
 }
@@ -108,6 +117,7 @@ mod tests {
             from: 512,
             len: 4_096,
             rest: 8_192,
+            is_below_hwm: true,
         };
         let times = SourceTimes {
             throttle_us: 1,
@@ -117,13 +127,15 @@ mod tests {
         };
         let place: [u8; PLACE_BYTES] = piece.encode_place().try_into().unwrap();
         let trailer: [u8; TRAILER_BYTES] = encode_trailer(times).try_into().unwrap();
-        assert_eq!(Piece::decode(512, 4_096, &place), Ok(piece));
+        assert_eq!(Piece::decode(512, 4_096, true, &place), Ok(piece));
         assert_eq!(decode_trailer(&trailer), Ok(times));
         for at in 0..PLACE_BYTES {
             let (mut place, mut trailer) = (place, trailer);
             place[at] ^= 0x10;
             trailer[at % TRAILER_BYTES] ^= 0x10;
-            assert!(Piece::decode(0, 0, &place).is_err() && decode_trailer(&trailer).is_err());
+            assert!(
+                Piece::decode(0, 0, false, &place).is_err() && decode_trailer(&trailer).is_err()
+            );
         }
     }
 }

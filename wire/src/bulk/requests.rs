@@ -162,7 +162,8 @@ fn granted(crc: u32, from: u64, len: u64, durable_len: u64) -> Response {
 
 fn piece_header(crc: u32, piece: &Piece, durable_len: u64) -> Vec<u8> {
     let response = granted(crc, piece.from, piece.len, durable_len);
-    [&response.encode()[..], &piece.encode_place()].concat()
+    let header = response.encode_with(piece.is_below_hwm);
+    [&header[..], &piece.encode_place()].concat()
 }
 
 fn micros(time: Duration) -> u32 {
@@ -185,7 +186,7 @@ impl ServedStream<'_> {
         };
         let answered = match kind {
             RequestKind::Range => self.send_whole(&request, crc),
-            RequestKind::Pieces => self.send_pieces(&request, crc),
+            RequestKind::Pieces { names_hwm } => self.send_pieces(&request, crc, names_hwm),
         };
         match answered? {
             Ok(()) => {
@@ -229,6 +230,7 @@ impl ServedStream<'_> {
         &mut self,
         request: &RangeRequest,
         crc: u32,
+        names_hwm: bool,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
         let (shared, mut rest) = (self.shared, request.len);
         let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
@@ -246,6 +248,7 @@ impl ServedStream<'_> {
                 from: 0,
                 len: 0,
                 rest,
+                is_below_hwm: false,
             };
             match found {
                 _ if shared.is_stopping() => return Ok(Err((BulkStatus::Stopping, 0))),
@@ -260,6 +263,7 @@ impl ServedStream<'_> {
                     segment,
                     from,
                     available_bytes,
+                    is_below_hwm,
                 }) => {
                     // The throttle tells large copies from tails by the bytes that are there.
                     shared
@@ -271,6 +275,7 @@ impl ServedStream<'_> {
                         from,
                         len,
                         rest: rest - len,
+                        is_below_hwm: names_hwm && is_below_hwm,
                     };
                 }
             }

@@ -44,6 +44,8 @@ struct Session {
     token: u64,
     segments: BTreeMap<SegmentId, PublishedFile>,
     unreadable: HashSet<SegmentId>,
+    /// The position up to which all records lie below the high-watermark, if a group has raised it.
+    hwm_position: Option<(SegmentId, u64)>,
     signals: Arc<SessionSignals>,
     /// A thread waits for new bytes. Without one, a durable group costs its shard no system call.
     is_awaited: bool,
@@ -67,6 +69,7 @@ impl Session {
                     segment: *segment,
                     from: position,
                     available_bytes: file.durable_len - position,
+                    is_below_hwm: Some((*segment, file.durable_len)) <= self.hwm_position,
                 });
             }
             let next_at = file
@@ -95,6 +98,8 @@ pub(super) enum LogPosition {
         segment: SegmentId,
         from: u64,
         available_bytes: u64,
+        /// All records in the available bytes lie below the high-watermark.
+        is_below_hwm: bool,
     },
     /// So many positions without bytes, up to the next segment.
     Gap(u64),
@@ -179,6 +184,7 @@ impl SessionTable {
                 token,
                 segments: BTreeMap::new(),
                 unreadable: HashSet::new(),
+                hwm_position: None,
                 signals: Arc::default(),
                 is_awaited: false,
             },
@@ -234,6 +240,14 @@ impl SessionTable {
                 .insert(segment, PublishedFile { path, durable_len });
         }
         session.wake_senders();
+    }
+
+    /// Says that every record up to this position lies below the high-watermark. Call it before
+    /// [`Self::extend`], which wakes the senders of those bytes.
+    pub fn raise_hwm(&self, key: PartitionKey, move_id: MoveId, position: (SegmentId, u64)) {
+        if let Some(session) = self.lock().get_mut(&(key, move_id)) {
+            session.hwm_position = session.hwm_position.max(Some(position));
+        }
     }
 
     /// Says whether the partition is frozen. Its bytes are then exempt from all limits, also those that were asked for
@@ -422,6 +436,7 @@ mod tests {
                 segment: segment(base),
                 from,
                 available_bytes,
+                is_below_hwm: false,
             })
         };
         assert_eq!(at(0), Err(BulkStatus::NoSegment));
@@ -437,6 +452,29 @@ mod tests {
         assert_eq!(at(9_216), Ok(LogPosition::Unwritten));
         table.open(key(), MoveId(5), 10).unwrap();
         assert_eq!(at(0), Err(BulkStatus::WrongToken));
+    }
+
+    #[test]
+    fn only_bytes_that_the_hwm_has_passed_lie_below_it() {
+        let table = SessionTable::new();
+        table.open(key(), MoveId(5), 9).unwrap();
+        let extend =
+            |base, len| table.extend(key(), MoveId(5), (segment(base), len), || Some("/a".into()));
+        let is_below = |position| match table.locate(&ask(0, 1 << 20, 9), position, Duration::ZERO)
+        {
+            Ok(LogPosition::Durable { is_below_hwm, .. }) => is_below_hwm,
+            other => panic!("{other:?}"),
+        };
+
+        extend(0, 4_096);
+        assert!(!is_below(0));
+
+        table.raise_hwm(key(), MoveId(5), (segment(7), 512));
+        extend(7, 512);
+        assert!(is_below(0) && is_below(4_096));
+
+        extend(7, 1_024);
+        assert!(is_below(0) && !is_below(4_608));
     }
 
     #[test]

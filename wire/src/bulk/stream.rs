@@ -2,7 +2,7 @@
 //!
 //! Invariants: bytes are returned in request order, and one read never spans two ranges; every
 //! returned byte was announced by a response to exactly the request at the head of the queue;
-//! nothing is read after an interruption.
+//! nothing is read after an interrupted read.
 
 use super::BulkTls;
 use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, RequestKind, Response};
@@ -106,6 +106,8 @@ pub struct BulkStream {
     reader: LowWaterReader,
     pending: VecDeque<PendingRange>,
     broken: bool,
+    /// A request was not sent. The answers to earlier ones may have arrived, and can still be read.
+    is_send_broken: bool,
 }
 
 impl BulkStream {
@@ -174,6 +176,7 @@ impl BulkStream {
             reader: LowWaterReader::new(stream),
             pending: VecDeque::new(),
             broken: false,
+            is_send_broken: false,
         }
     }
 
@@ -182,18 +185,20 @@ impl BulkStream {
     ///
     /// # Errors
     /// [`BulkError::PipelineFull`]; [`BulkError::Broken`]; [`BulkError::Interrupted`] when the
-    /// connection has ended.
+    /// connection has ended. What has arrived for earlier requests can still be read.
     pub async fn request(&mut self, request: RangeRequest) -> Result<(), BulkError> {
         self.send_request(request, RequestKind::Range).await
     }
 
     /// Like [`Self::request`], for a range that is answered in pieces as it becomes durable. Its positions go on through
-    /// later segments. A source older than 0.15.0 ends the connection.
+    /// later segments. A source older than 0.15.0 ends the connection. One older than 0.17.0 never
+    /// sets [`Piece::is_below_hwm`].
     ///
     /// # Errors
     /// As [`Self::request`].
     pub async fn request_pieces(&mut self, request: RangeRequest) -> Result<(), BulkError> {
-        self.send_request(request, RequestKind::Pieces).await
+        let kind = RequestKind::Pieces { names_hwm: true };
+        self.send_request(request, kind).await
     }
 
     async fn send_request(
@@ -201,7 +206,7 @@ impl BulkStream {
         request: RangeRequest,
         kind: RequestKind,
     ) -> Result<(), BulkError> {
-        if self.broken {
+        if self.broken || self.is_send_broken {
             return Err(BulkError::Broken);
         }
         if self.pending.len() >= limits::BULK_PIPELINE {
@@ -214,12 +219,15 @@ impl BulkStream {
             stream.write_all(&bytes).await?;
             stream.flush().await
         };
-        sent.await.map_err(|error| BulkError::Interrupted {
+        let sent = sent.await;
+        self.broken = false;
+        self.is_send_broken = sent.is_err();
+        sent.map_err(|error| BulkError::Interrupted {
             request,
             received: 0,
             message: error.to_string(),
         })?;
-        self.broken = false;
+
         self.pending.push_back(PendingRange {
             request,
             kind,
@@ -277,7 +285,7 @@ impl BulkStream {
         };
         if head.piece.is_none() {
             self.broken = true;
-            let response = head.read_response(&mut self.reader).await?;
+            let (response, is_below_hwm) = head.read_response(&mut self.reader).await?;
             if response.status != BulkStatus::Ok {
                 let request = head.request;
                 self.pending.pop_front();
@@ -288,7 +296,9 @@ impl BulkStream {
                     durable_len: response.durable_len,
                 });
             }
-            let piece = head.read_place(&mut self.reader, &response).await?;
+            let piece = head
+                .read_place(&mut self.reader, &response, is_below_hwm)
+                .await?;
             (head.piece, head.rest, self.broken) = (Some(piece), piece.rest, false);
         }
         Ok(head.piece)
@@ -322,7 +332,7 @@ impl BulkStream {
         if piece.len > 0 {
             head.piece = Some(piece);
         } else {
-            if head.kind == RequestKind::Pieces {
+            if head.kind != RequestKind::Range {
                 let trailer: [u8; TRAILER_BYTES] = head.read_fixed(&mut self.reader).await?;
                 times = Some(decode_trailer(&trailer)?);
             }
@@ -373,13 +383,17 @@ impl PendingRange {
         Ok(bytes)
     }
 
-    async fn read_response(&self, reader: &mut LowWaterReader) -> Result<Response, BulkError> {
+    /// Also returns whether the announced bytes lie below the high-watermark.
+    async fn read_response(
+        &self,
+        reader: &mut LowWaterReader,
+    ) -> Result<(Response, bool), BulkError> {
         let bytes: [u8; RESPONSE_BYTES] = self.read_fixed(reader).await?;
-        let response = Response::decode(&bytes)?;
+        let (response, is_below_hwm) = Response::decode_with(&bytes)?;
         let place = (response.from, response.len);
         let fits = match (response.status, self.kind) {
             (BulkStatus::Ok, RequestKind::Range) => place == (self.request.from, self.request.len),
-            (BulkStatus::Ok, RequestKind::Pieces) => {
+            (BulkStatus::Ok, RequestKind::Pieces { .. }) => {
                 response.from.checked_add(response.len).is_some()
             }
             _ => place == (self.request.from, 0),
@@ -387,7 +401,7 @@ impl PendingRange {
         // A source that could not read the request cannot echo its CRC.
         let anonymous = response.request_crc == 0 && response.status.ends_connection();
         match (fits && response.request_crc == self.crc) || anonymous {
-            true => Ok(response),
+            true => Ok((response, is_below_hwm)),
             false => Err(protocol_error("a response to another request")),
         }
     }
@@ -396,6 +410,7 @@ impl PendingRange {
         &self,
         reader: &mut LowWaterReader,
         response: &Response,
+        is_below_hwm: bool,
     ) -> Result<Piece, BulkError> {
         let (from, len) = (response.from, response.len);
         if self.kind == RequestKind::Range {
@@ -405,10 +420,11 @@ impl PendingRange {
                 from,
                 len,
                 rest: 0,
+                is_below_hwm: false,
             });
         }
         let place: [u8; PLACE_BYTES] = self.read_fixed(reader).await?;
-        let piece = Piece::decode(from, len, &place)?;
+        let piece = Piece::decode(from, len, is_below_hwm, &place)?;
         match piece.len.saturating_add(piece.rest) <= self.rest {
             true => Ok(piece),
             false => Err(protocol_error("a piece beyond its request")),

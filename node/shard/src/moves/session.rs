@@ -151,6 +151,10 @@ impl Partition {
         if let Some(move_id) = self.source.session_move_id()
             && let Some(last) = self.log.last_segment()
         {
+            if self.log.hwm() == self.log.end() {
+                self.ctx.sessions.raise_hwm(self.key(), move_id, last);
+            }
+
             let path = || self.log.segment_path(last.0);
             self.ctx.sessions.extend(self.key(), move_id, last, path);
         }
