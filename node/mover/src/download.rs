@@ -42,6 +42,8 @@ pub(super) struct Chunk {
     pub(super) segment: SegmentId,
     pub(super) at: u64,
     pub(super) bytes: StageBuf,
+    /// The source shows all records that end in these bytes.
+    pub(super) is_below_hwm: bool,
     /// The source's times, which come with the last chunk of each piece.
     pub(super) source_times: Option<SourceTimes>,
 }
@@ -98,6 +100,9 @@ struct Lanes {
     /// The stream of each request that is not fully read, oldest first.
     asked: VecDeque<usize>,
     turn: usize,
+    /// Why no more requests are made. It is returned after the answers to the earlier ones, which a
+    /// source that has died may still have sent.
+    request_error: Option<BulkError>,
 }
 
 impl Lanes {
@@ -144,9 +149,11 @@ impl Lanes {
 
     async fn next(&mut self, sizes: DownloadSizes) -> Result<Option<Chunk>, BulkError> {
         loop {
-            self.fill_pipeline(sizes).await?;
+            if self.request_error.is_none() {
+                self.request_error = self.fill_pipeline(sizes).await.err();
+            }
             let Some(stream) = self.asked.front().map(|lane| &mut self.streams[*lane]) else {
-                return Ok(None);
+                return self.request_error.clone().map_or(Ok(None), Err);
             };
             let Some(piece) = stream.next_piece().await? else {
                 return Ok(None);
@@ -160,11 +167,11 @@ impl Lanes {
                 self.asked.pop_front();
             }
             if len > 0 {
-                let (segment, at) = (piece.segment, piece.from);
                 return Ok(Some(Chunk {
-                    segment,
-                    at,
+                    segment: piece.segment,
+                    at: piece.from,
                     bytes,
+                    is_below_hwm: piece.is_below_hwm,
                     source_times,
                 }));
             }
@@ -209,6 +216,7 @@ impl Download {
                 is_short: range_bytes(ranges) <= COPY_REQUEST_MAX_BYTES,
                 asked: VecDeque::new(),
                 turn: 0,
+                request_error: None,
             })),
         }
     }
@@ -242,7 +250,9 @@ impl Download {
 
     /// The streams, if another download can use them because all their answers were read.
     pub(super) fn into_idle_streams(self) -> Vec<BulkStream> {
-        let is_idle = |lanes: &Lanes| lanes.requests.is_empty() && lanes.asked.is_empty();
+        let is_idle = |lanes: &Lanes| {
+            lanes.requests.is_empty() && lanes.asked.is_empty() && lanes.request_error.is_none()
+        };
         let idle = self.lanes.filter(|lanes| is_idle(lanes));
         idle.map_or_else(Vec::new, |lanes| lanes.streams)
     }

@@ -6,6 +6,7 @@ use futures::future::{Either, select};
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::pin;
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The operation was cancelled.
@@ -29,6 +30,18 @@ impl MoveCancelSignal {
     pub(super) fn cancel(&self) {
         self.stopped.set(true);
         self.notify.notify_waiters();
+    }
+
+    /// Runs `work`, which watches this signal, to its end, and gives the signal after `ms`.
+    pub(super) async fn cancel_after<T>(&self, ms: u64, work: impl Future<Output = T>) -> T {
+        let timer = pin!(glommio::timer::sleep(Duration::from_millis(ms)));
+        match select(pin!(work), timer).await {
+            Either::Left((done, _)) => done,
+            Either::Right(((), work)) => {
+                self.cancel();
+                work.await
+            }
+        }
     }
 
     /// Runs `work` until it completes or is cancelled. Cancellation drops the future.

@@ -11,18 +11,25 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
+mod copy_session;
 mod download;
+mod events;
 mod history;
+mod idle_streams;
 mod inbound;
 mod interrupt;
 mod janitor;
+mod lease_updates;
 mod limits;
+mod measurements;
 mod permit;
 mod priority;
 mod receive;
 mod report_file;
+mod reports;
 mod shell;
 mod source;
+mod staged_copy;
 mod streams;
 mod task;
 mod throttle;
@@ -64,7 +71,7 @@ pub(crate) struct PartitionMover {
     root: PathBuf,
     options: Options,
     pool: PeerPool,
-    idle_streams: streams::BulkConnectionPool,
+    idle_streams: idle_streams::BulkConnectionPool,
     watchers: watchers::MoveMetadataWatchers,
     throttle: InboundCopyThrottle,
     priority: Rc<MoverThreadPriority>,

@@ -49,18 +49,26 @@ pub(super) const FREEZE_RENEWAL_INTERVAL_MS: u64 = 1_000;
 /// checkpoint a second each showed in the clients' p99.
 pub(super) const COPY_CHECKPOINT_INTERVAL_MS: u64 = 3_000;
 /// Interval between saves of the source's report during the catch-up. The report is also saved
-/// before a freeze or promotion. After a crash in between, the move resumes as if the unsaved
+/// before a freeze, a promotion or a pause. After a crash in between, the move resumes as if the unsaved
 /// reports had never arrived.
 pub(super) const SOURCE_REPORT_SAVE_INTERVAL_MS: u64 = 250;
 
 /// Shortest interval between two lease updates of a move. They only keep the handover small, and a short pass leaves
 /// few changes.
 pub(super) const LEASE_UPDATE_INTERVAL_MS: u64 = 100;
-/// Interval at which a long pass asks for the partition's size and write rate, for operators.
-pub(super) const SOURCE_SIZE_INTERVAL_MS: u64 = 2_000;
+/// Interval at which a long pass asks for a new report, so that operators see the partition grow.
+pub(super) const SOURCE_REPORT_INTERVAL_MS: u64 = 2_000;
 /// How long a following move waits for the bytes of the source's last report before it prepares its handoff. A
 /// converged tail takes a few milliseconds, and any other is left to the freeze.
 pub(super) const REPORTED_BYTES_WAIT_MS: u64 = 20;
+/// How long a move that does not follow fetches those bytes: enough to connect and ask over a wide
+/// link. What is late is left to the freeze.
+pub(super) const REPORTED_BYTES_FETCH_MS: u64 = 1_000;
+/// When a failure ends the following, bytes are staged until none has come for this long. Those in
+/// the kernel's buffers come at once.
+pub(super) const ARRIVED_BYTES_QUIET_MS: u64 = 20;
+/// Most such waits in a row, since a source that lives may send for ever.
+pub(super) const ARRIVED_BYTES_ROUNDS_MAX: u32 = 50;
 
 /// Shortest interval between log lines about the same error of a move.
 pub(super) const REPEATED_ERROR_LOG_INTERVAL_MS: u64 = 30_000;

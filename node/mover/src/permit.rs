@@ -103,9 +103,7 @@ mod tests {
     use super::*;
     use futures::FutureExt as _;
     use glommio::LocalExecutor;
-    use narad_core::ids::{Epoch, MoveId, Offset};
-    use narad_core::manifest::Manifest;
-    use narad_core::moves::target::SourcePartitionReport;
+    use narad_core::ids::{Epoch, Offset};
 
     fn pass(bytes: u64) -> InboundMoveEffect {
         use narad_core::manifest::SegmentId;
@@ -122,10 +120,6 @@ mod tests {
             ranges: vec![range],
             throttled: true,
             renew: None,
-            report: SourcePartitionReport {
-                move_id: MoveId(1),
-                manifest: Manifest::default(),
-            },
         }
     }
 

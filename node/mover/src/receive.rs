@@ -5,21 +5,23 @@
 //! flight; only a copy outside the freeze waits for the rate limit.
 
 use crate::download::{Chunk, Download, DownloadSizes, LogPosition};
+use crate::events::SideEvents;
 use crate::history::micros_since;
 use crate::interrupt::{MoveCancelSignal, OperationCancelled};
 use crate::limits::{COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, FREEZE_RENEWAL_INTERVAL_MS};
+use crate::measurements::MoveMeasurements;
 use crate::priority::MoverThreadPriority;
 use crate::source::{MoveSourceClient, SourceNotInCluster};
+use crate::staged_copy::StagedCopy;
 use crate::throttle::InboundCopyThrottle;
 use narad_base::metrics::{DirectionLabel, Metrics, MoveDirection};
 use narad_core::ids::HandoffId;
 use narad_core::moves::attribution::{SourceTimes, TargetTimes, attribute};
-use narad_core::moves::bottleneck::CopyTimes;
 use narad_core::moves::tail::BufferedLogTail;
-use narad_storage::{StageBuf, StageError, Staging};
+use narad_core::moves::target::InboundMoveInput;
+use narad_storage::{StageBuf, StageError};
 use narad_wire::bulk::BulkError;
 use narad_wire::runtime::thread_busy_time;
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// Why copying segments from a move's source stopped early.
@@ -50,12 +52,12 @@ pub(super) struct Receiver<'a> {
     pub(super) renew: Option<(&'a MoveSourceClient, HandoffId)>,
     /// Ends the copy between two writes. The download can go on later.
     pub(super) stop: &'a MoveCancelSignal,
-    pub(super) live_bytes: &'a Cell<u64>,
+    pub(super) measurements: &'a MoveMeasurements,
+    pub(super) events: &'a SideEvents,
     pub(super) metrics: &'a Metrics,
-    /// Copied bytes are not checkpointed until the source's report is saved.
-    pub(super) may_checkpoint: &'a dyn Fn() -> bool,
-    /// Where the time goes; `None` while the source may have nothing to send.
-    pub(super) times: Option<&'a Cell<CopyTimes>>,
+    pub(super) makes_checkpoints: bool,
+    /// False while the source may have nothing to send, since waiting then says nothing.
+    pub(super) is_timed: bool,
     /// The bytes that are known to be missing.
     pub(super) tail_bytes: u64,
     pub(super) stripe_bytes: u64,
@@ -82,16 +84,14 @@ impl Stopwatch {
         micros_since(std::mem::replace(&mut self.lap_began, Instant::now()))
     }
 
-    fn add_to(&mut self, times: &Cell<CopyTimes>, source: Option<SourceTimes>) {
+    fn add_to(&mut self, measurements: &MoveMeasurements, source: Option<SourceTimes>) {
         let ended = std::mem::replace(self, Self::start());
         let busy = self.busy_before.saturating_sub(ended.busy_before);
         let spent = TargetTimes {
             busy_us: busy.as_micros() as u64,
             ..ended.spent
         };
-        let mut sum = times.get();
-        attribute(&mut sum, spent, source);
-        times.set(sum);
+        measurements.add_times(|sum| attribute(sum, spent, source));
     }
 }
 
@@ -101,7 +101,7 @@ impl Receiver<'_> {
     pub(super) async fn run(
         &self,
         download: &mut Download,
-        staging: &mut Staging,
+        staging: &mut StagedCopy,
         until: Option<LogPosition>,
     ) -> Result<(), SegmentCopyError> {
         let (mut renewed, mut saved) = (Instant::now(), Instant::now());
@@ -140,28 +140,30 @@ impl Receiver<'_> {
                 true => watch.spent.throttle_us += watch.lap_us(),
                 false => watch.spent.disk_us += watch.lap_us(),
             }
-            if let Some(times) = self.times
-                && (source_times.is_some() || !download.sends_pieces)
-            {
-                watch.add_to(times, source_times);
+            if self.is_timed && (source_times.is_some() || !download.sends_pieces) {
+                watch.add_to(self.measurements, source_times);
             }
             self.renew_if_due(&mut renewed);
             let due = saved.elapsed() >= Duration::from_millis(COPY_CHECKPOINT_INTERVAL_MS);
-            if due && (self.may_checkpoint)() {
-                staging.checkpoint();
+            if due && self.makes_checkpoints && staging.try_checkpoint() {
                 saved = Instant::now();
             }
         }
         Ok(())
     }
 
-    async fn write(&self, staging: &mut Staging, chunk: Chunk) -> Result<(), StageError> {
+    async fn write(&self, staging: &mut StagedCopy, chunk: Chunk) -> Result<(), StageError> {
         let len = chunk.bytes.len();
-        staging.set_gate(
-            self.throttle
-                .map(|throttle| throttle.disk_write_limiter().clone()),
-        );
-        staging.write(chunk.segment, chunk.at, chunk.bytes).await?;
+        let gate = self.throttle.map(InboundCopyThrottle::disk_write_limiter);
+        staging
+            .write(chunk.segment, chunk.at, chunk.bytes, gate.cloned())
+            .await?;
+
+        if chunk.is_below_hwm
+            && let Some(hwm) = staging.end_of(chunk.segment)
+        {
+            self.events.push(InboundMoveInput::HwmNamed { hwm });
+        }
         if let Some(throttle) = self.throttle {
             throttle.charge(len as u64, self.tail_bytes);
         }
@@ -172,7 +174,7 @@ impl Receiver<'_> {
     /// Stages the log's last bytes, which came with the capture, but for those that were followed meanwhile.
     pub(super) async fn write_tail_to_staging(
         &self,
-        staging: &mut Staging,
+        staging: &mut StagedCopy,
         tail: &BufferedLogTail,
     ) -> Result<(), SegmentCopyError> {
         let last = staging
@@ -185,23 +187,20 @@ impl Receiver<'_> {
             .get((at - tail.from) as usize..)
             .unwrap_or_default();
         if !rest.is_empty() {
-            let (segment, bytes) = (tail.segment, StageBuf::copy_of(rest));
-            self.write(
-                staging,
-                Chunk {
-                    segment,
-                    at,
-                    bytes,
-                    source_times: None,
-                },
-            )
-            .await?;
+            let chunk = Chunk {
+                segment: tail.segment,
+                at,
+                bytes: StageBuf::copy_of(rest),
+                is_below_hwm: false,
+                source_times: None,
+            };
+            self.write(staging, chunk).await?;
         }
         Ok(())
     }
 
     fn count(&self, bytes: usize) {
-        self.live_bytes.update(|sum| sum + bytes as u64);
+        self.measurements.count_staged(bytes as u64);
         let direction = MoveDirection::In;
         self.metrics
             .copied_bytes

@@ -1,8 +1,12 @@
 //! Copies over real sockets and real files: bulk server, streams, staging, install.
 
+#[path = "receive_tests/promotion.rs"]
+mod promotion;
+
 use super::*;
 use crate::download::{DownloadSource, Requests};
 use crate::limits::COPY_REQUEST_MAX_BYTES;
+use crate::reports::SourceReports;
 use futures::future::join;
 use narad_core::ids::{
     CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
@@ -15,6 +19,7 @@ use narad_storage::{Log, Options, Record, layout};
 use narad_wire::bulk::{BulkOptions, BulkServer, BulkStream, RangeRequest, SessionTable};
 use std::net::TcpListener;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -78,6 +83,15 @@ fn small() -> Options {
     }
 }
 
+async fn open_staging(root: &Path) -> StagedCopy {
+    open_with(root, Rc::new(SourceReports::new(root, KEY, MOVE))).await
+}
+
+async fn open_with(root: &Path, reports: Rc<SourceReports>) -> StagedCopy {
+    let opened = StagedCopy::open(root, KEY, MOVE, &small(), reports).await;
+    opened.expect("a staging")
+}
+
 /// A source with a log, a session and a bulk server.
 struct SourceNode {
     log: Log,
@@ -115,6 +129,7 @@ impl SourceNode {
                 .collect();
             self.log.append(records, None).await.expect("append");
             let last = self.log.last_segment().expect("a segment");
+            self.sessions.raise_hwm(KEY, MOVE, last);
             self.sessions
                 .extend(KEY, MOVE, last, || self.log.segment_path(last.0));
         }
@@ -153,10 +168,10 @@ fn ranges_of(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentByteRan
 
 struct Target {
     interrupt: MoveCancelSignal,
-    live: Cell<u64>,
+    measurements: MoveMeasurements,
+    events: SideEvents,
     metrics: Metrics,
     priority: MoverThreadPriority,
-    times: Cell<CopyTimes>,
     streams: Vec<BulkStream>,
     sends_pieces: bool,
 }
@@ -165,10 +180,10 @@ impl Target {
     fn new() -> Self {
         Self {
             interrupt: MoveCancelSignal::default(),
-            live: Cell::new(0),
+            measurements: MoveMeasurements::default(),
+            events: SideEvents::default(),
             metrics: Metrics::new(),
             priority: MoverThreadPriority::new(Arc::default()),
-            times: Cell::default(),
             streams: Vec::new(),
             sends_pieces: true,
         }
@@ -207,10 +222,11 @@ impl Target {
             priority: &self.priority,
             renew: None,
             stop: &self.interrupt,
-            live_bytes: &self.live,
+            measurements: &self.measurements,
+            events: &self.events,
             metrics: &self.metrics,
-            may_checkpoint: &|| true,
-            times: Some(&self.times),
+            makes_checkpoints: true,
+            is_timed: true,
             tail_bytes: 0,
             stripe_bytes: STRIPE_BYTES,
             follows_on_one_stream: false,
@@ -220,17 +236,17 @@ impl Target {
     async fn copy(
         &mut self,
         addr: &str,
-        staging: &mut Staging,
+        staging: &mut StagedCopy,
         ranges: &[SegmentByteRange],
         throttle: Option<&InboundCopyThrottle>,
     ) -> Result<u64, SegmentCopyError> {
         let mut download = self.download(addr, ranges, throttle.is_none(), false);
-        self.live.set(0);
+        self.measurements.end_copy();
         self.receiver(throttle)
             .run(&mut download, staging, None)
             .await?;
         self.streams = download.into_idle_streams();
-        Ok(self.live.get())
+        Ok(self.measurements.live_bytes())
     }
 }
 
@@ -265,7 +281,7 @@ async fn all_records(log: &Log) -> Vec<(Offset, Vec<u8>)> {
     out
 }
 
-async fn finish_and_compare(staging: &mut Staging, root: &Path, source: &SourceNode) {
+async fn finish_and_compare(staging: &mut StagedCopy, root: &Path, source: &SourceNode) {
     let capture = source.manifest();
     let mark = InstallMark {
         move_id: MOVE,
@@ -289,9 +305,7 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
         let source = SourceNode::start(&source_root).await;
         source.append(1_000).await;
         let (report, mut target) = (source.manifest(), Target::new());
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         let mut download = target.download(&source.addr, &ranges_of(&report, &[]), true, true);
         for (round, records) in [20_000, 30, 10_000].into_iter().enumerate() {
             // The copy is stopped wherever the last append finds it, and goes on.
@@ -311,9 +325,8 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
             target.interrupt.reset();
             match round {
                 0 => {
-                    staging.expect_tail(64 << 10);
                     staging
-                        .prepare_install(copy_id(2), &root, &report)
+                        .prepare_install(&root, copy_id(2), 64 << 10)
                         .await
                         .expect("prepared");
                 }
@@ -353,9 +366,7 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
         let (report, mut target) = (source.manifest(), Target::new());
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         // At this rate the whole copy would outlast the test.
         source.server.set_rate_bytes_per_s(200 << 10);
         let mut download = target.download(&source.addr, &ranges_of(&report, &[]), false, true);
@@ -364,7 +375,10 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
             .run(&mut download, &mut staging, begun)
             .await
             .expect("begun");
-        assert_eq!(target.times.get().bottleneck(), Some(Bottleneck::Throttle));
+        assert_eq!(
+            target.measurements.times().bottleneck(),
+            Some(Bottleneck::Throttle)
+        );
         source.server.set_rate_bytes_per_s(1);
         source.sessions.set_frozen(KEY, MOVE, true);
         let end = source.log.last_segment();
@@ -372,7 +386,7 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
             .run(&mut download, &mut staging, end)
             .await
             .expect("drained");
-        assert_eq!(target.live.get(), report.total_bytes());
+        assert_eq!(target.measurements.live_bytes(), report.total_bytes());
         source.server.stop();
     });
 }
@@ -384,9 +398,7 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         let mut target = Target::new();
         let mut total = 0;
         for more in [3_000, 500, 0] {
@@ -405,7 +417,7 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
         assert!(capture.segments.len() > 2, "several segments");
         assert_eq!(total, capture.total_bytes());
         staging
-            .prepare_install(copy_id(2), &root, &capture)
+            .prepare_install(&root, copy_id(2), 0)
             .await
             .expect("prepared");
         staging.install(&root, copy_id(2)).await.expect("installed");
@@ -419,9 +431,7 @@ fn an_empty_copy_makes_no_connection() {
     let to = disk_dir();
     let root = to.path().to_owned();
     on_executor(to.path(), move || async move {
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         // The port is closed, which proves that an empty drain needs no round trip.
         let copied = Target::new()
             .copy("127.0.0.1:1", &mut staging, &[], None)
@@ -437,9 +447,7 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         let mut target = Target::new();
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
@@ -462,9 +470,7 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
         );
         staging.sync().await.expect("synced");
         drop(staging);
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging again");
+        let mut staging = open_staging(&root).await;
         let staged: u64 = staging.progress().iter().map(|s| s.durable_len).sum();
         assert!(staged >= manifest.segments[0].durable_len);
         target.interrupt.reset();
@@ -499,16 +505,14 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
         // Half of the bytes per second: even with the allowed burst, the copy takes over a second.
         let rate = manifest.total_bytes() / 2;
         throttle.set_rate_limit(Some(rate));
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         let began = Instant::now();
         target
             .copy(&source.addr, &mut staging, &ranges, Some(&throttle))
             .await
             .expect("copied");
         let throttled = began.elapsed();
-        staging.reset().await.expect("reset");
+        staging.reset(&root, &[]).await.expect("reset");
         let began = Instant::now();
         target
             .copy(&source.addr, &mut staging, &ranges, None)
@@ -574,9 +578,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
         source.append(20_000).await;
         let wire = corrupting_proxy(source.addr.clone(), 700_000);
         let manifest = source.manifest();
-        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
-            .await
-            .expect("staging");
+        let mut staging = open_staging(&root).await;
         let mut target = Target::new();
         let ranges = ranges_of(&manifest, &[]);
         let found = target.copy(&wire, &mut staging, &ranges, None).await;

@@ -215,19 +215,16 @@ mod tests {
     use narad_core::manifest::Manifest;
 
     fn report(hwm: u64, marks: u64) -> SourcePartitionReport {
-        SourcePartitionReport {
-            move_id: MoveId(7),
-            manifest: Manifest {
-                hwm: Offset(hwm),
-                marks: (0..marks)
-                    .map(|n| Origin {
-                        wal: WalId(n),
-                        seq: WalSeq(n),
-                    })
-                    .collect(),
-                ..Manifest::default()
-            },
-        }
+        let mark = |n| Origin {
+            wal: WalId(n),
+            seq: WalSeq(n),
+        };
+        let manifest = Manifest {
+            hwm: Offset(hwm),
+            marks: (0..marks).map(mark).collect(),
+            ..Manifest::default()
+        };
+        SourcePartitionReport::new(MoveId(7), &manifest)
     }
 
     #[test]

@@ -1,93 +1,65 @@
 //! The I/O side of one inbound move, which performs the effects that the move's state machine requests.
 //!
 //! Invariants: every effect is answered by exactly one input; local disk failures, network failures
-//! and refusals are distinct inputs; the source's report is durable before the worker relies on it.
+//! and refusals are distinct inputs.
 
+mod connecting;
 mod copying;
 mod damage;
+mod following;
 mod session;
 mod staged;
 
 use crate::PartitionMover;
-use crate::download::{Download, LogPosition};
-use crate::history::{CopiedBytesAndTime, MoveFreezeTimings, micros_since};
+use crate::copy_session::CopySession;
+use crate::events::SideEvents;
+use crate::history::micros_since;
 use crate::interrupt::MoveCancelSignal;
+use crate::lease_updates::LeaseUpdates;
+use crate::measurements::MoveMeasurements;
 use crate::permit::HandoffPermit;
 use crate::priority::HandoffCpuBoost;
-use crate::report_file::SavedMoveSourceReport;
+use crate::reports::SourceReports;
 use crate::source::MoveSourceClient;
+use crate::staged_copy::StagedCopy;
+use crate::streams::MoveStreams;
+use copying::CopyKind;
 use futures::future::join;
 use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest, ProposeError};
 use narad_core::ids::{CopyId, Epoch, MoveId, NodeId, PartitionKey};
-use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
-use narad_core::moves::bottleneck::CopyTimes;
-use narad_core::moves::tail::BufferedLogTail;
 use narad_core::moves::target::{
     ConfirmedAssignment, InboundMoveEffect, InboundMoveInput, OwnerLiveness, ProposeOutcome,
     SourcePartitionReport,
 };
-use narad_storage::{InstalledCopy, StageError, Staging};
-use narad_wire::bulk::BulkStream;
+use narad_storage::InstalledCopy;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The I/O state of one move: its staging, streams, permit and measurements.
+/// The I/O state of one move. Each part keeps its own invariants.
 pub(super) struct InboundMoveDriver {
     mover: Rc<PartitionMover>,
     key: PartitionKey,
     move_id: MoveId,
     epoch: Epoch,
     source: MoveSourceClient,
-    /// The move's staging directory, kept open between operations. Each operation takes it and puts it back.
-    staging: RefCell<Option<Staging>>,
-    streams: RefCell<Vec<BulkStream>>,
-    /// The first stream, which connects while the session opens.
-    connecting: Cell<Option<glommio::Task<Option<BulkStream>>>>,
-    /// The download that follows the source's log, between two uses.
-    download: Cell<Option<Download>>,
-    /// What the state machine allows beside the current operation.
-    is_following: Cell<bool>,
-    /// What failed at the staging beside an operation. The next pass or the drain reports it.
-    following_error: Cell<Option<StageError>>,
-    /// The shard's update of the standby lease table, if one may be running.
-    lease_update: RefCell<Option<glommio::Task<()>>>,
-    lease_update_began: Cell<Instant>,
-    /// Inputs that precede the answer of the current operation.
-    events: RefCell<Vec<InboundMoveInput>>,
-    token: Cell<u64>,
-    sends_pieces: Cell<bool>,
-    /// The shortest call to the source.
-    round_trip_us: Cell<Option<u64>>,
-    /// The end of the log, as the source last reported it.
-    source_end: Cell<Option<LogPosition>>,
-    /// The partition's size and write rate, as the source last reported them.
-    pub(super) source_bytes: Cell<u64>,
-    pub(super) write_bytes_per_s: Cell<u64>,
-    /// The log's last bytes, which came with the freeze response, until they are written to the staging directory.
-    tail: Cell<Option<BufferedLogTail>>,
-    pub(super) damage: RefCell<damage::SegmentDamageTracker>,
-    saved: RefCell<SavedMoveSourceReport>,
-    /// The source's latest report of its log, which may not be saved on disk yet.
-    latest_report: RefCell<Option<SourcePartitionReport>>,
-    /// When the move last saved the source's report to disk.
-    saved_at: Cell<Option<Instant>>,
+    session: Cell<CopySession>,
+    reports: Rc<SourceReports>,
+    /// The staging, kept open between operations. Each operation takes it and puts it back.
+    staging: RefCell<Option<StagedCopy>>,
+    streams: MoveStreams,
+    lease_updates: LeaseUpdates,
+    damage: RefCell<damage::SegmentDamageTracker>,
+    events: SideEvents,
+    measurements: MoveMeasurements,
     permit: HandoffPermit,
     boost: HandoffCpuBoost,
     /// The installed copy's description, sent to the shard once the ownership change is proposed.
-    installed: RefCell<Option<(CopyId, InstalledCopy)>>,
-    pub(super) interrupt: MoveCancelSignal,
-    /// Bytes received by the copy in progress.
-    pub(super) live_bytes: Cell<u64>,
-    /// The bytes and duration of this move's finished copy passes.
-    copied: Cell<CopiedBytesAndTime>,
-    /// When the copy in progress began.
-    copying: Cell<Option<Instant>>,
-    times: Cell<CopyTimes>,
-    pub(super) freeze: Cell<MoveFreezeTimings>,
+    installed: Cell<Option<(CopyId, InstalledCopy)>>,
     /// Whether the proposed ownership change is a forced promotion, because the source is dead.
-    pub(super) promoted: Cell<bool>,
+    is_promotion: Cell<bool>,
+    pub(super) interrupt: MoveCancelSignal,
 }
 
 fn failed(why: impl std::fmt::Display) -> InboundMoveInput {
@@ -96,12 +68,14 @@ fn failed(why: impl std::fmt::Display) -> InboundMoveInput {
     }
 }
 
-/// Sums segment lengths with saturation, because they may come from a peer and overflow.
-fn total_bytes(segments: &[SegmentState]) -> u64 {
-    segments
-        .iter()
-        .map(|one| one.durable_len)
-        .fold(0, u64::saturating_add)
+/// Whether the state machine asks for this after a failed call, which ends the following.
+fn comes_after_failure(effect: &InboundMoveEffect) -> bool {
+    matches!(
+        effect,
+        InboundMoveEffect::Wait { .. }
+            | InboundMoveEffect::QueryBarrier
+            | InboundMoveEffect::Propose(Command::CancelHandoff { .. })
+    )
 }
 
 impl InboundMoveDriver {
@@ -122,51 +96,47 @@ impl InboundMoveDriver {
         Self {
             permit: HandoffPermit::new(mover.inbound.handoff_permits.clone()),
             boost: HandoffCpuBoost::new(mover.priority.clone()),
+            reports: Rc::new(SourceReports::new(&mover.root, key, move_id)),
             mover,
             key,
             move_id,
             epoch,
             source,
-            staging: RefCell::new(None),
-            streams: RefCell::new(Vec::new()),
-            connecting: Cell::new(None),
-            download: Cell::new(None),
-            is_following: Cell::new(false),
-            following_error: Cell::new(None),
-            lease_update: RefCell::new(None),
-            lease_update_began: Cell::new(Instant::now()),
-            events: RefCell::default(),
-            token: Cell::new(0),
-            sends_pieces: Cell::new(false),
-            round_trip_us: Cell::new(None),
-            source_end: Cell::new(None),
-            times: Cell::default(),
-            source_bytes: Cell::new(0),
-            write_bytes_per_s: Cell::new(0),
-            tail: Cell::new(None),
+            session: Cell::default(),
+            staging: RefCell::default(),
+            streams: MoveStreams::default(),
+            lease_updates: LeaseUpdates::default(),
             damage: RefCell::default(),
-            saved: RefCell::default(),
-            latest_report: RefCell::new(None),
-            saved_at: Cell::new(None),
-            installed: RefCell::new(None),
+            events: SideEvents::default(),
+            measurements: MoveMeasurements::default(),
+            installed: Cell::default(),
+            is_promotion: Cell::default(),
             interrupt: MoveCancelSignal::default(),
-            live_bytes: Cell::new(0),
-            copied: Cell::default(),
-            copying: Cell::default(),
-            freeze: Cell::new(MoveFreezeTimings::default()),
-            promoted: Cell::new(false),
         }
     }
 
-    /// The bytes that this move has copied so far and the time taken, including the pass in progress.
-    pub(super) fn copied_so_far(&self) -> CopiedBytesAndTime {
-        let running_us = self.copying.get().map_or(0, micros_since);
-        self.copied.get().plus(self.live_bytes.get(), running_us)
+    pub(super) const fn measurements(&self) -> &MoveMeasurements {
+        &self.measurements
     }
 
-    /// Where this move's time has gone so far.
-    pub(super) fn copy_times(&self) -> CopyTimes {
-        self.times.get()
+    pub(super) fn session(&self) -> CopySession {
+        self.session.get()
+    }
+
+    pub(super) fn is_promotion(&self) -> bool {
+        self.is_promotion.get()
+    }
+
+    /// The number of records that the source's disk has lost, and where they were.
+    pub(super) fn lost_records_summary(&self) -> (u64, String) {
+        self.damage.borrow().lost_records_summary()
+    }
+
+    /// Learns what the state machine knows of the source, before each of its operations.
+    pub(super) fn hear(&self, report: Option<&SourcePartitionReport>) {
+        if let Some(report) = report {
+            self.reports.hear(report);
+        }
     }
 
     /// What has happened beside the operation that has just ended.
@@ -182,19 +152,21 @@ impl InboundMoveDriver {
     ) -> InboundMoveInput {
         self.permit.release_unless_needed_for(&effect);
         self.boost.update_for_move_step(&effect);
-        self.is_following.set(is_following);
-        // Closing the streams can wait until the freeze is over. No step inside it reads them any more.
-        if !is_following && !self.boost.is_active() {
-            self.download.set(None);
-            self.following_error.set(None);
+
+        self.streams.allow_following(is_following);
+        if comes_after_failure(&effect) {
+            self.stage_arrived_bytes().await;
         }
+        // Closing the streams can wait until the freeze is over. No step inside it reads them.
+        if !self.boost.is_active() {
+            self.streams.close_unless_following();
+        }
+
         match effect {
             InboundMoveEffect::CheckLocal => self.check_local().await,
             InboundMoveEffect::OpenStaging => self.open_staging().await,
-            InboundMoveEffect::SetAside { decayed } => self.reset_staged_copy(true, &decayed).await,
-            InboundMoveEffect::ResetStaging { decayed } => {
-                self.reset_staged_copy(false, &decayed).await
-            }
+            InboundMoveEffect::SetAside { decayed } => self.set_staged_copy_aside(&decayed).await,
+            InboundMoveEffect::ResetStaging { decayed } => self.reset_staged_copy(&decayed).await,
             InboundMoveEffect::TrimStaging { keep } => self.retain_staged_segments(&keep).await,
             InboundMoveEffect::OpenSource => self.open_source().await,
             InboundMoveEffect::CheckPrefixes { staged } => self.check_prefixes(&staged).await,
@@ -204,13 +176,15 @@ impl InboundMoveDriver {
                 ranges,
                 throttled,
                 renew,
-                report,
             } => {
-                self.copy_segment_ranges(&ranges, throttled, renew, report)
-                    .await
+                let pass = CopyKind::Pass {
+                    is_throttled: throttled,
+                };
+                let kind = renew.map_or(pass, CopyKind::Drain);
+                self.copy_segment_ranges(&ranges, kind).await
             }
-            InboundMoveEffect::PrepareInstall { next, report } => {
-                self.prepare_install(next, report).await
+            InboundMoveEffect::PrepareInstall { next, missing } => {
+                self.prepare_install(next, &missing).await
             }
             InboundMoveEffect::Propose(command) => {
                 self.while_following(self.propose(command)).await
@@ -229,18 +203,22 @@ impl InboundMoveDriver {
                 self.source.close_copy_session().await;
                 InboundMoveInput::SourceClosed
             }
-            InboundMoveEffect::Wait { ms } => {
-                let sleep = glommio::timer::sleep(Duration::from_millis(ms));
-                match self.interrupt.run_until_cancelled(sleep).await {
-                    Ok(()) => InboundMoveInput::Timer,
-                    Err(_) => InboundMoveInput::Interrupted,
-                }
-            }
+            InboundMoveEffect::Wait { ms } => self.pause(ms).await,
             InboundMoveEffect::Interrupt
             | InboundMoveEffect::Log(_)
             | InboundMoveEffect::Done { .. } => {
                 unreachable!("the task handles effects that want no answer")
             }
+        }
+    }
+
+    async fn pause(&self, ms: u64) -> InboundMoveInput {
+        self.sync_before_pause().await;
+
+        let sleep = glommio::timer::sleep(Duration::from_millis(ms));
+        match self.interrupt.run_until_cancelled(sleep).await {
+            Ok(()) => InboundMoveInput::Timer,
+            Err(_) => InboundMoveInput::Interrupted,
         }
     }
 
@@ -264,16 +242,16 @@ impl InboundMoveDriver {
 
     async fn propose(&self, command: Command) -> InboundMoveInput {
         let flip = matches!(command, Command::CompleteMove { .. });
-        if matches!(command, Command::BeginHandoff { .. }) {
-            // Discard the timings of an earlier handoff's freeze.
-            self.freeze.set(MoveFreezeTimings::default());
-        } else if matches!(command, Command::ForcePromote { .. }) {
-            self.promoted.set(true);
-            // A forced promotion has no write freeze, so discard the timings of an earlier handoff attempt.
-            self.freeze.set(MoveFreezeTimings::default());
-        } else if flip {
-            self.promoted.set(false);
+        match command {
+            Command::BeginHandoff { .. } => self.measurements.forget_freeze(),
+            Command::ForcePromote { .. } => {
+                self.is_promotion.set(true);
+                self.measurements.forget_freeze();
+            }
+            Command::CompleteMove { .. } => self.is_promotion.set(false),
+            _ => {}
         }
+
         let began = Instant::now();
         let lost = narad_base::failpoint::should_drop_reply(&command);
         // The order matters: the ownership change goes to the control core before the shard is given work.
@@ -293,10 +271,10 @@ impl InboundMoveDriver {
             Err(ProposeError::Unknown { .. }) => ProposeOutcome::Unknown,
         };
         if flip {
-            let mut freeze = self.freeze.get();
-            freeze.flip = Some((began, Instant::now()));
-            freeze.split.flip_us = micros_since(began);
-            self.freeze.set(freeze);
+            self.measurements.note_freeze(|freeze| {
+                freeze.flip = Some((began, Instant::now()));
+                freeze.split.flip_us = micros_since(began);
+            });
         }
         InboundMoveInput::Proposed(outcome)
     }
@@ -337,9 +315,8 @@ impl InboundMoveDriver {
             .await;
         match asked {
             Ok(Ok(since)) => {
-                let mut freeze = self.freeze.get();
-                freeze.record_serving_start(since);
-                self.freeze.set(freeze);
+                self.measurements
+                    .note_freeze(|freeze| freeze.record_serving_start(since));
                 InboundMoveInput::Serving
             }
             Ok(Err(fault)) => failed(fault),

@@ -62,7 +62,10 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                     InboundMoveEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
                         shell.interrupt.reset();
-                        let (shell, is_following) = (&shell, machine.is_following());
+                        shell.hear(machine.source_report());
+
+                        let shell = &shell;
+                        let is_following = machine.is_following();
                         let step = steps::run_with_move_failpoint(
                             key,
                             (&owner, move_id),
@@ -83,7 +86,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
             Wakeup::Answer(input) => {
                 operation = None;
                 inputs.extend(shell.take_events());
-                inputs.push_back(input);
+                inputs.push_back(*input);
             }
             Wakeup::Meta => {
                 let state = meta.borrow_and_update().clone();
@@ -103,7 +106,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
 }
 
 enum Wakeup {
-    Answer(InboundMoveInput),
+    Answer(Box<InboundMoveInput>),
     Meta,
     Tick,
     Stopping,
@@ -124,7 +127,7 @@ async fn next(
     )));
     let changed = pin!(meta.changed());
     match select(pin!(answer), select(changed, tick)).await {
-        Either::Left((input, _)) => Wakeup::Answer(input),
+        Either::Left((input, _)) => Wakeup::Answer(Box::new(input)),
         Either::Right((Either::Left((Ok(()), _)), _)) => Wakeup::Meta,
         Either::Right((Either::Left((Err(_), _)), _)) => Wakeup::Stopping,
         Either::Right((Either::Right(_), _)) => Wakeup::Tick,
@@ -147,15 +150,16 @@ fn current_view(
     began: Instant,
     earlier: &mut EarlierViews,
 ) -> FullMoveView {
-    let times = shell.copy_times();
+    let measurements = shell.measurements();
+    let times = measurements.times();
     let stats = MoveIoStats {
         ctx: &mover.ctx,
         began,
-        live_bytes: shell.live_bytes.get(),
-        copied: shell.copied_so_far(),
-        freeze: shell.freeze.get(),
+        live_bytes: measurements.live_bytes(),
+        copied: measurements.copied_so_far(),
+        freeze: measurements.freeze(),
     };
-    let (damaged_records, damage) = shell.damage.borrow().lost_records_summary();
+    let (damaged_records, damage) = shell.lost_records_summary();
     let progress = machine.progress();
     let mut basic = MoveView {
         damaged_records,
@@ -170,9 +174,10 @@ fn current_view(
     basic.manual = earlier.manual;
     if progress.phase == MovePhase::CatchUp {
         // The partition grows during a long pass.
-        let left = shell.source_bytes.get().saturating_sub(basic.bytes_done);
+        let session = shell.session();
+        let left = session.partition_bytes.saturating_sub(basic.bytes_done);
         basic.bytes_left = basic.bytes_left.max(left);
-        basic.write_bytes_per_s = shell.write_bytes_per_s.get();
+        basic.write_bytes_per_s = session.write_bytes_per_s;
     }
     let mut view = FullMoveView::from(basic);
     // In the other phases the move waits for something else, such as a source that does not answer.
@@ -191,7 +196,7 @@ async fn finish(
 ) {
     let times = CopyTimes::from(view.copy_times.unwrap_or_default());
     view.bottleneck = times.bottleneck();
-    let freeze = shell.freeze.get();
+    let freeze = shell.measurements().freeze();
     let split = freeze.split;
     tracing::info!(
         key = %machine.partition_key(), move_id = %machine.move_id(), ?outcome,
@@ -206,7 +211,7 @@ async fn finish(
         "move ended"
     );
     let metrics = &mover.ctx.metrics;
-    let promoted = shell.promoted.get();
+    let promoted = shell.is_promotion();
     mover
         .inbound
         .lock()

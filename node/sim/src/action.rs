@@ -129,6 +129,8 @@ pub enum Action {
     Work(usize, usize, How),
     /// The source's next record, and the changes of its lease table, arrive beside that operation.
     Follow(usize, usize),
+    /// The source reports a higher high-watermark beside a pass.
+    Hear(usize, usize),
     /// An interrupted operation of the worker ends.
     Interrupted(usize, usize),
     /// The worker's pause is over.

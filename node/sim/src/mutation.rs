@@ -281,9 +281,27 @@ mutations! {
     /// The end state syncs only what came after the capture.
     FollowedNotSynced = "records that were followed after the preparation are not synced",
     /// Its high-watermark is the end of the staged records.
-    PromotionShowsFollowed = "a promotion shows records beyond the report",
+    PromotionShowsFollowed = "a promotion shows records that its source has not shown",
     /// The staged records change after they were taken for the capture.
     FollowsIntoPromotion = "the target follows on during a promotion",
+    /// Only operators see the manifests that a long pass asks for.
+    PassReportIgnored = "a report that comes during a pass does not count for the gate",
+    /// A restart while the owner is away finds an older high-watermark.
+    PauseKeepsOldReport = "the target pauses without saving what it has heard",
+    /// A restart while the owner is away loses followed records.
+    PauseWithoutSync = "the target pauses without syncing what it has followed",
+    /// The staging goes back to what the preparation has synced.
+    RollbackDropsFollowed = "a rollback discards the records that were followed",
+    /// They are left to the freeze, which never comes.
+    ReportedTailStays = "a copy that has caught up does not fetch its last report's tail",
+    /// A promotion goes by the report alone.
+    FollowedStayHidden = "a stream names no high-watermark",
+    /// The source takes every durable record for shown.
+    StreamNamesHidden = "a stream names a high-watermark that its source has not reached",
+    /// The target hears of records that are not sent yet.
+    NamedHwmRaisesGate = "a stream names the source's high-watermark ahead of its bytes",
+    /// The old owner stores the followed records again.
+    SalvageFromReport = "a named high-watermark does not raise the salvage point",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

@@ -4,6 +4,7 @@
 //! rule that one is about is needed in it.
 
 mod following;
+mod promotion;
 
 use crate::action::{Action, How, Left, Span};
 use crate::mutation::Mutation;
@@ -259,6 +260,12 @@ pub const ALL: &[Scenario] = &[
     following::AROUND_THE_RENAME,
     following::AHEAD_OF_THE_REPORT,
     following::DURING_A_PROMOTION,
+    promotion::REPORT_DURING_A_PASS,
+    promotion::REPORT_BEFORE_THE_PREFIXES,
+    promotion::FOLLOWED_AND_SHOWN,
+    promotion::FOLLOWED_THEN_ROLLED_BACK,
+    promotion::FOLLOWED_THEN_RESTARTED,
+    promotion::STEADY_WRITES,
     Scenario {
         name: "the target becomes the heir before it writes the end state",
         about: &[Mutation::HeirOpensUncaptured],

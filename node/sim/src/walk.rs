@@ -61,7 +61,7 @@ fn weight(action: Action) -> usize {
         Action::Produce(..) | Action::Deliver(..) | Action::Dispatch(_, How::Ok) => 6,
         Action::AckLease(..) | Action::Feed(_, _, _, How::Ok) => 3,
         Action::TakeOver(_, _, How::Ok) => 4,
-        Action::TakeOver(..) => 12,
+        Action::TakeOver(..) | Action::Hear(..) => 12,
         Action::Advance(_) | Action::Beat(_, _, How::Ok) | Action::Heal(_) => 4,
         Action::Plan(How::Ok) | Action::Report(..) | Action::Reopen(..) => 4,
         Action::Tick(..) | Action::CreateTopic | Action::Remove(_) | Action::Call(_) => 4,

@@ -17,6 +17,7 @@ mod following;
 mod handover;
 mod lifecycle;
 mod promises;
+mod promotion;
 mod raft;
 mod retire;
 mod source;
@@ -109,6 +110,8 @@ pub struct Part {
     pub aside: Vec<Staging>,
     /// What a source told, saved.
     pub told: Option<SourcePartitionReport>,
+    /// What a promotion here owes, for the checker.
+    pub owed: promotion::Owed,
     /// Ended copies whose records are in the WAL.
     pub salvaged: BTreeMap<Epoch, EpochEndCause>,
     /// A deletion that may come again.

@@ -12,15 +12,17 @@ mod catchup;
 mod handoff;
 mod messages;
 mod progress;
+mod report;
 mod staged;
 mod steps;
 mod verdict;
 
 pub use messages::{
     InboundMoveEffect, InboundMoveInput, MoveLoggingEvent, MoveOutcome, ProposeOutcome,
-    SegmentByteRange, SourcePartitionReport,
+    SegmentByteRange,
 };
 pub use progress::{MovePhase, MoveProgress};
+pub use report::SourcePartitionReport;
 use steps::{
     CopyInstallStage, DISK_FULL_BACKOFF_MS, DISK_FULL_RETRIES_MAX, FAILED_HANDOFF_BACKOFF_MS,
     FREEZE_REQUEST_ATTEMPTS_MAX, FREEZE_RETRY_MS, InboundMoveStep, LEADER_CALL_BACKOFF_MS,
@@ -73,7 +75,10 @@ pub struct InboundMoveMachine {
     /// The source of this session may send bytes that no report covers yet.
     follows: bool,
     manifest: Manifest,
+    /// The last answer that describes the staged bytes; `None` while none does.
     report: Option<SourcePartitionReport>,
+    /// The high-watermark of the last answer of all. It outlives a report whose copy begins anew.
+    heard_hwm: Offset,
     convergence: CatchUpTracker,
     ending: Option<Result<(), CatchUpStallReason>>,
     /// Bytes and duration of the last copy pass, kept until the bytes left to copy are known.
@@ -122,6 +127,7 @@ impl InboundMoveMachine {
             follows: false,
             manifest: Manifest::default(),
             report: None,
+            heard_hwm: Offset(0),
             convergence: CatchUpTracker::default(),
             ending: None,
             last_pass: None,
@@ -217,6 +223,12 @@ impl InboundMoveMachine {
         self.follows && step.allows_following() && !is_promotion
     }
 
+    /// What the worker knows of its source. The caller saves it before it makes staged bytes
+    /// durable, and before every pause.
+    pub fn source_report(&self) -> Option<&SourcePartitionReport> {
+        self.report.as_ref()
+    }
+
     /// The progress shown to operators.
     pub fn progress(&self) -> MoveProgress {
         let mut progress = self.progress.clone();
@@ -265,12 +277,40 @@ impl InboundMoveMachine {
             InboundMoveInput::OwnerDeadLongEnough { deaths } => self.dead = Some(deaths),
             InboundMoveInput::OwnerAlive => self.dead = None,
             InboundMoveInput::Followed { staged } => self.staged = staged,
+            InboundMoveInput::HwmNamed { hwm } => {
+                if let Some(report) = &mut self.report {
+                    report.follow_to(hwm);
+                }
+            }
+            InboundMoveInput::HwmHeard { hwm } => self.hear(hwm),
+            InboundMoveInput::Reported { manifest } => {
+                self.hear(manifest.hwm);
+                self.replace_report(SourcePartitionReport::new(self.move_id, &manifest));
+            }
             InboundMoveInput::RoundTripMeasured { us } => self.convergence.record_round_trip(us),
             InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut out),
             InboundMoveInput::Start => self.start(&mut out),
             result => self.result(result, &mut out),
         }
         out
+    }
+
+    /// Lets the high-watermark of an answer count for the gate of a forced promotion at once.
+    fn hear(&mut self, hwm: Offset) {
+        self.heard_hwm = hwm;
+        if let Some(report) = &mut self.report {
+            report.hear(hwm);
+        }
+    }
+
+    fn replace_report(&mut self, mut report: SourcePartitionReport) {
+        report.hear(self.heard_hwm);
+
+        // Only the streams of this session can be ahead of its answers.
+        if let Some(earlier) = self.report.as_ref().filter(|_| self.follows) {
+            report.keep_named_hwm(earlier);
+        }
+        self.report = Some(report);
     }
 
     fn start(&mut self, out: &mut Vec<InboundMoveEffect>) {

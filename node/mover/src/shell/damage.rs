@@ -9,10 +9,11 @@
 use super::InboundMoveDriver;
 use crate::receive::SegmentCopyError;
 use crate::source::MoveSourceCallError;
+use crate::staged_copy::StagedCopy;
 use narad_base::messages::SegmentDamageReport;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::plural::count_with_noun;
-use narad_storage::{StageError, Staging};
+use narad_storage::StageError;
 use narad_wire::bulk::BulkError;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +56,7 @@ impl SegmentDamageTracker {
         }
     }
 
-    pub(super) fn declare_damage_to_staging(&self, staging: &mut Staging) {
+    pub(super) fn declare_damage_to_staging(&self, staging: &mut StagedCopy) {
         for (segment, found) in &self.declared {
             staging.declare_damage(*segment, &found.damaged, found.lost_records());
         }

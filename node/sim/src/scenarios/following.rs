@@ -29,11 +29,15 @@ pub(super) const AROUND_THE_RENAME: Scenario = Scenario {
 };
 
 pub(super) const AHEAD_OF_THE_REPORT: Scenario = Scenario {
-    name: "the source dies when the copy is ahead of its report",
-    about: &[Mutation::PromotionShowsFollowed],
+    name: "the source dies when the copy is ahead of its high-watermark",
+    about: &[
+        Mutation::PromotionShowsFollowed,
+        Mutation::StreamNamesHidden,
+    ],
     script: |play| {
         play.until(1, At::Refresh)
-            .append(0)
+            .act(Action::Produce(0, 0))
+            .act(Action::Written(0, 0))
             .act(Action::Follow(1, 0))
             .die(0);
         play.until(1, At::Flip).act(Action::Work(1, 0, How::Ok));

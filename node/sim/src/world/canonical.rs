@@ -91,7 +91,7 @@ impl World {
         part.copies.hash(hash);
         part.staging.hash(hash);
         part.aside.hash(hash);
-        part.told.hash(hash);
+        (&part.told, part.owed).hash(hash);
         (&part.salvaged, part.again, part.found, part.rejected).hash(hash);
     }
 }

@@ -12,9 +12,7 @@ use crate::mutation::Mutation;
 use crate::world::LateCall;
 use narad_core::ids::{Epoch, HandoffId, MoveId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::{
-    InboundMoveEffect, InboundMoveInput, SegmentByteRange, SourcePartitionReport,
-};
+use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput, SegmentByteRange};
 use narad_core::moves::{MoveSourceEffect, MoveSourceInput};
 
 fn unreachable() -> InboundMoveInput {
@@ -79,6 +77,8 @@ impl World {
     pub(crate) fn start_over(&mut self, n: usize, p: usize, keep: bool) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         let part = self.part(n, p);
+        part.told = None;
+        part.owed.lose_staged();
         let old = part.staging.replace(Staging {
             move_id,
             ..Staging::default()
@@ -255,10 +255,9 @@ impl World {
         p: usize,
         ranges: &[SegmentByteRange],
         renew: Option<HandoffId>,
-        told: SourcePartitionReport,
         mut how: How,
     ) -> InboundMoveInput {
-        self.part(n, p).told = Some(told);
+        self.save_report(n, p);
         let worker = self.part(n, p).worker.as_mut();
         // `Lost` stands for a tail that was too long to come with the capture.
         let mut tail = worker
@@ -379,9 +378,13 @@ impl World {
         (mark, epoch): (InstallMark, Epoch),
         how: How,
     ) -> InboundMoveInput {
-        if self.off(Mutation::PromotionShowsFollowed) && mark.handoff_id.is_none() {
-            capture.hwm = capture.end();
+        if mark.handoff_id.is_none() {
+            self.check_promotion(n, p, &capture);
+            if self.off(Mutation::PromotionShowsFollowed) {
+                capture.hwm = capture.end();
+            }
         }
+
         let forgets_followed = self.off(Mutation::FollowedNotSynced);
         let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
         let (is_trusting, is_early) = (
@@ -403,6 +406,7 @@ impl World {
         let equal =
             staged.len() == wanted.len() && staged.iter().zip(wanted).all(|(a, b)| same(a, b));
         if !(equal || is_trusting) || how == How::Corrupt {
+            self.part(n, p).told = None;
             return InboundMoveInput::Mismatch {
                 why: "the digest".into(),
             };
@@ -509,7 +513,11 @@ impl World {
     pub(crate) fn roll_back(&mut self, n: usize, p: usize, epoch: Epoch) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         self.check_roll_back(n, p, epoch);
-        self.part(n, p).staging.take_if(|staging| staging.installed);
+        self.save_report(n, p);
+
+        // What has arrived since the preparation is synced first, if the disk allows.
+        let open = self.part(n, p).staging.take_if(|staging| staging.installed);
+        let synced = open.filter(|open| !open.failed && !self.off(Mutation::RollbackDropsFollowed));
         let Some(held) = self.nodes[n].parts[p].copies.get(&epoch) else {
             return InboundMoveInput::RolledBack;
         };
@@ -524,11 +532,11 @@ impl World {
             .remove(&epoch)
             .expect("looked at above");
         self.count.rollbacks += 1;
-        let part = self.part(n, p);
-        part.staging = Some(Staging {
+        let segments = synced.map_or(copy.segments, |open| open.segments);
+        self.part(n, p).staging = Some(Staging {
             move_id,
-            durable: copy.segments.clone(),
-            segments: copy.segments,
+            durable: segments.clone(),
+            segments,
             ..Staging::default()
         });
         // An heir has waited for this.

@@ -197,6 +197,9 @@ impl World {
         if self.next_followed(n, p).is_some() {
             out.push(Action::Follow(n, p));
         }
+        if self.news_during_pass(n, p).is_some() {
+            out.push(Action::Hear(n, p));
+        }
         if worker.interrupted {
             out.push(Action::Interrupted(n, p));
         }
@@ -238,7 +241,10 @@ impl World {
             | InboundMoveEffect::SetAside { .. }
             | InboundMoveEffect::ResetStaging { .. }
             | InboundMoveEffect::TrimStaging { .. } => &[How::Ok],
-            InboundMoveEffect::PrepareInstall { .. } => &[How::Ok, How::Late, How::Fail],
+            InboundMoveEffect::PrepareInstall { missing, .. } if missing.is_empty() => {
+                &[How::Ok, How::Late, How::Fail]
+            }
+            InboundMoveEffect::PrepareInstall { .. } => &[How::Ok, How::Late, How::Fail, How::Lost],
             InboundMoveEffect::Interrupt
             | InboundMoveEffect::Log(_)
             | InboundMoveEffect::Done { .. } => &[],

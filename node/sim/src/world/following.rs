@@ -6,6 +6,7 @@ use super::World;
 use crate::action::How;
 use crate::disk::{Record, len};
 use crate::mutation::Mutation;
+use narad_core::ids::Offset;
 use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput};
 
 impl World {
@@ -51,7 +52,30 @@ impl World {
             None => staging.segments.0.push((base, vec![record])),
         }
         staging.has_followed = true;
+        let end = staging.segments.end(0);
         let staged = staging.segments.states(unit, blind);
         self.feed_worker(n, p, InboundMoveInput::Followed { staged });
+        self.name_hwm(n, p, source, end);
+    }
+
+    /// The stream says whether its source shows the records up to `end`, which it has just brought.
+    fn name_hwm(&mut self, n: usize, p: usize, source: usize, end: u64) {
+        let source_hwm = self.served_to(source, n, p).map_or(0, |copy| copy.hwm);
+        let is_shown = end <= source_hwm;
+        if is_shown {
+            self.part(n, p).owed.follow_to(end);
+        }
+
+        let hwm = Offset(end);
+        let input = match self.setup.mutation {
+            Some(Mutation::FollowedStayHidden) => return,
+            Some(Mutation::StreamNamesHidden) => InboundMoveInput::HwmNamed { hwm },
+            Some(Mutation::NamedHwmRaisesGate) => InboundMoveInput::HwmHeard {
+                hwm: Offset(source_hwm),
+            },
+            _ if is_shown => InboundMoveInput::HwmNamed { hwm },
+            _ => return,
+        };
+        self.feed_worker(n, p, input);
     }
 }

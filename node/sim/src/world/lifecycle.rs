@@ -216,6 +216,7 @@ impl World {
             part.salvaged.clear();
             part.again = None;
             part.rejected = false;
+            part.owed.crash();
             part.staging.take_if(|staging| staging.installed);
             if let Some(staging) = &mut part.staging
                 && !keep

@@ -211,6 +211,20 @@ impl World {
                     ..
                 },
             ) => *told_hwm = (*told_hwm).min(*staged_hwm),
+            (
+                Mutation::SalvageFromReport,
+                Command::ForcePromote {
+                    key,
+                    target,
+                    told_hwm,
+                    ..
+                },
+            ) => {
+                let part = &self.nodes[self.index_of(target)].parts[self.number_of(*key)];
+                if let Some(report) = &part.told {
+                    *told_hwm = report.manifest.hwm;
+                }
+            }
             (Mutation::R6, Command::ForcePromote { owner, deaths, .. }) => {
                 if let Some(member) = state.members.get(owner) {
                     *deaths = member.deaths;

@@ -105,6 +105,7 @@ impl World {
             Action::Confirm(n) => self.confirm(n),
             Action::Work(n, p, how) => self.work(n, p, how),
             Action::Follow(n, p) => self.follow(n, p),
+            Action::Hear(n, p) => self.hear_during_pass(n, p),
             Action::Interrupted(n, p) => self.answer(n, p, InboundMoveInput::Interrupted),
             Action::Timer(n, p) => self.answer(n, p, InboundMoveInput::Timer),
             Action::Tick(n, p, how) => self.tick_source(n, p, how),
@@ -206,6 +207,7 @@ pub(super) fn cost(action: Action) -> u8 {
         | Action::Apply(_)
         | Action::Confirm(_)
         | Action::Follow(..)
+        | Action::Hear(..)
         | Action::Interrupted(..)
         | Action::Timer(..)
         | Action::Commit(_)

@@ -5,7 +5,6 @@
 
 use super::{Part, Worker, World};
 use crate::action::How;
-use crate::disk::Staging;
 use crate::mutation::Mutation;
 use narad_core::defaults::FORCE_PROMOTE_AFTER_MS;
 use narad_core::ids::Offset;
@@ -57,6 +56,9 @@ impl World {
         };
         let part = self.part(n, p);
         part.found = false;
+        if part.told.as_ref().map(|told| told.move_id) != Some(machine.move_id()) {
+            part.owed = Default::default();
+        }
         part.worker = Some(Worker {
             machine,
             watch: DeadOwnerTimer::new(FORCE_PROMOTE_AFTER_MS),
@@ -85,26 +87,37 @@ impl World {
         if self.nodes[n].parts[p].worker.is_none() {
             return;
         }
+        self.note_heard(n, p, &input);
+
         let worker = self.part(n, p).worker.as_mut().expect("looked at above");
         let mut ended = None;
+        let mut pauses = false;
         for effect in worker.machine.step(input) {
             match effect {
                 InboundMoveEffect::Log(_) => {}
                 InboundMoveEffect::Interrupt => worker.interrupted = true,
                 InboundMoveEffect::Done { outcome } => ended = Some(outcome),
                 wanted => {
+                    pauses = matches!(wanted, InboundMoveEffect::Wait { .. });
                     worker.pending = Some(wanted);
                     worker.interrupted = false;
                     worker.asked = false;
                 }
             }
         }
+        if pauses {
+            self.sync_before_pause(n, p);
+        }
+
         let Some(outcome) = ended else { return };
         let keep_told = outcome == MoveOutcome::Stopped || self.off(Mutation::R12);
         let part = self.part(n, p);
         part.worker = None;
         if !keep_told {
             part.told = None;
+        }
+        if outcome != MoveOutcome::Stopped {
+            part.owed = Default::default();
         }
         self.start_worker(n, p);
     }
@@ -147,6 +160,9 @@ impl World {
                 | InboundMoveEffect::FinishStaging { .. }
         );
         let fails = how == How::Fail && !matches!(effect, InboundMoveEffect::Propose(_));
+        if writes && matches!(how, How::Fail | How::Half | How::FailDone | How::Corrupt) {
+            self.part(n, p).owed.lose_staged();
+        }
         if let Some(staging) = &mut self.part(n, p).staging {
             staging.failed |= fails && writes;
             if staging.failed && writes {
@@ -168,19 +184,14 @@ impl World {
             InboundMoveEffect::CheckPrefixes { staged } => {
                 Some(self.check_prefixes(n, p, &staged, how))
             }
-            InboundMoveEffect::CopyRanges {
-                ranges,
-                renew,
-                report,
-                ..
-            } => Some(self.copy(n, p, &ranges, renew, report, how)),
+            InboundMoveEffect::CopyRanges { ranges, renew, .. } => {
+                Some(self.copy(n, p, &ranges, renew, how))
+            }
             InboundMoveEffect::PrepareInstall { .. } if how == How::Late => {
                 Some(InboundMoveInput::WaitedForPermit)
             }
-            InboundMoveEffect::PrepareInstall { report, .. } => {
-                let part = self.part(n, p);
-                part.told = Some(report);
-                part.staging.iter_mut().for_each(Staging::sync);
+            InboundMoveEffect::PrepareInstall { missing, .. } => {
+                self.prepare_install(n, p, &missing, how);
                 Some(InboundMoveInput::InstallPrepared)
             }
             InboundMoveEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),

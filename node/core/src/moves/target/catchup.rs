@@ -33,6 +33,7 @@ impl InboundMoveMachine {
                 write_bytes_per_s,
             } if step == InboundMoveStep::OpenSource => {
                 self.progress.write_bytes_per_s = write_bytes_per_s;
+                self.hear(manifest.hwm);
                 self.manifest = manifest;
                 // Nothing has arrived since the call began, so bytes beyond this manifest are not the source's.
                 self.follows = false;
@@ -105,6 +106,7 @@ impl InboundMoveMachine {
         out: &mut Vec<InboundMoveEffect>,
     ) {
         self.progress.write_bytes_per_s = write_bytes_per_s;
+        self.hear(manifest.hwm);
         self.manifest = manifest;
         self.source_failures = 0;
         self.compare_staged_with_source(out);
@@ -145,6 +147,7 @@ impl InboundMoveMachine {
     fn reset(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.decayed =
             staged::lost_or_changed_at_source(&self.manifest, &self.staged_within_manifest());
+        self.report = None;
         self.begin_step(InboundMoveStep::Reset, out);
     }
 
@@ -175,21 +178,10 @@ impl InboundMoveMachine {
     /// another pass.
     fn accept_manifest(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.compared = true;
-        let manifest = &self.manifest;
-        let lengths = manifest.segments.iter().map(|one| one.durable_len);
-        let partition_bytes = lengths.fold(0, u64::saturating_add);
+        self.replace_report(SourcePartitionReport::new(self.move_id, &self.manifest));
+        let partition_bytes = self.manifest.total_bytes();
         self.follows |= should_follow(partition_bytes, self.progress.write_bytes_per_s);
-        self.report = Some(SourcePartitionReport {
-            move_id: self.move_id,
-            manifest: Manifest {
-                segments: Vec::new(),
-                marks: manifest.marks.clone(),
-                acked: manifest.acked.clone(),
-                stored: manifest.stored.clone(),
-                cursors: manifest.cursors.clone(),
-                ..*manifest
-            },
-        });
+
         let tail = staged::bytes_left_to_copy(&self.manifest, &self.staged);
         self.progress.tails.push(tail);
         self.log_pass(tail, out);
@@ -281,51 +273,35 @@ impl InboundMoveMachine {
         self.pause(InboundMoveStep::OpenSource, ms, out);
     }
 
-    /// Begins a forced promotion if the target's conditions hold: the owner has been dead long enough, this move has
-    /// reached the source, and the staged copy reaches the reported high-watermark.
+    /// Begins a forced promotion if the target's conditions hold: the owner has been dead long
+    /// enough, this move has reached the source, and the staged copy reaches every high-watermark
+    /// that the source has reported.
     pub(super) fn try_forced_promotion(&mut self, out: &mut Vec<InboundMoveEffect>) -> bool {
-        let (Some(deaths), Some(report)) = (self.dead, &self.report) else {
+        let Some(deaths) = self.dead else {
             return false;
         };
-        if report.move_id != self.move_id {
-            return false;
-        }
         if self.broken {
             let why = "the owner is dead and the staged copy is known to differ from what it had";
             self.note_error(why.into(), out);
             return false;
         }
-        let told_hwm = report.manifest.hwm;
+        let Some(report) = self.report.as_ref().filter(|r| r.move_id == self.move_id) else {
+            return false;
+        };
+
         let covered = staged::contiguous_end_offset(report.manifest.start, &self.staged);
-        let Some(staged_end) = covered.filter(|end| *end >= told_hwm) else {
+        let promoted_hwm = covered.and_then(|end| report.promoted_hwm(end));
+        let Some((staged_end, told_hwm)) = covered.zip(promoted_hwm) else {
             let why = format!(
-                "the owner is dead and the staged copy does not reach the high-watermark {told_hwm} \
-                 that it had reported; waiting for it to come back"
+                "the owner is dead and the staged copy does not reach the high-watermark {} \
+                 that it had reported; waiting for it to come back",
+                report.gate()
             );
             self.note_error(why, out);
             return false;
         };
-        // The report says nothing about records above its high-watermark, so they stay hidden.
-        let hidden = (staged_end > told_hwm).then_some((told_hwm, staged_end));
-        let capture = Manifest {
-            segments: self
-                .staged
-                .iter()
-                .filter(|s| s.durable_len > 0)
-                .copied()
-                .collect(),
-            marks: report.manifest.marks.clone(),
-            acked: report.manifest.acked.clone(),
-            stored: report.manifest.stored.clone(),
-            cursors: report
-                .manifest
-                .cursors
-                .iter()
-                .map(|cursor| cursor.truncated_to(told_hwm))
-                .collect(),
-            fence: hidden,
-            ..report.manifest
-        };
+
+        let capture = report.capture_for_promotion(&self.staged, told_hwm);
         out.push(InboundMoveEffect::Log(MoveLoggingEvent::Promoting {
             deaths,
             staged_end,

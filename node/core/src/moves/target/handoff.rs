@@ -140,6 +140,7 @@ impl InboundMoveMachine {
             (InboundMoveStep::Finish, InboundMoveInput::Finished) => self.finished(out),
             (InboundMoveStep::Finish, InboundMoveInput::Mismatch { why }) => {
                 self.broken = true;
+                self.report = None;
                 self.abandon_attempt(why, out);
             }
             (
@@ -280,13 +281,9 @@ impl InboundMoveMachine {
 
     fn frozen(&mut self, capture: Manifest, out: &mut Vec<InboundMoveEffect>) {
         self.manifest = capture.clone();
-        self.report = Some(SourcePartitionReport {
-            move_id: self.move_id,
-            manifest: Manifest {
-                segments: Vec::new(),
-                ..capture.clone()
-            },
-        });
+        self.hear(capture.hwm);
+        self.replace_report(SourcePartitionReport::new(self.move_id, &capture));
+
         if let Some(attempt) = &mut self.attempt {
             attempt.captured_end = capture.end();
             attempt.hwm = capture.hwm;

@@ -3,8 +3,9 @@
 //! Invariants: every effect that needs an answer gets exactly one input, listed at the effect; a
 //! lost answer is an input too.
 
+use super::report::SourcePartitionReport;
 use super::verdict::ConfirmedAssignment;
-use crate::ids::{CopyId, DeathGeneration, HandoffId, MoveId, Offset, RaftIndex};
+use crate::ids::{CopyId, DeathGeneration, HandoffId, Offset, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, Refusal};
 use crate::moves::convergence::CatchUpStallReason;
@@ -12,16 +13,6 @@ use crate::moves::source::SourceRefusal;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
-
-/// The partition's state from one answer of the source, saved with the staged copy. A promotion checks the copy
-/// against it, and takes its high-watermark, frontier, marks and start from it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct SourcePartitionReport {
-    /// The move that received the report (rule R12).
-    pub move_id: MoveId,
-    /// The source's manifest, without segments.
-    pub manifest: Manifest,
-}
 
 /// The outcome of a Raft proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -58,10 +49,27 @@ pub enum InboundMoveInput {
     },
     /// The owner is alive, or has been since the forced-promotion timer started.
     OwnerAlive,
-    /// More bytes were staged beside the outstanding operation, as [`super::InboundMoveMachine::is_following`] allows.
+    /// More bytes were staged beside the outstanding operation: those that
+    /// [`super::InboundMoveMachine::is_following`] allows, those that had arrived when a failure
+    /// ended that, or the missing ones of PrepareInstall.
     Followed {
         /// All staged segments. They may reach beyond the source's last report.
         staged: Vec<SegmentState>,
+    },
+    /// A stream has named a high-watermark behind bytes that are staged.
+    HwmNamed {
+        /// The source shows all records below this offset.
+        hwm: Offset,
+    },
+    /// The source has answered OpenSource, which may still fail at a later call.
+    HwmHeard {
+        /// The high-watermark in that answer.
+        hwm: Offset,
+    },
+    /// The source has described its log during a pass.
+    Reported {
+        /// The source's manifest, which may be newer than the ranges of the pass.
+        manifest: Manifest,
     },
     /// A call to the source was answered.
     RoundTripMeasured {
@@ -236,21 +244,20 @@ pub enum InboundMoveEffect {
         throttled: bool,
         /// The handoff whose freeze timeout at the source is renewed as bytes arrive.
         renew: Option<HandoffId>,
-        /// The source's report that covers the ranges. It is saved periodically, and by PrepareInstall.
-        report: SourcePartitionReport,
     },
     /// Fetch the source's current manifest. Result: Refreshed, SourceUnreachable or SourceRefused.
     RefreshSource,
     /// Like RefreshSource, and ask the source to divert these records to the topic's other partitions. Result: as for
     /// RefreshSource, or Steered.
     SteerSource(crate::moves::Steer),
-    /// Do all work that can precede the freeze, and save `report`. This needs a handoff permit, so that the syncs of
+    /// Do all work that can precede the freeze, and save the report. This needs a handoff permit, so that the syncs of
     /// many moves do not queue inside their freezes. Result: InstallPrepared, WaitedForPermit or Failed.
     PrepareInstall {
         /// The copy's identity after the ownership change.
         next: CopyId,
-        /// The source's latest report.
-        report: SourcePartitionReport,
+        /// The short tail of the last report. It is fetched first if it comes quickly, because a
+        /// copy without it cannot be promoted.
+        missing: Vec<SegmentByteRange>,
     },
     /// Propose a Raft command. Result: Proposed.
     Propose(Command),
@@ -290,7 +297,8 @@ pub enum InboundMoveEffect {
     },
     /// Close the copy session, on a best-effort basis. Result: SourceClosed.
     CloseSource,
-    /// Sleep. Result: Timer.
+    /// Sleep. Unless the copy follows its source or has its end state, first make it and the
+    /// report durable, since the source may stay away. Result: Timer.
     Wait {
         /// The length of the sleep.
         ms: u64,
@@ -353,7 +361,7 @@ pub enum MoveLoggingEvent {
         deaths: DeathGeneration,
         /// The offset after the last staged record.
         staged_end: Offset,
-        /// The high-watermark in the owner's last report.
+        /// The last high-watermark that the owner has reported, or named behind the staged bytes.
         told_hwm: Offset,
     },
 }

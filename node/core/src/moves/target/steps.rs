@@ -3,7 +3,7 @@
 //!
 //! Invariants: a step requests exactly one effect; every pause is bounded.
 
-use super::{InboundMoveEffect, InboundMoveMachine, SourcePartitionReport, staged};
+use super::{InboundMoveEffect, InboundMoveMachine, SegmentByteRange, staged};
 use crate::ids::{CopyId, DeathGeneration, HandoffId, Offset};
 use crate::manifest::Manifest;
 use crate::meta::Command;
@@ -194,7 +194,7 @@ impl InboundMoveMachine {
             },
             InboundMoveStep::Prepare => InboundMoveEffect::PrepareInstall {
                 next: self.next_epoch_copy_id(),
-                report: self.source_report_or_empty(),
+                missing: self.converged_tail(),
             },
             InboundMoveStep::Begin => InboundMoveEffect::Propose(Command::BeginHandoff {
                 key: self.key,
@@ -243,13 +243,14 @@ impl InboundMoveMachine {
         }
     }
 
-    pub(super) fn source_report_or_empty(&self) -> SourcePartitionReport {
-        self.report
-            .clone()
-            .unwrap_or_else(|| SourcePartitionReport {
-                move_id: self.move_id,
-                manifest: Manifest::default(),
-            })
+    /// What a copy that has caught up lacks of its last report. Under steady writes there is always
+    /// something.
+    fn converged_tail(&self) -> Vec<SegmentByteRange> {
+        let is_promotion = self.attempt.is_some();
+        match self.ending {
+            Some(Ok(())) if !is_promotion => staged::ranges_to_copy(&self.manifest, &self.staged),
+            _ => Vec::new(),
+        }
     }
 
     pub(super) fn build_copy_ranges_effect(&self, renew: Option<HandoffId>) -> InboundMoveEffect {
@@ -261,7 +262,6 @@ impl InboundMoveMachine {
             ranges,
             throttled: renew.is_none() && !self.convergence.is_exempt_from_throttle(),
             renew,
-            report: self.source_report_or_empty(),
         }
     }
 }

@@ -40,6 +40,14 @@ impl World {
                 self.violate(Check::P3, what);
                 return;
             }
+            if handoff.is_none() && hwm > old.hwm {
+                let what = format!(
+                    "the promoted copy of p{p} has HWM {hwm}, its source {}",
+                    old.hwm
+                );
+                self.violate(Check::P3, what);
+                return;
+            }
         }
         if hwm > end {
             let what = format!("the new copy of p{p} has HWM {hwm} beyond its end {end}");

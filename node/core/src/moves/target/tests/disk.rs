@@ -70,10 +70,7 @@ fn an_older_saved_report_does_not_replace_the_latest() {
     w.one(InboundMoveInput::Timer);
     w.one(InboundMoveInput::StagingReady {
         staged: staged(60),
-        report: Some(SourcePartitionReport {
-            move_id: MoveId(10),
-            manifest: source(60),
-        }),
+        report: Some(SourcePartitionReport::new(MoveId(10), &source(60))),
     });
     w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(1),

@@ -122,3 +122,33 @@ fn bytes_beyond_a_late_capture_cancel_the_handoff_and_not_the_copy() {
     );
     assert!(!w.0.broken);
 }
+
+#[test]
+fn a_named_hwm_outlasts_an_older_report_and_raises_the_salvage_point_but_not_the_frontier() {
+    let mut w = Worker::following();
+    w.followed(staged(130));
+    let hwm = Offset(125);
+    assert_eq!(w.give(InboundMoveInput::HwmNamed { hwm }), []);
+    w.refreshed(120);
+    w.one(InboundMoveInput::InstallPrepared);
+
+    let deaths = DeathGeneration(1);
+    w.give(InboundMoveInput::OwnerDeadLongEnough { deaths });
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
+    w.one(confirmed(Some(view(None))));
+    w.one(InboundMoveInput::InstallPrepared);
+    let InboundMoveEffect::FinishStaging { capture, .. } = w.one(InboundMoveInput::Installed)
+    else {
+        panic!("no end state")
+    };
+    assert_eq!(
+        (capture.hwm, capture.frontier, capture.fence),
+        (hwm, Offset(60), Some((hwm, Offset(130))))
+    );
+
+    let flip = w.one(InboundMoveInput::Finished);
+    let InboundMoveEffect::Propose(Command::ForcePromote { told_hwm, .. }) = flip else {
+        panic!("{flip:?}")
+    };
+    assert_eq!(told_hwm, hwm);
+}

@@ -16,10 +16,7 @@ fn a_promotion_needs_a_source_that_was_reached_in_this_move() {
     w.one(InboundMoveInput::LocalClear);
     w.one(InboundMoveInput::StagingReady {
         staged: staged(100),
-        report: Some(SourcePartitionReport {
-            move_id: MoveId(9),
-            manifest: source(100),
-        }),
+        report: Some(SourcePartitionReport::new(MoveId(9), &source(100))),
     });
     assert!(matches!(
         unreachable_with(&mut w, 1),
@@ -171,4 +168,74 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
         panic!("{finish:?}")
     };
     assert_eq!(mark.handoff_id, None);
+}
+
+fn is_refused(effect: &InboundMoveEffect) -> bool {
+    matches!(effect, InboundMoveEffect::Wait { .. })
+}
+
+#[test]
+fn a_report_that_came_during_a_pass_counts_for_the_gate() {
+    for (copied, is_promoted) in [(100, false), (150, true)] {
+        let mut w = Worker::begun();
+        w.opened(100);
+        let manifest = source(150);
+        assert_eq!(w.give(InboundMoveInput::Reported { manifest }), []);
+        w.copied(100);
+        let staged = staged(copied);
+        w.give(InboundMoveInput::Followed { staged });
+
+        assert_eq!(is_refused(&unreachable_with(&mut w, 1)), !is_promoted);
+    }
+}
+
+#[test]
+fn a_report_whose_prefixes_were_never_checked_counts_for_the_gate() {
+    let mut w = Worker::begun();
+    w.opened(100);
+    w.copied(100);
+
+    let mut restarted = Worker::new();
+    restarted.one(InboundMoveInput::Start);
+    restarted.one(InboundMoveInput::LocalClear);
+    restarted.one(InboundMoveInput::StagingReady {
+        staged: staged(100),
+        report: w.0.source_report().cloned(),
+    });
+
+    let check = restarted.opened(150);
+    assert!(matches!(check, InboundMoveEffect::CheckPrefixes { .. }));
+    assert!(is_refused(&unreachable_with(&mut restarted, 1)));
+}
+
+#[test]
+fn a_copy_that_begins_anew_keeps_the_gate_of_the_last_report() {
+    let mut w = Worker::begun();
+    w.opened(100);
+    let manifest = source(150);
+    w.give(InboundMoveInput::Reported { manifest });
+    let reset = w.one(InboundMoveInput::Copied {
+        staged: vec![segment(100, 0)],
+        bytes: 100,
+        elapsed_us: 1,
+    });
+    assert!(matches!(reset, InboundMoveEffect::ResetStaging { .. }));
+    assert_eq!(w.0.source_report(), None);
+
+    w.ready(0);
+    let gate = w.0.source_report().map(SourcePartitionReport::gate);
+    assert_eq!(gate, Some(Offset(150)));
+}
+
+#[test]
+fn a_copy_that_has_caught_up_asks_for_the_tail_of_its_report_before_the_handoff() {
+    let mut w = Worker::begun();
+    w.opened(100);
+    w.copied(100);
+
+    let InboundMoveEffect::PrepareInstall { missing, .. } = w.refreshed(104) else {
+        panic!("it has not converged")
+    };
+    let ranges: Vec<_> = missing.iter().map(|range| range.from..range.to).collect();
+    assert_eq!((ranges.len(), &ranges[0]), (1, &(100..104)));
 }
