@@ -1,83 +1,11 @@
 //! Moves of a partition that is being written, whose target follows its log.
 
-use crate::client::with_client;
 use crate::stage::{
-    Plan, RECORD_BYTES, Steps, addrs_without, begin, check_end, filled, logged, names,
-    order_planned, partitions, produce, throttle, wait_moved,
+    RECORD_BYTES, check_end, filled, logged, order_planned, throttle, under_writes, wait_moved,
 };
-use crate::support::{Node, no_nodes, wait_for};
+use crate::support::{no_nodes, wait_for};
 use narad_launch::network::{Network, Shape};
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// Runs `work` while the source gets `records` at a time, with a short pause between the calls.
-fn under_writes<T>(
-    source: String,
-    plan: &Plan,
-    records: usize,
-    acked: &mut BTreeSet<String>,
-    work: impl FnOnce() -> T,
-) -> T {
-    let halt = Arc::new(AtomicBool::new(false));
-    let (stop, partition) = (halt.clone(), plan.partition);
-    let (started, has_started) = std::sync::mpsc::channel();
-    let writer = std::thread::spawn(move || {
-        with_client(vec![source], async move |client| {
-            let mut acked = BTreeSet::new();
-            while !stop.load(Ordering::SeqCst) {
-                let batch = names(&format!("busy-{}", acked.len()), records);
-                produce(&client, partition, batch, &mut acked).await;
-                started.send(()).unwrap();
-                glommio::timer::sleep(Duration::from_millis(10)).await;
-            }
-            acked
-        })
-    });
-    has_started.recv().unwrap();
-    let result = work();
-    halt.store(true, Ordering::SeqCst);
-    acked.extend(writer.join().expect("the writes go through"));
-    result
-}
-
-fn sent_bytes(source: &Node) -> u64 {
-    let sent = source.metric(r#"narad_copied_bytes_total{direction="Out"}"#);
-    sent.unwrap_or(0)
-}
-
-#[test]
-fn records_are_sent_without_a_further_pass_and_stay_hidden_in_a_promotion() {
-    let (mut cluster, addrs, plan, mut acked) = begin("followed", 3);
-    let steps = Steps::of_target(&mut cluster, &plan);
-    let (source, partition) = (cluster.node(&plan.from).addr(), plan.partition);
-    let held = under_writes(source.clone(), &plan, 1, &mut acked, || {
-        order_planned(&addrs, &plan);
-        steps.hold("begin")
-    });
-    let (acked, log_bytes) = with_client(vec![source], async move |client| {
-        produce(&client, partition, names("followed", 5), &mut acked).await;
-        (acked, partitions(&client).await[partition as usize].bytes)
-    });
-    let source = cluster.node(&plan.from);
-    wait_for("the records are sent", || {
-        (sent_bytes(source) >= log_bytes).then_some(())
-    });
-    source.kill();
-    let target = cluster.node(&plan.to);
-    wait_for("the source is dead", || {
-        (target.member(&plan.from)?["status"] == "dead").then_some(())
-    });
-    drop((steps, held));
-    wait_moved(&addrs_without(&cluster, &plan.from), &plan);
-    let log = cluster.node(&plan.to).log();
-    let [staged_end, told_hwm] =
-        ["staged_end", "told_hwm"].map(|field| logged(&log, "promoting", field)[0]);
-    assert!(staged_end > told_hwm, "{log}");
-    cluster.node(&plan.from).start_ready();
-    check_end(&mut cluster, &addrs, &plan, acked);
-}
 
 #[test]
 fn a_move_under_writes_converges_and_leaves_little_to_the_freeze_over_a_link() {

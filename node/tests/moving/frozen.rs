@@ -5,7 +5,8 @@
 
 use crate::client::{text, with_client};
 use crate::stage::{
-    Plan, TOPIC, begin_with, check_end, order_planned, partitions, prepare_target, wait_stopped,
+    PATIENT, Plan, TOPIC, begin_with, check_end, order_planned, partitions, prepare_target,
+    wait_stopped,
 };
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, Produced};
@@ -13,12 +14,6 @@ use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Nothing runs out while the target stands still.
-const PATIENT: [(&str, &str); 3] = [
-    ("--freeze-ttl-ms", "120000"),
-    ("--dead-after-ms", "120000"),
-    ("--force-promote-after-ms", "240000"),
-];
 /// Steps of one window, and the pause behind each: ten seconds at least.
 const STEPS: usize = 300;
 const PAUSE: Duration = Duration::from_millis(34);

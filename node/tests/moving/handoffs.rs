@@ -3,7 +3,7 @@
 
 use crate::client::{drain, eventually, topic, with_client};
 use crate::stage::{
-    PARTITIONS, Plan, TOPIC, begin, begin_with, check_end, order_planned, partitions,
+    PARTITIONS, PATIENT, Plan, TOPIC, begin, begin_with, check_end, order_planned, partitions,
     prepare_target, produce, produce_at, wait_moved, wait_open, wait_stopped,
 };
 use crate::support::{Cluster, PATIENCE, wait_for};
@@ -12,13 +12,6 @@ use narad_wire::client::{Produced, TopicSettingsView};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-
-/// Time that nothing in a test of a handoff is to run out of by itself.
-const PATIENT: [(&str, &str); 3] = [
-    ("--freeze-ttl-ms", "120000"),
-    ("--dead-after-ms", "120000"),
-    ("--force-promote-after-ms", "240000"),
-];
 
 #[test]
 fn a_flip_whose_answer_is_lost_is_found_to_have_taken_effect() {

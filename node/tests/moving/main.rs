@@ -11,6 +11,7 @@ mod frozen;
 mod handoffs;
 mod jobs;
 mod movers;
+mod promotions;
 mod rust_client;
 mod small;
 mod sources;

@@ -2,8 +2,8 @@
 
 use crate::client::{drain, eventually, only_if, topic, with_client};
 use crate::stage::{
-    Steps, TOPIC, begin, check_end, names, order_planned, partitions, plan_single, produce,
-    wait_appended,
+    PATIENT, Steps, TOPIC, begin_with, check_end, forget_write_rate, names, order_planned,
+    partitions, plan_single, produce, wait_appended,
 };
 use crate::support::started;
 use narad_core::defaults::MAX_IN_FLIGHT_MOVES;
@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 
 #[test]
 fn a_short_tail_comes_with_the_capture_and_outlives_a_crash() {
-    let (mut cluster, addrs, plan, mut acked) = begin("short-tail", 1);
+    let (mut cluster, addrs, plan, mut acked) = begin_with("short-tail", 3, &PATIENT, 1);
+    forget_write_rate(&mut cluster, &plan);
     let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
     let held = steps.hold("begin");

@@ -3,8 +3,8 @@
 use crate::client::{content, drain, eventually, text, topic, with_client};
 use crate::stage::{
     PARTITIONS, Plan, TOPIC, addrs_without, begin, begin_with, bystanders, check_end, choose,
-    logged, names, order_planned, partitions, plan_single, prepare_target, produce, produce_at,
-    throttle, wait_copied, wait_moved, wait_stopped,
+    forget_write_rate, logged, names, order_planned, partitions, plan_single, prepare_target,
+    produce, produce_at, throttle, wait_copied, wait_moved, wait_stopped,
 };
 use crate::support::{Cluster, started, wait_for};
 use narad_core::ids::{Offset, PartitionIndex};
@@ -47,6 +47,7 @@ fn a_source_that_dies_before_its_copy_is_whole_is_not_promoted_over() {
 /// left standing still.
 fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
     let (mut cluster, addrs, plan, mut acked) = begin_with(name, 4, &[], 1);
+    forget_write_rate(&mut cluster, &plan);
     prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "begin");
     order_planned(&addrs, &plan);
     wait_stopped(cluster.node(&plan.to));
@@ -134,6 +135,16 @@ fn damage(dir: &Path, name: &[u8]) {
     file.sync_all().expect("synced");
 }
 
+/// The bytes that a restart would find in a node's only staging.
+fn checkpointed_bytes(data_dir: &Path) -> Option<u64> {
+    let staging = std::fs::read_dir(data_dir.join("staging")).ok()?.next()?;
+    let saved = std::fs::read(staging.ok()?.path().join("staged.json")).ok()?;
+    let saved: serde_json::Value = serde_json::from_slice(&saved).ok()?;
+
+    let segments = saved["segments"].as_array()?.iter();
+    segments.map(|segment| segment["len"].as_u64()).sum()
+}
+
 #[test]
 fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
     let (mut cluster, addrs, plan, acked) = begin("resumes", 40);
@@ -141,7 +152,11 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
     order_planned(&addrs, &plan);
     let (whole, enough) = (40 * 100 * 4_096, 8 << 20);
     wait_copied(&mut cluster, &plan, enough);
-    let before = cluster.node(&plan.to).log().len();
+    let target = cluster.node(&plan.to);
+    wait_for("a checkpoint has ended", || {
+        (checkpointed_bytes(&target.dir)? >= enough / 2).then_some(())
+    });
+    let before = target.log().len();
     cluster.node(&plan.to).kill();
     cluster.node(&plan.to).start_ready();
     throttle(&addrs, 0);
@@ -149,7 +164,6 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
     let log = cluster.node(&plan.to).log().split_off(before);
     let again: u64 = logged(&log, "pass copied", "bytes").iter().sum();
     assert!(again > 0, "passes are logged: {log}");
-    // All but what the last two seconds before the death had brought is there.
     assert!(
         again < whole - enough / 4,
         "{again} bytes of {whole} were copied again"

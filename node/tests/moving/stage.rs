@@ -11,6 +11,8 @@ use narad_wire::convert::Record;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 pub(crate) const TOPIC: &str = "moving";
@@ -20,6 +22,13 @@ pub(crate) const RECORD_BYTES: usize = 4_096;
 /// In a cluster of three one partition more than nodes: one node owns two, and gives one of them away without anything
 /// being planned because of it.
 pub(crate) const PARTITIONS: u32 = 4;
+
+/// Timings with which no freeze and no node's silence runs out, however long a test holds a move.
+pub(crate) const PATIENT: [(&str, &str); 3] = [
+    ("--freeze-ttl-ms", "120000"),
+    ("--dead-after-ms", "120000"),
+    ("--force-promote-after-ms", "240000"),
+];
 
 pub(crate) async fn partitions(client: &Client) -> Vec<PartitionView> {
     let topic = eventually(async || client.describe_topic(TOPIC).await);
@@ -348,4 +357,47 @@ pub(crate) fn plan_single(part: PartitionView) -> Plan {
         from: part.owner,
         epoch: part.epoch,
     }
+}
+
+/// Runs `work` while the source gets `records` at a time, with a short pause between the calls.
+pub(crate) fn under_writes<T>(
+    source: String,
+    plan: &Plan,
+    records: usize,
+    acked: &mut BTreeSet<String>,
+    work: impl FnOnce() -> T,
+) -> T {
+    let halt = Arc::new(AtomicBool::new(false));
+    let (stop, partition) = (halt.clone(), plan.partition);
+    let (started, has_started) = std::sync::mpsc::channel();
+    let writer = std::thread::spawn(move || {
+        with_client(vec![source], async move |client| {
+            let mut acked = BTreeSet::new();
+            while !stop.load(Ordering::SeqCst) {
+                let batch = names(&format!("busy-{}", acked.len()), records);
+                produce(&client, partition, batch, &mut acked).await;
+                started.send(()).unwrap();
+                glommio::timer::sleep(Duration::from_millis(10)).await;
+            }
+            acked
+        })
+    });
+    has_started.recv().unwrap();
+    let result = work();
+    halt.store(true, Ordering::SeqCst);
+    acked.extend(writer.join().expect("the writes go through"));
+    result
+}
+
+pub(crate) fn sent_bytes(source: &Node) -> u64 {
+    let sent = source.metric(r#"narad_copied_bytes_total{direction="Out"}"#);
+    sent.unwrap_or(0)
+}
+
+/// Restarts the source, which then reports no writes. Otherwise it depends on the machine's speed
+/// whether the first records still count as recent, and so whether the target follows the log.
+pub(crate) fn forget_write_rate(cluster: &mut Cluster, plan: &Plan) {
+    let source = cluster.node(&plan.from);
+    assert!(source.stop().success());
+    source.start_ready();
 }
