@@ -93,12 +93,19 @@ fn is_flip(world: &World, n: usize, p: usize) -> bool {
     )
 }
 
+fn is_any_flip(world: &World) -> bool {
+    (0..world.nodes.len()).any(|n| (0..world.keys.len()).any(|p| is_flip(world, n, p)))
+}
+
 /// A death takes long: when an owner is away, time passes more readily than the network heals.
 fn weight_in(world: &World, (away, dead, rare): (bool, bool, bool), action: Action) -> usize {
     match action {
         Action::Crash(..) | Action::Cut(_) | Action::Mute(_) if rare => 1,
         Action::DeleteTopic | Action::SyncFails(..) if rare => 60,
         Action::CancelMove(_) if rare => 40,
+        // The flip is a single step, so these would meet it only by luck.
+        Action::DeleteTopic if world.setup.unknown && is_any_flip(world) => 12,
+        Action::SyncFails(..) if world.setup.unknown && is_any_flip(world) => 240,
         // A flip writes nothing itself, so only another partition's disk can fail meanwhile.
         Action::SyncFails(..) | Action::Produce(..)
             if world.setup.unknown && !rare && world.flip_asked() =>
