@@ -482,6 +482,7 @@ struct Member {
   failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last reported
   holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
   diskWarning @20 :Text;   # why its disk can lose records, a sentence; empty: no reason is known
+  diskHung @21 :Bool;      # it is alive, but its disk ends no writes: it is not ready and refuses produce
 }
 
 struct Hold {

@@ -19,7 +19,7 @@ enum ErrorCode {
   staleLease @11;         # the lease was settled, or its record has gone to another consumer
   notLeader @12;          # metadata command must go to `node`
   unknownOutcome @13;     # it may or may not have happened; ask before undoing anything
-  unavailable @14;        # needed peer or quorum cannot be reached now; retry
+  unavailable @14;        # needed peer, quorum or disk cannot be reached now; retry
   refused @15;            # a guard of the metadata refused it; `detail` says which
   timeout @16;            # the deadline passed; like unknownOutcome for changes
   notMember @17;          # the caller (or callee) is not a member, or was removed

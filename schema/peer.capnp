@@ -113,6 +113,7 @@ struct Heartbeat {
   waitingFor @9 :List(WaitingRecords);      # of the undispatched ones, those that can go to a dead owner only
   failedPartitions @10 :UInt32;  # owned partitions that cannot be opened, written or read
   diskWarning @11 :Text;       # why its disk can lose records; empty: no reason is known
+  diskHung @12 :Bool;          # its disk ends no writes
 }
 
 struct WaitingRecords {

@@ -53,6 +53,14 @@ groups:
           summary: The disk of {{ $labels.instance }} is about to refuse records, or does already
           description: Appends stop at 256 MiB. Free space, lower a retention or add a node.
 
+      - alert: NaradDiskHung
+        expr: narad_disk_hung == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} ends no writes, so the node refuses records
+          description: Look at the device and the kernel's log. The node goes on by itself when the disk does.
+
       - alert: NaradRecordsDamaged
         expr: |
           sum by (job, instance) (
@@ -88,9 +96,10 @@ groups:
           description: Look for a dead member, a failed partition or a full disk.
 
       - alert: NaradBacklogOld
+        # Dead-letter topics are left out, except at nodes before 0.17.0, which have only the second metric.
         # One paused topic must not hide the rest of "(other)".
         expr: |
-          max by (job, topic) (narad_topic_oldest_waiting_seconds) > 15 * 60
+          max by (job, topic) (narad_topic_oldest_job_seconds or narad_topic_oldest_waiting_seconds) > 15 * 60
           unless on (job, topic) narad_topic_paused{topic!="(other)"} == 1
         for: 5m
         labels: {severity: warning}

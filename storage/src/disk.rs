@@ -1,7 +1,8 @@
 //! All disk access of an executor: O_DIRECT files on io_uring, and blocking calls on helper threads.
 //!
 //! [`dirs`] handles small files and directories. [`priority`], [`low_priority`] and [`shared`] let appends go before
-//! copies, also between nodes on one disk. [`flush`] lets several logs share a sync.
+//! copies, also between nodes on one disk. [`flush`] lets several logs share a sync. [`progress`] shows whether
+//! writes end.
 //!
 //! Invariants: the executor never blocks. A write is complete or an error. In test builds the fault layer can record
 //! and fail every operation.
@@ -32,6 +33,7 @@ mod low_priority;
 mod names;
 mod open;
 mod priority;
+mod progress;
 mod shared;
 
 pub(crate) use dirs::{
@@ -44,6 +46,7 @@ pub use names::change_names;
 use open::open_direct;
 pub(crate) use priority::PriorityWrite;
 pub use priority::{wait_for_priority_writes, wake_copies, with_low_priority, with_write_priority};
+pub use progress::take_write_progress;
 pub use shared::share_disk;
 
 type Result<T> = std::result::Result<T, StorageError>;

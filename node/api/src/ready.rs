@@ -1,7 +1,7 @@
 //! The node's readiness check.
 //!
-//! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every shard responds and
-//! no partition has failed; otherwise the reason is reported.
+//! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every shard responds, the
+//! disk does not hang and no partition has failed; otherwise the reason is reported.
 
 use narad_base::context::NodeContext;
 use narad_base::messages::ShardAdminRequest;
@@ -13,6 +13,11 @@ const NAMED_MAX: usize = 10;
 
 /// Returns `Ok` if the node is ready, or else the reason why not.
 pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String> {
+    // This comes first, since a shard may be waiting for the disk.
+    if ctx.disk_watch.is_hung() {
+        return Err("the disk hangs: it ends no writes".into());
+    }
+
     let mut failures = check_startup_finished(ctx).await?;
     if failures.is_empty() {
         return Ok(());

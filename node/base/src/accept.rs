@@ -3,6 +3,9 @@
 //! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has completed them. A client
 //! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
 //! deadline, and the oldest is closed when there are too many.
+//!
+//! A connection that finds no descriptor but in the [reserve](crate::process::files) stays a stranger unless it is a
+//! member's. That is enough for a probe, and a client's calls are answered `busy`.
 
 mod send_batching;
 
@@ -10,6 +13,7 @@ use crate::caller::Caller;
 use crate::context::NodeContext;
 use crate::fair_scheduling::{ConnectionReadCredit, CreditLimitedSocket, throttled_tls_handshake};
 use crate::memory::{ConnectionMemorySlot, ShardMemory};
+use crate::process::files::{self, CountedConnection};
 use crate::security::audit;
 use crate::task;
 use futures::future::select;
@@ -29,11 +33,15 @@ use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::thread::LocalKey;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Pause after a failed accept, which usually means that descriptors are used up.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Pause after accepting a connection into the reserve. The one that it has displaced closes meanwhile, and a member
+/// gets time to name itself before a flood displaces it too.
+const RESERVE_PAUSE: Duration = Duration::from_millis(1);
 /// Most unauthenticated connections per executor, so that they cannot crowd out authenticated ones.
 const STRANGERS_MAX: usize = 512;
 /// Timeout for the TLS handshake and login. It allows for a full password-hashing queue.
@@ -46,29 +54,48 @@ const LINGER: Duration = Duration::from_millis(500);
 /// The stream of an accepted connection, after the TLS handshake if there is one.
 pub type AcceptedStream = Stream<CreditLimitedSocket<BatchedSocket<Socket>>>;
 
+/// Unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
+type Strangers = RefCell<VecDeque<(ConnectionState, oneshot::Sender<()>)>>;
+
 thread_local! {
-    /// The unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
-    static STRANGERS: RefCell<VecDeque<(ConnectionState, oneshot::Sender<()>)>> = RefCell::default();
+    static STRANGERS: Strangers = RefCell::default();
+    /// Those whose descriptors are in the reserve, which has room for fewer.
+    static STRANGERS_IN_RESERVE: Strangers = RefCell::default();
 }
 
 /// Serves each connection in a task of its own, until this future is dropped.
 pub async fn accept_loop<F: Future<Output = ()> + 'static>(
+    ctx: &Arc<NodeContext>,
     listener: TcpListener,
-    serve: impl Fn(TcpStream) -> F,
+    serve: impl Fn(TcpStream, Rc<ConnectionMemorySlot>) -> F,
 ) {
-    let mut refused = 0u64;
+    let mut in_reserve = 0u64;
     loop {
         match narad_wire::runtime::wakers::bounded(listener.accept()).await {
-            Ok(stream) if crate::process::files::is_in_descriptor_reserve(&stream) => {
-                refused += 1;
-                if refused.is_power_of_two() {
-                    tracing::warn!(
-                        refused,
-                        "connections are refused near the limit of open files; raise LimitNOFILE (ulimit -n)"
-                    );
+            Ok(stream) => {
+                let Ok(from) = stream.peer_addr() else {
+                    continue;
+                };
+
+                let is_in_reserve = files::is_in_descriptor_reserve(&stream);
+                let memory_slot = ShardMemory::for_current_shard(ctx).register_connection();
+                memory_slot.is_in_reserve.set(is_in_reserve);
+
+                let serving = Box::pin(serve(stream, memory_slot.clone()));
+                let running = run_client_connection(ctx.clone(), memory_slot, from, serving);
+                task::spawn("a connection", running);
+
+                if is_in_reserve {
+                    in_reserve += 1;
+                    if in_reserve.is_power_of_two() {
+                        tracing::warn!(
+                            connections = in_reserve,
+                            "only members and probes are served on new connections near the limit of open files; raise LimitNOFILE (ulimit -n)"
+                        );
+                    }
+                    sleep(RESERVE_PAUSE).await;
                 }
             }
-            Ok(stream) => task::spawn("a connection", serve(stream)),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
                 glommio::timer::sleep(PAUSE).await;
@@ -78,9 +105,9 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
 }
 
 /// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
-pub async fn run_client_connection(
-    ctx: &Arc<NodeContext>,
-    memory_slot: &ConnectionMemorySlot,
+async fn run_client_connection(
+    ctx: Arc<NodeContext>,
+    memory_slot: Rc<ConnectionMemorySlot>,
     from: SocketAddr,
     serving: impl Future<Output = ()>,
 ) {
@@ -90,18 +117,22 @@ pub async fn run_client_connection(
         who: Principal::Nobody,
     };
     let is_admitted = ctx.security.tls.is_none()
-        && ShardMemory::for_current_shard(ctx)
-            .charge_connection_to_caller(ctx, memory_slot, &anybody)
+        && ShardMemory::for_current_shard(&ctx)
+            .charge_connection_to_caller(&ctx, &memory_slot, &anybody)
             .is_ok();
-    select(
-        pin!(with_login_deadline(
-            !is_admitted,
-            &memory_slot.connection,
-            serving
-        )),
-        pin!(memory_slot.closing.notified()),
-    )
-    .await;
+
+    let connection = &memory_slot.connection;
+    let bounded = async {
+        if memory_slot.is_in_reserve.get() {
+            let of_shard = files::unknown_in_reserve_max() / u64::from(ctx.config.shards);
+            let most = (of_shard as usize).clamp(1, STRANGERS_MAX);
+            return run_as_stranger(&STRANGERS_IN_RESERVE, most, connection, serving).await;
+        }
+
+        let _counted = CountedConnection::begin();
+        with_login_deadline(!is_admitted, connection, serving).await;
+    };
+    select(pin!(bounded), pin!(memory_slot.closing.notified())).await;
 }
 
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
@@ -130,13 +161,24 @@ pub async fn with_login_deadline(
     if !is_stranger {
         return serving.await;
     }
+
+    run_as_stranger(&STRANGERS, STRANGERS_MAX, connection, serving).await;
+}
+
+/// Runs a connection as one of at most `most` strangers, for as long as it is one.
+async fn run_as_stranger(
+    strangers: &'static LocalKey<Strangers>,
+    most: usize,
+    connection: &ConnectionState,
+    serving: impl Future<Output = ()>,
+) {
     connection.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
     let (place, evicted) = oneshot::channel();
-    STRANGERS.with_borrow_mut(|all| {
+    strangers.with_borrow_mut(|all| {
         all.retain(|(connection, place)| {
             connection.unauthenticated_bytes_left().is_some() && !place.is_closed()
         });
-        if all.len() >= STRANGERS_MAX {
+        if all.len() >= most {
             all.pop_front();
         }
         all.push_back((connection.clone(), place));

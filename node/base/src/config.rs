@@ -60,6 +60,8 @@ pub struct ClusterTimings {
     pub dead_after_ms: u64,
     /// Time without heartbeats from a move's source after which its target may take over.
     pub force_promote_after_ms: u64,
+    /// Time for which a write waits while none ends, after which the disk counts as hung.
+    pub disk_hung_after_ms: u64,
     /// Interval at which the controller plans even if no event has woken it.
     pub planner_tick_ms: u64,
     /// Timeout for a graceful shutdown.

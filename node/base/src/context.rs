@@ -177,6 +177,8 @@ pub struct NodeContext {
     pub restored: bool,
     /// Why the data directory can lose records.
     pub disk_warning: Option<String>,
+    /// The disk's free space, and whether it hangs.
+    pub disk_watch: Arc<crate::disk_watch::DiskWatch>,
     /// The cluster that the data directory belongs to.
     pub cluster: StoredClusterId,
     /// The node's validated configuration.
@@ -242,6 +244,17 @@ impl NodeContext {
         self.meta.borrow().clone()
     }
 
+    /// Refuses new records while the disk hangs, so that their sender need not wait to go elsewhere.
+    ///
+    /// # Errors
+    /// `unavailable`; nothing was stored.
+    pub fn refuse_if_disk_hangs(&self) -> Result<(), WireFault> {
+        match self.disk_watch.is_hung() {
+            true => Err(crate::faults::disk_hangs()),
+            false => Ok(()),
+        }
+    }
+
     /// The partition's name for an error message.
     pub fn label(&self, key: PartitionKey) -> crate::names::PartitionLabel {
         crate::names::PartitionLabel::new(&self.applied_metadata(), key)
@@ -282,6 +295,7 @@ impl NodeContext {
                 .topics
                 .update_backlog_gauges(depths.into_iter().flatten());
         }
+        self.metrics.show_disk(&self.disk_watch);
         self.metrics.render()
     }
 

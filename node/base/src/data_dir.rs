@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 
 /// The format version of the data directories that this release writes.
 pub const FORMAT_VERSION: u32 = 1;
-const LOCK: &str = "LOCK";
+pub(crate) const LOCK: &str = "LOCK";
 const NODE: &str = "node.json";
 
 /// The contents of `node.json`, which identifies the node and cluster that own a data directory.

@@ -5,6 +5,7 @@
 pub mod quota;
 pub mod refusal;
 
+use crate::disk_watch::DiskSpace;
 use crate::names::PartitionLabel;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
@@ -128,6 +129,12 @@ pub fn node_overloaded(what: &str) -> WireFault {
     WireFault::new(ErrorCode::Busy, format!("{what} is full"))
         .hint("try again shortly, or use fewer calls at once")
         .retry_after_ms(50)
+}
+
+/// The error for a client whose connection has taken a descriptor that is kept for members and probes.
+pub(crate) fn out_of_descriptors() -> WireFault {
+    node_overloaded("the clients' share of this node's open files")
+        .hint("use fewer connections or another node, or raise LimitNOFILE there")
 }
 
 /// This node does not own the partition; says who does as far as is known.
@@ -258,10 +265,15 @@ pub fn append_failed(partition: &PartitionLabel, error: &AppendError) -> WireFau
     }
 }
 
-/// Returns a warning if the disk of this data directory is so full that records are refused.
-pub fn warning_if_disk_full(data_dir: &Path) -> Option<String> {
-    let stat = nix::sys::statvfs::statvfs(data_dir).ok()?;
-    let free_bytes = stat.blocks_available() * stat.fragment_size();
+/// The error for records that are sent to a node whose disk hangs.
+pub fn disk_hangs() -> WireFault {
+    WireFault::new(ErrorCode::Unavailable, "this node's disk hangs")
+        .hint("send the records to another node")
+        .retry_after_ms(100)
+}
+
+/// Returns a warning if the disk is so full that records are refused.
+pub fn warning_if_disk_full(DiskSpace { free_bytes, .. }: DiskSpace) -> Option<String> {
     (free_bytes < DISK_FULL_BYTES).then(|| {
         format!(
             "the disk is full, so records that need new space are refused: {} are free, and the node keeps {} in reserve",
@@ -279,23 +291,25 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
             ErrorCode::UnknownOutcome,
             "send them again at another node; see this node's log for the cause",
         ),
-        AppendError::Full { .. } => match warning_if_disk_full(data_dir) {
-            Some(full) => {
-                cause = full;
-                (
-                    ErrorCode::DiskFull,
-                    "free disk space, lower the retention, or add a node",
-                )
+        AppendError::Full { .. } => {
+            match DiskSpace::of(data_dir).ok().and_then(warning_if_disk_full) {
+                Some(full) => {
+                    cause = full;
+                    (
+                        ErrorCode::DiskFull,
+                        "free disk space, lower the retention, or add a node",
+                    )
+                }
+                None => {
+                    cause = "it is at its cap, with records that their owners have not taken yet"
+                        .into();
+                    (
+                        ErrorCode::DiskFull,
+                        "narad cluster members shows who is away or full; wait, or raise --wal-cap-bytes",
+                    )
+                }
             }
-            None => {
-                cause =
-                    "it is at its cap, with records that their owners have not taken yet".into();
-                (
-                    ErrorCode::DiskFull,
-                    "narad cluster members shows who is away or full; wait, or raise --wal-cap-bytes",
-                )
-            }
-        },
+        }
         AppendError::Busy { .. } => (ErrorCode::Busy, "try again shortly"),
         AppendError::TooLarge { .. } => (ErrorCode::TooLarge, "send less at once"),
     };

@@ -50,6 +50,8 @@ pub struct ConnectionMemorySlot {
     admitted: RefCell<Option<(Principal, SocketAddr, MemoryReservation)>>,
     /// Bytes that the connection had transferred at the last stall check, if it held memory then.
     progress_bytes: Cell<Option<u64>>,
+    /// The connection's descriptor is one of those that are kept for members and probes.
+    pub is_in_reserve: Cell<bool>,
     /// Notified when the connection is to be closed.
     pub closing: Notify,
 }
@@ -82,8 +84,7 @@ impl ShardMemory {
     fn start(ctx: &Arc<NodeContext>) -> Rc<Self> {
         let config = &ctx.config;
         let mut shares = MemoryShares::from_budget(config.memory_bytes, config.shards);
-        let descriptors =
-            crate::process::files::open_file_limit() / 4 * 3 / u64::from(config.shards);
+        let descriptors = crate::process::files::shared_descriptors() / u64::from(config.shards);
         shares.connections = shares
             .connections
             .min(descriptors * MEMORY_PER_CONNECTION_BYTES);
@@ -179,6 +180,9 @@ impl ShardMemory {
         memory_slot: &ConnectionMemorySlot,
         caller: &Caller,
     ) -> Result<(), WireFault> {
+        if memory_slot.is_in_reserve.get() && !matches!(caller.who, Principal::Node(_)) {
+            return Err(faults::out_of_descriptors());
+        }
         let user = self.account_of(ctx, &caller.who);
         if !(user.0).admits(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES) {
             user.0.note_shortage(MemoryShare::Connections);
@@ -191,8 +195,8 @@ impl ShardMemory {
         Ok(())
     }
 
-    /// Charges a connection that another shard had admitted. It is never refused, since it cannot tell its client.
-    pub fn admit_moved(
+    /// Charges a connection that must not be refused: a member's, or one that another shard had admitted.
+    pub fn admit_regardless(
         &self,
         ctx: &NodeContext,
         memory_slot: &Rc<ConnectionMemorySlot>,

@@ -73,6 +73,8 @@ pub struct NodeHeartbeat {
     pub disk_used_bytes: u64,
     /// Why the sender's disk can lose records.
     pub disk_warning: Option<String>,
+    /// Whether the sender's disk hangs.
+    pub is_disk_hung: bool,
     /// Owned partitions that cannot be opened, written or read.
     pub failed_partitions: u32,
     /// The size of each partition that the sender owns, for the rebalance planner.

@@ -122,6 +122,8 @@ declare! {
         pub disk_free_bytes: Gauge = "disk_free_bytes";
         /// Free and used space of the data directory's file system
         pub disk_size_bytes: Gauge = "disk_size_bytes";
+        /// 1 while the disk ends no writes, so that the node is not ready and refuses produce
+        pub disk_hung: Gauge = "disk_hung";
         /// Moves into and out of this node
         pub moves_running: Family<DirectionLabel, Gauge> = "moves_running";
         /// Ended moves whose target was this node
@@ -208,6 +210,16 @@ fn long_durations() -> Histogram {
 }
 
 impl Metrics {
+    pub(crate) fn show_disk(&self, watch: &crate::disk_watch::DiskWatch) {
+        self.disk_hung.set(watch.is_hung().into());
+
+        if let Some(space) = watch.space() {
+            let size_bytes = space.free_bytes + space.used_bytes;
+            self.disk_free_bytes.set(space.free_bytes as i64);
+            self.disk_size_bytes.set(size_bytes as i64);
+        }
+    }
+
     /// Creates and registers all metrics, at zero.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("narad");

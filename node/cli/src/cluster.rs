@@ -15,7 +15,7 @@ use crate::plan::format_move_plan;
 use crate::screen;
 use narad_core::ids::PartitionIndex;
 use narad_text::units;
-use narad_wire::client::{FullMembersView, MemberView};
+use narad_wire::client::{FullMemberView, FullMembersView, MemberView};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -202,6 +202,8 @@ fn members(view: &FullMembersView) -> String {
     let mut rows = table_with_headers(&heads);
     for member in &view.members {
         let status = match (member.status.as_str(), member.draining) {
+            (_, false) if member.disk_hung => "alive, hung".to_owned(),
+            (_, true) if member.disk_hung => "draining, hung".to_owned(),
             (_, false) if member.is_disk_full() => "alive, full".to_owned(),
             (status, false) => status.to_owned(),
             ("alive", true) => "draining".to_owned(),
@@ -238,7 +240,7 @@ fn members(view: &FullMembersView) -> String {
     let notes: String = view
         .members
         .iter()
-        .map(|one| notes(one))
+        .map(notes)
         .chain(disk_warnings(view))
         .collect();
     let unconfirmed = if view.local {
@@ -280,7 +282,7 @@ fn disk_warnings(view: &FullMembersView) -> impl Iterator<Item = String> {
 }
 
 /// The notes about a member that are printed below the table.
-fn notes(member: &MemberView) -> String {
+fn notes(member: &FullMemberView) -> String {
     let (id, count, features) = (
         &member.id,
         member.failed_partitions,
@@ -292,7 +294,11 @@ fn notes(member: &MemberView) -> String {
     let full = member.is_disk_full().then(|| {
         format!("{id} refuses records that need new space, because its disk is full: free space there, as with narad topic trim")
     });
-    full.into_iter()
+    let hung = member.disk_hung.then(|| {
+        format!("{id} refuses produce and gets no partitions, because its disk hangs: it goes on by itself when the disk does")
+    });
+    hung.into_iter()
+        .chain(full)
         .chain(failed)
         .chain(older)
         .map(|note| format!("\n{}", wrap_text(&note)))

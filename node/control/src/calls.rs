@@ -375,6 +375,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         undispatched: beat.get_undispatched(),
         held_copies: beat.get_held_copies(),
         failed_partitions: beat.get_failed_partitions(),
+        is_disk_hung: beat.get_disk_hung(),
         disk_free_bytes: beat.get_disk_free_bytes(),
         disk_used_bytes: beat.get_disk_used_bytes(),
         partition_bytes,

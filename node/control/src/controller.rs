@@ -7,10 +7,8 @@
 use crate::ControlCore;
 use futures::future::{Either, join_all, select};
 use narad_base::limits;
-use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, SEGMENT_BYTES};
-use narad_core::features::Feature;
-use narad_core::ids::{ClusterId, NodeId};
-use narad_core::meta::{Command, MetaState, Refusal, Reply};
+use narad_core::ids::ClusterId;
+use narad_core::meta::{Command, MetaState, Reply};
 use narad_core::planner::{
     self, ConcurrentMoveLimits, PendingMoveQueue, PlannedMove, RebalancePlan,
 };
@@ -269,23 +267,6 @@ impl ControlCore {
         planner::preview_drain(state, node, Some(known.as_reported_usage()))
     }
 
-    /// The refusal for a manual move whose target has reported too little disk space.
-    pub(super) fn refusal_if_target_full(&self, command: &Command) -> Option<Refusal> {
-        let Command::SetTarget {
-            key,
-            target,
-            manual: true,
-            ..
-        } = command
-        else {
-            return None;
-        };
-        let state = self.state();
-        let beats = self.beats.borrow();
-        let known = beats.disk_usage_snapshot();
-        planner::refuse_if_no_space(&state, known.as_reported_usage(), *key, target)
-    }
-
     /// Updates the disk figures from a command, before the controller pass that it triggers: a move cancelled for lack
     /// of space, or a newly created log.
     pub(super) fn update_disk_usage(&self, command: &Command) {
@@ -312,59 +293,5 @@ impl ControlCore {
             }
             _ => {}
         }
-    }
-}
-
-impl ControlCore {
-    /// Rewrites a command so that new partitions avoid disks without room for a segment, which only the leader knows.
-    pub(super) fn place_avoiding_full_disks(&self, command: &Command) -> Option<Command> {
-        let mut command = match command.clone() {
-            Command::WithinQuota {
-                user,
-                at_ms,
-                change: command,
-            } => {
-                let command = Box::new(self.place_avoiding_full_disks(&command)?);
-                return Some(Command::WithinQuota {
-                    user,
-                    at_ms,
-                    change: command,
-                });
-            }
-            Command::WithQueue { queue, change } => {
-                let change = Box::new(self.place_avoiding_full_disks(&change)?);
-                return Some(Command::WithQueue { queue, change });
-            }
-            Command::CreateTopic {
-                name,
-                partitions,
-                parent,
-                settings,
-            } => Command::CreateTopicAvoiding {
-                name,
-                partitions,
-                parent,
-                settings,
-                full: Vec::new(),
-            },
-            other => other,
-        };
-        let (Command::CreateTopicAvoiding { full, .. }
-        | Command::CreateChild { full, .. }
-        | Command::GrowTopic { full, .. }) = &mut command
-        else {
-            return None;
-        };
-        let (state, beats, group) = (self.state(), self.beats.borrow(), self.raft_group_members());
-        let is_full = |id: &&NodeId| {
-            beats.latest_report(id, &state).is_some_and(|told| {
-                told.disk_free_bytes <= APPEND_MIN_FREE_DISK_BYTES + SEGMENT_BYTES
-            })
-        };
-        *full = state.members.keys().filter(is_full).cloned().collect();
-        // A founding member that has not registered has not reported which features it supports.
-        let registered = group.voters.iter().all(|id| state.members.contains_key(id));
-        (!full.is_empty() && registered && state.all_members_support(Feature::PlacementByRoom))
-            .then_some(command)
     }
 }

@@ -2,8 +2,8 @@
 //! to its moving partitions.
 //!
 //! Invariants: a lease counts from the sending of the heartbeat that earned it, and only once the commit index that
-//! came with it is applied here (R10; the core's lease machine decides); a slow answer or a slow shard never delays
-//! the next heartbeat.
+//! came with it is applied here (R10; the core's lease machine decides); neither a slow answer, nor a slow shard, nor
+//! the disk delays the next heartbeat.
 
 use crate::ControlCore;
 use futures::future::{Either, select};
@@ -162,7 +162,8 @@ fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
 }
 
 fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
-    let (disk_free_bytes, disk_used_bytes) = disk(core);
+    // A disk that does not tell its space is reported with no bytes at all.
+    let space = core.ctx.disk_watch.space().unwrap_or_default();
     let mut partition_bytes: Vec<_> = summaries
         .iter()
         .flat_map(|summary| summary.partition_bytes.iter().copied())
@@ -190,34 +191,14 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         applied,
         undispatched: summaries.iter().map(|s| s.undispatched).sum(),
         held_copies: summaries.iter().map(|s| s.held_copies).sum(),
-        disk_free_bytes,
-        disk_used_bytes,
+        disk_free_bytes: space.free_bytes,
+        disk_used_bytes: space.used_bytes,
+        is_disk_hung: core.ctx.disk_watch.is_hung(),
         partition_bytes,
         disk_warning: core.ctx.disk_warning.clone(),
         failed_partitions: failed(summaries),
         cluster: core.ctx.known_cluster_id(),
         waiting_for: waiting_for.into_iter().take(MEMBERS_MAX).collect(),
-    }
-}
-
-/// Free and used bytes of the file system that holds the data.
-fn disk(core: &ControlCore) -> (u64, u64) {
-    match nix::sys::statvfs::statvfs(&core.ctx.config.data_dir) {
-        Ok(stat) => {
-            let unit = stat.fragment_size();
-            let used = stat.blocks().saturating_sub(stat.blocks_free());
-            let (free_bytes, used_bytes) = (stat.blocks_available() * unit, used * unit);
-            let metrics = &core.ctx.metrics;
-            metrics.disk_free_bytes.set(free_bytes as i64);
-            metrics
-                .disk_size_bytes
-                .set((free_bytes + used_bytes) as i64);
-            (free_bytes, used_bytes)
-        }
-        Err(error) => {
-            tracing::warn!(%error, "the disk cannot be asked for its free space");
-            (0, 0)
-        }
     }
 }
 

@@ -14,7 +14,7 @@ use narad_core::liveness::{
     LivenessInput, ProposalResult,
 };
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{RebalancePlan, RemainingDataReport, ReportedDiskUsage};
+use narad_core::planner::{DiskCondition, RebalancePlan, RemainingDataReport, ReportedDiskUsage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,6 +31,7 @@ pub(super) struct NodeReport {
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
     pub(super) disk_warning: Option<String>,
+    disk_condition: DiskCondition,
     pub(super) failed_partitions: u32,
 }
 
@@ -104,10 +105,21 @@ impl HeartbeatReports {
         (told.incarnation == member.incarnation).then_some(told)
     }
 
-    /// A snapshot of partition sizes and free disk space, for the planner.
+    /// Whether a living member has said in its latest heartbeat that its disk hangs.
+    pub(super) fn is_disk_hung(&self, id: &NodeId, state: &MetaState) -> bool {
+        let told = self.latest_report(id, state);
+
+        state.is_alive(id) && told.is_some_and(|told| told.disk_condition == DiskCondition::Hung)
+    }
+
+    /// A snapshot of partition sizes and the state of the disks, for the planner.
     pub(super) fn disk_usage_snapshot(&self) -> DiskUsageSnapshot {
         let told = self.reports.iter();
+        let hung = told
+            .clone()
+            .filter(|(_, told)| told.disk_condition == DiskCondition::Hung);
         DiskUsageSnapshot {
+            hung: hung.map(|(id, _)| id.clone()).collect(),
             sizes: self.sizes.clone(),
             free: told
                 .map(|(id, told)| (id.clone(), told.disk_free_bytes))
@@ -145,6 +157,7 @@ impl HeartbeatReports {
             waiting_for: beat.waiting_for.iter().cloned().collect(),
             held_copies: u64::from(beat.held_copies),
         };
+        let disk_condition = DiskCondition::from_report(beat.disk_free_bytes, beat.is_disk_hung);
         let before = self.reports.insert(
             beat.node.clone(),
             NodeReport {
@@ -154,11 +167,14 @@ impl HeartbeatReports {
                 disk_free_bytes: beat.disk_free_bytes,
                 disk_used_bytes: beat.disk_used_bytes,
                 disk_warning: beat.disk_warning.clone(),
+                disk_condition,
                 failed_partitions: beat.failed_partitions,
             },
         );
         let mut news = News {
-            for_planner: before.is_none(),
+            for_planner: before
+                .as_ref()
+                .is_none_or(|before| before.disk_condition != disk_condition),
             for_removal: before.is_none_or(|before| {
                 before.incarnation != beat.incarnation
                     || before.drain != drain
@@ -196,7 +212,7 @@ impl HeartbeatReports {
 struct News {
     /// The report has changed in a way that may allow its sender's removal.
     for_removal: bool,
-    /// The planner has learnt this node's free space, or a partition's size, for the first time.
+    /// The planner has learnt a partition's size for the first time, or a new condition of this node's disk.
     for_planner: bool,
 }
 
@@ -205,6 +221,7 @@ pub(super) struct DiskUsageSnapshot {
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
+    hung: BTreeSet<NodeId>,
 }
 
 impl DiskUsageSnapshot {
@@ -213,6 +230,7 @@ impl DiskUsageSnapshot {
             sizes: &self.sizes,
             free: &self.free,
             full: &self.full,
+            hung: &self.hung,
         }
     }
 }
@@ -463,6 +481,7 @@ mod tests {
             disk_free_bytes,
             disk_used_bytes: 0,
             disk_warning: None,
+            is_disk_hung: false,
             failed_partitions: 0,
             partition_bytes: Vec::new(),
             cluster: None,
@@ -493,11 +512,12 @@ mod tests {
             "{heard}"
         );
         beats.cache_rebalance_plan(RaftIndex(7), &plan);
-        beats.note(&beat(1 << 29), &state);
+        beats.note(&beat(3 << 28), &state);
         assert!(
             beats.cached_rebalance_plan(RaftIndex(7)).is_some(),
             "a pass at the latest"
         );
+        assert!(beats.note(&beat(1 << 20), &state).for_planner, "it is full");
     }
 
     #[test]

@@ -167,12 +167,12 @@ impl ControlCore {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// Fetches the cluster's member list from the node at `addr`.
+    /// Fetches the cluster's member list from the leader.
     pub(super) async fn fetch_members_from_peer(
         &self,
-        addr: &str,
+        (leader, addr): &(NodeId, String),
     ) -> Result<FullMembersView, WireError> {
-        let call = self.pool.node(addr).await?.members_request();
+        let call = self.pool.member(leader, addr).await?.members_request();
         let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
@@ -183,13 +183,13 @@ impl ControlCore {
         noted(&self.pool, addr, answer.await)
     }
 
-    /// Fetches the rebalance plan from the node at `addr`, or a dry run of draining the node `draining`.
+    /// Fetches the rebalance plan from the leader, or a dry run of draining the node `draining`.
     pub(super) async fn fetch_rebalance_plan(
         &self,
-        addr: &str,
+        (leader, addr): &(NodeId, String),
         draining: Option<&NodeId>,
     ) -> Result<PlanView, WireError> {
-        let node = self.pool.node(addr).await?;
+        let node = self.pool.member(leader, addr).await?;
         let limit = self.status_timeout();
         let answer = match draining {
             None => {
@@ -213,13 +213,13 @@ impl ControlCore {
         noted(&self.pool, addr, answer)
     }
 
-    /// Fetches from the node at `addr` a preview of the data that forgetting the node `id` would lose.
+    /// Fetches from the leader a preview of the data that forgetting the node `id` would lose.
     pub(super) async fn fetch_data_loss_preview(
         &self,
-        addr: &str,
+        (leader, addr): &(NodeId, String),
         id: &NodeId,
     ) -> Result<LossView, WireError> {
-        let mut call = self.pool.node(addr).await?.forget_request();
+        let mut call = self.pool.member(leader, addr).await?.forget_request();
         call.get().set_node(id.as_str());
         let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
@@ -240,6 +240,7 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     if let Some(warning) = &beat.disk_warning {
         builder.set_disk_warning(warning);
     }
+    builder.set_disk_hung(beat.is_disk_hung);
     builder.set_disk_free_bytes(beat.disk_free_bytes);
     builder.set_disk_used_bytes(beat.disk_used_bytes);
     builder.set_cluster(beat.cluster.map_or(0, |cluster| cluster.0));

@@ -74,6 +74,7 @@ impl ControlCore {
                 hold,
                 NodeRemovalObstacle::Paused
                     | NodeRemovalObstacle::NoRoom { .. }
+                    | NodeRemovalObstacle::AwaitsDisk { .. }
                     | NodeRemovalObstacle::NoPlace(_)
                     | NodeRemovalObstacle::SizesUnreported(_)
             )

@@ -5,10 +5,12 @@
 
 use crate::ControlCore;
 use crate::machine::{decode_proposal_reply, encode_raft_command};
+use narad_base::clock::mono_ms;
 use narad_base::limits;
 use narad_base::messages::{ProposeError, ProposeResult};
 use narad_core::ids::{NodeId, RaftIndex};
 use narad_core::meta::{Command, Reply};
+use narad_core::planner::{self, PlacementVerdict};
 use narad_raft::{BarrierError, ProposeError as RaftProposeError};
 use narad_wire::error::{ErrorCode, WireError};
 use std::rc::Rc;
@@ -146,11 +148,19 @@ impl ControlCore {
     /// Proposes a command to the local Raft instance. Fails if this node is not the leader.
     pub(super) async fn propose_as_leader(self: &Rc<Self>, command: &Command) -> ProposeResult {
         self.may_propose(command)?;
-        if let Some(refusal) = self.refusal_if_target_full(command) {
-            return Ok((self.state().applied, Reply::Refused { refusal }));
-        }
+        let placed = match self.judge_placement(command).await {
+            PlacementVerdict::Propose => None,
+            PlacementVerdict::ProposeInstead(placed) => Some(*placed),
+            PlacementVerdict::Refuse(refusal) => {
+                return Ok((self.state().applied, Reply::Refused { refusal }));
+            }
+            PlacementVerdict::AllDisksHang => {
+                return Err(ProposeError::Unavailable {
+                    reason: "the disk of every node that takes partitions hangs".into(),
+                });
+            }
+        };
         self.update_disk_usage(command);
-        let placed = self.place_avoiding_full_disks(command);
         match self
             .raft
             .propose(encode_raft_command(placed.as_ref().unwrap_or(command)))
@@ -177,6 +187,56 @@ impl ControlCore {
                 self.fail(crate::FatalControlError::Stopped(reason.clone()));
                 Err(ProposeError::Unknown { reason })
             }
+        }
+    }
+
+    /// Judges by the nodes' heartbeats where a command may put partitions.
+    async fn judge_placement(&self, command: &Command) -> PlacementVerdict {
+        if !planner::places_partitions(command) {
+            return PlacementVerdict::Propose;
+        }
+
+        // The planner chooses only among nodes that have reported.
+        if !matches!(command, Command::SetTarget { manual: false, .. }) {
+            self.wait_for_first_reports().await;
+        }
+
+        let state = self.state();
+        let disks = self.beats.borrow().disk_usage_snapshot();
+        let verdict = planner::judge_placement(&state, disks.as_reported_usage(), command);
+
+        // A founding member that has not registered has not reported which features it supports.
+        let are_all_registered = || {
+            let voters = self.raft_group_members().voters;
+            voters.iter().all(|id| state.members.contains_key(id))
+        };
+        match verdict {
+            PlacementVerdict::ProposeInstead(_) if !are_all_registered() => {
+                PlacementVerdict::Propose
+            }
+            verdict => verdict,
+        }
+    }
+
+    /// Waits for the heartbeats that are due after an election or a member's start. Until then, a disk that cannot store
+    /// looks like any other.
+    async fn wait_for_first_reports(&self) {
+        let heartbeats_ms = self.ctx.config.timings.heartbeat_ms * limits::FIRST_REPORT_HEARTBEATS;
+        let due_ms = heartbeats_ms.min(limits::FIRST_REPORT_WAIT_MAX_MS);
+        let until = mono_ms().plus_ms(due_ms);
+
+        let is_any_due = || {
+            let state = self.state();
+            state.members.keys().any(|id| {
+                let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
+
+                state.can_receive_partitions(id)
+                    && self.beats.borrow().latest_report(id, &state).is_none()
+                    && silent_ms.is_some_and(|silent_ms| silent_ms < due_ms)
+            })
+        };
+        while is_any_due() && mono_ms() < until {
+            glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MIN_MS)).await;
         }
     }
 

@@ -44,15 +44,16 @@ impl ControlCore {
         if self.leads() {
             return Ok(self.members_view(!self.confirmed().await));
         }
-        let Some((addr, _forwarded)) = self.whom_to_ask() else {
+        let Some((leader, _forwarded)) = self.whom_to_ask() else {
             return Ok(self.members_view(true));
         };
-        match self.fetch_members_from_peer(&addr).await {
+        match self.fetch_members_from_peer(&leader).await {
             Ok(mut view) => {
-                // A leader before release 0.16.0 passes on no warnings.
+                // A leader before release 0.16.0 passes on no warnings, and one before 0.17.0 no hangs.
                 let mut members = view.members.iter_mut();
                 if let Some(own) = members.find(|one| one.id == self.id().0) {
                     own.disk_warning = self.ctx.disk_warning.clone();
+                    own.disk_hung = self.ctx.disk_watch.is_hung();
                 }
                 Ok(view)
             }
@@ -69,9 +70,9 @@ impl ControlCore {
         self.raft.barrier(self.status_timeout() / 2).await.is_ok()
     }
 
-    /// The address of a remote leader, unless too many status requests are already being forwarded. The limit stops an
+    /// The id and address of a remote leader, unless too many status requests are already being forwarded. The limit stops an
     /// endless loop between two nodes that each believe the other leads.
-    fn whom_to_ask(&self) -> Option<(String, tokio::sync::SemaphorePermit<'_>)> {
+    fn whom_to_ask(&self) -> Option<((NodeId, String), tokio::sync::SemaphorePermit<'_>)> {
         if self.leads() {
             return None;
         }
@@ -79,7 +80,7 @@ impl ControlCore {
         if leader == *self.id() {
             return None;
         }
-        Some((addr, self.forwarded.try_acquire().ok()?))
+        Some(((leader, addr), self.forwarded.try_acquire().ok()?))
     }
 
     /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a leader, and possibly
@@ -119,6 +120,7 @@ impl ControlCore {
                 .to_owned();
                 let mut view = FullMemberView::from(view);
                 view.disk_warning = self.disk_warning(&state, &member.id);
+                view.disk_hung = self.has_hung_disk(&state, &member.id);
                 view
             })
             .collect();
@@ -135,6 +137,15 @@ impl ControlCore {
         }
         let beats = self.beats.borrow();
         beats.latest_report(node, state)?.disk_warning.clone()
+    }
+
+    /// Whether a member's disk hangs. Only the leader knows that of others.
+    pub(super) fn has_hung_disk(&self, state: &MetaState, node: &NodeId) -> bool {
+        if node == self.id() {
+            return self.ctx.disk_watch.is_hung();
+        }
+
+        self.beats.borrow().is_disk_hung(node, state)
     }
 
     fn member_view(
@@ -172,8 +183,8 @@ impl ControlCore {
         if let Some(node) = &draining {
             require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
-        if let Some((addr, _forwarded)) = self.whom_to_ask() {
-            let asked = self.fetch_rebalance_plan(&addr, draining.as_ref()).await;
+        if let Some((leader, _forwarded)) = self.whom_to_ask() {
+            let asked = self.fetch_rebalance_plan(&leader, draining.as_ref()).await;
             return asked.map_err(plans::plan_request_fault);
         }
         // Check leadership twice: to fail fast, and because the barrier may have gone through a new leader.
@@ -195,8 +206,8 @@ impl ControlCore {
         self: &Rc<Self>,
         node: NodeId,
     ) -> Result<LossView, WireFault> {
-        if let Some((addr, _forwarded)) = self.whom_to_ask() {
-            let asked = self.fetch_data_loss_preview(&addr, &node).await;
+        if let Some((leader, _forwarded)) = self.whom_to_ask() {
+            let asked = self.fetch_data_loss_preview(&leader, &node).await;
             return asked.map_err(narad_wire::error::WireError::into_fault);
         }
         require_member(&self.ctx, &node, self.raft_read_barrier()).await?;

@@ -41,11 +41,13 @@ pub enum Feature {
     MaxRate,
     /// Claims of single dead letters at their owners.
     RedriveOne,
+    /// Forgetting a node while avoiding heirs whose disks are full or hang.
+    HeirsByRoom,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 16] = [
+    const ALL: [(Self, &str, [u32; 3]); 17] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -66,6 +68,7 @@ impl Feature {
         (Self::Compaction, "compaction", [0, 12, 0]),
         (Self::MaxRate, "max_rate", [0, 16, 0]),
         (Self::RedriveOne, "redrive_one", [0, 16, 0]),
+        (Self::HeirsByRoom, "heirs_by_room", [0, 17, 0]),
     ];
 
     /// The features that a version does not support, with their names.

@@ -15,6 +15,7 @@ pub mod compaction;
 pub mod consumers;
 pub mod dedup;
 pub mod defaults;
+pub mod disk_hang;
 pub mod dispatch;
 pub mod fanout;
 pub mod features;

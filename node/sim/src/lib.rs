@@ -28,6 +28,7 @@ pub mod namesakes;
 pub mod ordered;
 pub mod orders;
 mod partition;
+pub mod placing;
 pub mod play;
 pub mod rate;
 pub mod report;

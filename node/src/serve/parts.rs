@@ -8,6 +8,7 @@ use narad_base::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
 };
 use narad_base::data_dir::{BoundTcpListeners, DataDir};
+use narad_base::disk_watch::DiskWatch;
 use narad_base::limits;
 use narad_base::messages::{
     ControlPlaneRequest, MoverStatusRequest, ShardAdminRequest, ShardRequest,
@@ -113,6 +114,10 @@ impl NodeExecutors {
                 action: "watch the certificates",
                 message: error.to_string(),
             })?;
+        let disk_watch = DiskWatch::start(&config).map_err(|error| ServeError::System {
+            action: "watch the disk",
+            message: error.to_string(),
+        })?;
         let ctx = Arc::new(NodeContext {
             unkeyed_rotations: Default::default(),
             boards: Default::default(),
@@ -121,6 +126,7 @@ impl NodeExecutors {
             disk: dir.disk_id(),
             restored: dir.is_restored_copy(),
             disk_warning: narad_base::data_dir::disk_warning(&config.data_dir),
+            disk_watch,
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta.subscribe(),

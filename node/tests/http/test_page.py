@@ -286,6 +286,19 @@ def test_a_disk_that_can_lose_records_is_named(browser: Browser, node: Node) -> 
         look(page, "disk")
 
 
+def test_a_disk_that_hangs_is_named(browser: Browser, node: Node) -> None:
+    """The hang is the test's, since a real one needs root."""
+    cluster = node.get("/v1/cluster/members")
+    [member] = cluster["members"]
+    assert member["disk_hung"] is False
+    cluster["members"].append({**member, "id": "n2", "disk_hung": True})
+    with tab(browser, node) as page:
+        page.route("/v1/cluster/members", lambda route: route.fulfill(json=cluster))
+        page.goto("/")
+        expect(page.locator("#summary")).to_contain_text("the disk of n2 hangs")
+        expect(cell(page, "nodes", "n2", "State")).to_contain_text("disk hangs")
+
+
 def test_the_record_that_keeps_space_is_named(browser: Browser, node: Node, topic: str, name: str) -> None:
     """Only the number of bytes is the test's."""
     node.fill(topic, [{"payload": "done"}, {"payload": "stuck"}, {"payload": "next"}])

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -132,6 +133,9 @@ def node_dies() -> None:
     fires("RecordsUndispatched", instance=n1.http)
     fires("ChildBehind", child="audit")
     fires("BacklogOld", topic="orders")
+    # The dead letter has waited long enough for the rule, and more than its `for`.
+    prometheus.sees('narad_topic_oldest_waiting_seconds{topic="dead"} > 5')
+    assert not prometheus.query('ALERTS{alertname="NaradBacklogOld",topic="dead"}')
     prometheus.sees('sum(narad_topic_waiting_records{topic="orders"}) == 7')
     orders = "/v1/topics/orders"
     request(n1.http, f"{orders}/leases?max=1&visibility=1h", b"\n")
@@ -162,13 +166,18 @@ def clients_misbehave() -> None:
     fires("CertificateExpires", instance=small.http)
 
 
-def disk_fills() -> None:
+def disk_hangs_and_fills() -> None:
     disk = RUN / small.name
     if not disk.is_mount():
-        print("NOT RUN: a full disk needs root and a loop device")
-        unfired.difference_update({"DiskLow", "DiskFull"})
+        print("NOT RUN: a full or hung disk needs root and a loop device")
+        unfired.difference_update({"DiskLow", "DiskFull", "DiskHung"})
         return
     assert not prometheus.query('ALERTS{job="narad-tls",alertname=~"NaradDisk.*"}')
+    subprocess.check_call(["fsfreeze", "--freeze", disk])
+    try:
+        fires("DiskHung", instance=small.http)
+    finally:
+        subprocess.check_call(["fsfreeze", "--unfreeze", disk])
     with (disk / "filler").open("wb") as filler:
         os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free - 2**25)
     fires("DiskLow", instance=small.http)
@@ -178,7 +187,7 @@ def disk_fills() -> None:
 def disks_and_clocks_fail() -> None:
     n3.start(CLUSTER)
     (RUN / "n2.clock").write_text("600000")
-    disk_fills()
+    disk_hangs_and_fills()
     fires("PartitionFailed", instance=n3.http)
     fires("RecordsDamaged", instance=n3.http)
     n1.ask("topic attach dead --to decaying --from start")

@@ -58,6 +58,19 @@ tests:
       - {expr: 'count(ALERTS{alertstate="firing",topic="(other)",alertname="NaradBacklogOld"})', eval_time: 30m, exp_samples: [{value: 1}]}
       - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradTopicPaused"})', eval_time: 65m, exp_samples: [{value: 1}]}
       - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradBacklogOld"})', eval_time: 85m, exp_samples: [{value: 1}]}
+  - name: dead letters are no backlog, hide none, and an older node's backlog still counts
+    interval: 1m
+    input_series:
+      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",instance="a",topic="dead"}', values: 9000x30}
+      - {series: 'narad_topic_oldest_job_seconds{job="narad",instance="a",topic="dead"}', values: 0x30}
+      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",instance="a",topic="(other)"}', values: 9000x30}
+      - {series: 'narad_topic_oldest_job_seconds{job="narad",instance="a",topic="(other)"}', values: 1000x30}
+      - {series: 'narad_topic_oldest_job_seconds{job="narad",instance="a",topic="t"}', values: 0x30}
+      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",instance="old",topic="t"}', values: 1000x30}
+    promql_expr_test:
+      - expr: count by (topic) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{topic="(other)"}', value: 1}, {labels: '{topic="t"}', value: 1}]
   - name: failures are told when they last and are many, counted over all nodes
     interval: 1m
     input_series:

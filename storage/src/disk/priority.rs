@@ -7,6 +7,7 @@
 //!
 //! Invariants: no executor waits here. A copy waits no longer than its wait budget allows, so it always makes progress.
 
+use super::progress::WatchedWrite;
 use super::shared::{Member, member};
 use narad_core::throttle::CopyWaitBudget;
 use std::cell::Cell;
@@ -31,19 +32,25 @@ struct CopyBudget {
 
 /// Marks a priority write as in flight until dropped.
 #[derive(Debug)]
-pub(crate) struct PriorityWrite(&'static Member);
+pub(crate) struct PriorityWrite {
+    member: &'static Member,
+    _watched: WatchedWrite,
+}
 
 impl PriorityWrite {
     pub(crate) fn begin() -> Self {
         let member = member();
         member.begin_write();
-        Self(member)
+        Self {
+            member,
+            _watched: WatchedWrite::begin(),
+        }
     }
 }
 
 impl Drop for PriorityWrite {
     fn drop(&mut self) {
-        if self.0.end_write() {
+        if self.member.end_write() {
             WAKE_PENDING.set(true);
         }
     }

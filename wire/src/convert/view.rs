@@ -217,6 +217,7 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
 pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, WireError> {
     Ok(FullMemberView {
         member: read_member(reader)?,
+        disk_hung: reader.get_disk_hung(),
         disk_warning: Some(text(reader.get_disk_warning()?)?).filter(|text| !text.is_empty()),
     })
 }
@@ -226,6 +227,7 @@ pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView
     if let Some(warning) = &view.disk_warning {
         builder.set_disk_warning(warning);
     }
+    builder.set_disk_hung(view.disk_hung);
     write_member(builder, view);
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
 use std::ops::Deref;
 
-/// One member of the cluster, and whether its disk can lose records.
+/// One member of the cluster, and whether its disk hangs or can lose records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MemberView")]
 #[non_exhaustive]
@@ -20,6 +20,10 @@ pub struct FullMemberView {
     /// the node, and on the leader unless the node itself is asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,
+    /// Whether the node is alive but its disk ends no writes, so that it is not ready and refuses produce. It takes
+    /// release 0.17.0 on the node, and on the leader unless the node itself is asked.
+    #[serde(default)]
+    pub disk_hung: bool,
 }
 
 impl From<MemberView> for FullMemberView {
@@ -27,6 +31,7 @@ impl From<MemberView> for FullMemberView {
         Self {
             member,
             disk_warning: None,
+            disk_hung: false,
         }
     }
 }

@@ -22,6 +22,9 @@ impl From<&NodeRemovalObstacle> for DrainBlockerView {
             | H::NoRoom {
                 partitions: count, ..
             }
+            | H::AwaitsDisk {
+                partitions: count, ..
+            }
             | H::NoPlace(count)
             | H::SizesUnreported(count)
             | H::Inbound(count)

@@ -133,6 +133,8 @@ impl Api {
         let command = Command::ForgetMember {
             id: id.clone(),
             deaths: DeathGeneration(deaths.unwrap_or(loss.deaths)),
+            // The leader knows the disks.
+            full: Vec::new(),
         };
         let Reply::Refused { refusal } = self.propose(command).await? else {
             return Ok(loss);

@@ -110,6 +110,8 @@ impl Api {
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
+        // This comes before the permit, since calls that wait for the disk may hold them all.
+        shard.ctx.refuse_if_disk_hangs()?;
         let charge = self
             .connection
             .charge(MemoryShare::Requests, request.cost_bytes);

@@ -10,6 +10,7 @@ use futures::future::{join, select};
 use narad_base::accept::{self, AcceptedStream};
 use narad_base::caller::Caller;
 use narad_base::clock::mono_ms;
+use narad_base::process::files::{self, CountedConnection};
 use narad_base::task;
 use narad_core::access::Principal;
 use narad_core::affinity::{ConnectionAffinity, Host, ShardLoad};
@@ -175,6 +176,9 @@ impl Api {
         // SAFETY: the caller's stream keeps the descriptor open. The duplicate outlives that stream and its poll.
         let socket = unsafe { BorrowedFd::borrow_raw(socket) };
         let socket = socket.try_clone_to_owned().ok()?;
+        if files::is_in_descriptor_reserve(&socket) {
+            return None;
+        }
         let old = &self.placement;
         let accepted_by = old.guest.take().map_or(shard.index, |one| one.accepted_by);
         let guest = (to != accepted_by).then(|| {
@@ -245,9 +249,15 @@ impl Departure {
         tls: Option<rustls::Connection>,
         serve: impl FnOnce(Api, AcceptedStream, RawFd) -> F,
     ) {
+        let _counted = CountedConnection::begin();
         let shard = frontend.router.shard.clone();
         let memory_slot = shard.memory.register_connection();
-        (shard.memory).admit_moved(&shard.ctx, &memory_slot, self.charged_to, self.caller.from);
+        (shard.memory).admit_regardless(
+            &shard.ctx,
+            &memory_slot,
+            self.charged_to,
+            self.caller.from,
+        );
         let resumed =
             accept::resume_stream(&shard.ctx, self.socket, tls, memory_slot.credit.clone());
         let (stream, socket) = match resumed.await {

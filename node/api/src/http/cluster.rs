@@ -31,7 +31,8 @@ pub(super) async fn health(_: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResul
 
 pub(super) async fn ready(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
     let ctx = &call.connection.ctx;
-    let warning = narad_base::faults::warning_if_disk_full(&ctx.config.data_dir);
+    let space = ctx.disk_watch.space();
+    let warning = space.and_then(narad_base::faults::warning_if_disk_full);
     let not_ready = |why| {
         let why = match &warning {
             Some(warning) => format!("{why}; {warning}"),

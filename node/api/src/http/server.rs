@@ -11,7 +11,7 @@ use hyper::header::CONNECTION;
 use hyper::server::conn::http1;
 use narad_base::accept::{self, AcceptedStream};
 use narad_base::context::NodeContext;
-use narad_base::memory::{ConnectionMemorySlot, ShardMemory};
+use narad_base::memory::ConnectionMemorySlot;
 use narad_wire::rpc::MonitoredStream;
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -54,20 +54,8 @@ pub(crate) async fn accept_http_connections(
     opening: ShardReadyFuture,
     listener: TcpListener,
 ) {
-    accept::accept_loop(listener, |stream| {
-        let (ctx, opening) = (ctx.clone(), opening.clone());
-        async move {
-            let memory_slot = ShardMemory::for_current_shard(&ctx).register_connection();
-            if let Ok(from) = stream.peer_addr() {
-                accept::run_client_connection(
-                    &ctx,
-                    &memory_slot,
-                    from,
-                    serve(ctx.clone(), opening, stream, memory_slot.clone()),
-                )
-                .await;
-            }
-        }
+    accept::accept_loop(&ctx, listener, |stream, memory_slot| {
+        serve(ctx.clone(), opening.clone(), stream, memory_slot)
     })
     .await;
 }

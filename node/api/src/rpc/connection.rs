@@ -5,6 +5,7 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use glommio::net::{TcpListener, TcpStream};
 use narad_base::accept::{self, AcceptedStream};
+use narad_base::memory::ConnectionMemorySlot;
 use narad_base::messages::ControlPlaneRequest;
 use narad_core::access::Principal;
 use narad_shard::Shard;
@@ -32,34 +33,34 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
 
 /// Accepts connections until the future is dropped.
 pub(crate) async fn accept_rpc_connections(frontend: Frontend, listener: TcpListener) {
-    accept::accept_loop(listener, |stream| serve_new(frontend.clone(), stream)).await;
+    let serve = |stream, memory_slot| serve_new(frontend.clone(), stream, memory_slot);
+    accept::accept_loop(&frontend.router.shard.ctx, listener, serve).await;
 }
 
-async fn serve_new(frontend: Frontend, mut stream: TcpStream) {
-    let (shard, Ok(from)) = (frontend.router.shard.clone(), stream.peer_addr()) else {
-        return;
-    };
-    let (ctx, memory_slot) = (&shard.ctx, shard.memory.register_connection());
-    accept::run_client_connection(ctx, &memory_slot, from, async {
-        match Endpoint::read_preamble(&mut stream).await {
-            Ok(Endpoint::Shard) => {
-                let socket = stream.as_raw_fd();
-                let served = async {
-                    let negotiated =
-                        accept::negotiate_tls(ctx, "rpc", stream, memory_slot.credit.clone());
-                    if let Some((stream, caller)) = negotiated.await {
-                        accept::admit_if_authenticated(ctx, &memory_slot, &caller);
-                        let api = Api::new(frontend, caller, memory_slot.clone());
-                        accept::run_rpc_task(ctx, "rpc", serve(api, stream, socket, None)).await;
-                    }
-                };
-                accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, served).await;
-            }
-            Ok(Endpoint::Control) => hand_on(&shard, &stream).await,
-            Err(error) => tracing::debug!(%error, "a connection ended before it began"),
+async fn serve_new(
+    frontend: Frontend,
+    mut stream: TcpStream,
+    memory_slot: Rc<ConnectionMemorySlot>,
+) {
+    let shard = frontend.router.shard.clone();
+    let ctx = &shard.ctx;
+    match Endpoint::read_preamble(&mut stream).await {
+        Ok(Endpoint::Shard) => {
+            let socket = stream.as_raw_fd();
+            let served = async {
+                let negotiated =
+                    accept::negotiate_tls(ctx, "rpc", stream, memory_slot.credit.clone());
+                if let Some((stream, caller)) = negotiated.await {
+                    accept::admit_if_authenticated(ctx, &memory_slot, &caller);
+                    let api = Api::new(frontend, caller, memory_slot.clone());
+                    accept::run_rpc_task(ctx, "rpc", serve(api, stream, socket, None)).await;
+                }
+            };
+            accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, served).await;
         }
-    })
-    .await;
+        Ok(Endpoint::Control) => hand_on(&shard, &stream).await,
+        Err(error) => tracing::debug!(%error, "a connection ended before it began"),
+    }
 }
 
 /// A connection's protocol state, and the login behind each of its capabilities. The bootstrap has none.

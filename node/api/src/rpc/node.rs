@@ -75,11 +75,16 @@ impl node::Server for Api {
 }
 
 async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResults) -> RpcResult {
-    let server = PeerServer::new(
-        api.shard().clone(),
-        calls::authorize_peer(api.ctx(), &api.caller, &params)?,
-        api.connection.clone(),
-    );
+    let sender = calls::authorize_peer(api.ctx(), &api.caller, &params)?;
+
+    // However many clients there are, they must not keep a member out.
+    if !api.memory_slot.is_admitted() {
+        let who = api.caller.who.clone();
+        let memory = &api.shard().memory;
+        memory.admit_regardless(api.ctx(), &api.memory_slot, who, api.caller.from);
+    }
+
+    let server = PeerServer::new(api.shard().clone(), sender, api.connection.clone());
     results.get().set_peer(narad_wire::rpc::new_client(server));
     Ok(())
 }

@@ -127,6 +127,9 @@ serve_args! {
     /// Silence after which a target may promote the copy of a dead source.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_FORCE_PROMOTE_AFTER_MS")]
     force_promote_after_ms: Option<u64>,
+    /// Time without a finished write after which the disk counts as hung.
+    #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_DISK_HUNG_AFTER_MS")]
+    disk_hung_after_ms: Option<u64>,
     /// How often the leader plans when nothing happens.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_PLANNER_TICK_MS")]
     planner_tick_ms: Option<u64>,

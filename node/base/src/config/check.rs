@@ -201,6 +201,9 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         force_promote_after_ms: args
             .force_promote_after_ms
             .unwrap_or(defaults::FORCE_PROMOTE_AFTER_MS),
+        disk_hung_after_ms: args
+            .disk_hung_after_ms
+            .unwrap_or(defaults::DISK_HUNG_AFTER_MS),
         planner_tick_ms: args.planner_tick_ms.unwrap_or(5_000),
         stop_timeout_ms: args.stop_timeout_ms.unwrap_or(30_000),
     };
@@ -256,12 +259,13 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         "--force-promote-after-ms",
         || format!("must be above --dead-after-ms ({})", t.dead_after_ms),
     );
-    problems.add_unless(t.planner_tick_ms >= 100, "--planner-tick-ms", || {
-        "must be 100 or more".into()
-    });
-    problems.add_unless(t.stop_timeout_ms >= 100, "--stop-timeout-ms", || {
-        "must be 100 or more".into()
-    });
+    for (flag, value) in [
+        ("--disk-hung-after-ms", t.disk_hung_after_ms),
+        ("--planner-tick-ms", t.planner_tick_ms),
+        ("--stop-timeout-ms", t.stop_timeout_ms),
+    ] {
+        problems.add_unless(value >= 100, flag, || "must be 100 or more".into());
+    }
     for (flag, value) in [
         ("--force-promote-after-ms", t.force_promote_after_ms),
         ("--planner-tick-ms", t.planner_tick_ms),

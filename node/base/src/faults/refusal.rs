@@ -67,8 +67,8 @@ fn words(refusal: &Refusal) -> (String, &'static str) {
             "see narad cluster members",
         ),
         Refusal::CannotReceive => (
-            "the node is draining or dead and cannot receive partitions".into(),
-            "choose another node, or cancel its decommission",
+            "the node cannot receive partitions: its disk hangs, or it is draining or dead".into(),
+            "choose another node; narad cluster members shows their states",
         ),
         Refusal::StillHolds => (
             "the member still owns, receives or keeps partitions".into(),
@@ -118,6 +118,10 @@ fn words(refusal: &Refusal) -> (String, &'static str) {
         Refusal::TargetIsOwner => (
             "the node owns the partition already".into(),
             "choose another node",
+        ),
+        Refusal::NoRoom { needed: 0, .. } => (
+            "the node has no room for the partition: its disk is full, or nearly".into(),
+            "free some there, or choose another node; narad cluster members shows how much each has free",
         ),
         Refusal::NoRoom { needed, room } => (
             format!(

@@ -38,6 +38,8 @@ pub struct PartitionDepth {
     pub bytes: u64,
     pub at_quota: bool,
     pub paused: bool,
+    /// Some topic sends its dead letters to this one.
+    pub holds_dead_letters: bool,
     /// The partition's index and its lowest unacked offset.
     pub first_unfinished: (u32, u64),
 }
@@ -45,7 +47,7 @@ pub struct PartitionDepth {
 /// A gauge's name, its help, and the function that folds a partition into its value.
 type DepthGauge = (&'static str, &'static str, fn(u64, &PartitionDepth) -> u64);
 
-const GAUGES: [DepthGauge; 13] = [
+const GAUGES: [DepthGauge; 14] = [
     (
         "topic_paused",
         "1 while the topic is paused",
@@ -103,6 +105,14 @@ const GAUGES: [DepthGauge; 13] = [
         "topic_oldest_waiting_seconds",
         "How long the oldest record has been due without being delivered",
         |most, one| most.max(one.backlog.oldest_ready_ms / 1_000),
+    ),
+    (
+        "topic_oldest_job_seconds",
+        "As topic_oldest_waiting_seconds, but without dead-letter topics, whose records wait for a person",
+        |most, one| match one.holds_dead_letters {
+            true => most,
+            false => most.max(one.backlog.oldest_ready_ms / 1_000),
+        },
     ),
     (
         "topic_oldest_lease_seconds",

@@ -40,6 +40,7 @@ impl MetaState {
         index: RaftIndex,
         id: &NodeId,
         deaths: DeathGeneration,
+        full: &[NodeId],
     ) -> ApplyResult {
         let status = self.member_status(id)?;
         if self.members[id].deaths != deaths {
@@ -48,7 +49,7 @@ impl MetaState {
         if status != MemberStatus::Dead {
             return Err(Refusal::WrongStatus);
         }
-        let owners = self.heirs(id)?;
+        let owners = self.heirs(id, full)?;
         let keys: Vec<PartitionKey> = self.assignments().map(|(key, _)| key).collect();
         for key in keys {
             let now = self.assignment(key).expect("listed just now");
@@ -87,8 +88,12 @@ impl MetaState {
     }
 
     /// Who owns each of the node's partitions next: the receiver with the fewest partitions, then
-    /// with the fewest of the topic, that keeps no old copy of it (R1).
-    fn heirs(&self, gone: &NodeId) -> Result<BTreeMap<PartitionKey, NodeId>, Refusal> {
+    /// with the fewest of the topic, that keeps no old copy of it (R1). Those in `full` come last.
+    fn heirs(
+        &self,
+        gone: &NodeId,
+        full: &[NodeId],
+    ) -> Result<BTreeMap<PartitionKey, NodeId>, Refusal> {
         let mut load: BTreeMap<&NodeId, usize> = self
             .members
             .keys()
@@ -116,7 +121,7 @@ impl MetaState {
                 .filter(|(id, _)| !a.ended.iter().any(|ended| ended.owner == ***id))
                 .min_by_key(|(id, n)| {
                     let here = of_topic.get(&(key.topic, **id)).copied();
-                    (**n, here.unwrap_or(0), **id)
+                    (full.contains(id), **n, here.unwrap_or(0), **id)
                 })
                 .map(|(id, _)| *id);
             let Some(heir) = heir else {

@@ -74,7 +74,9 @@ impl MetaState {
                 Ok(index)
             }
             Command::RemoveMember { id, drain } => self.remove_member(index, id, *drain),
-            Command::ForgetMember { id, deaths } => self.forget_member(index, id, *deaths),
+            Command::ForgetMember { id, deaths, full } => {
+                self.forget_member(index, id, *deaths, full)
+            }
             _ => unreachable!("not a command about members"),
         }
     }

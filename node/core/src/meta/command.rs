@@ -81,6 +81,9 @@ pub enum Command {
         id: NodeId,
         /// The member's death count when the operator accepted the loss; refused if the member has come back since.
         deaths: DeathGeneration,
+        /// Members that inherit none of its partitions, unless no other can.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        full: Vec<NodeId>,
     },
     /// Make a topic; placement is decided at apply over living, non-draining members.
     CreateTopic {

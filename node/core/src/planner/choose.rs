@@ -17,6 +17,8 @@ use core::cmp::Reverse;
 /// Each node's fair share of partitions: the mean rounded down (the floor), or one more (the ceiling).
 struct Shares {
     floor: usize,
+    /// The node has a share. Any other receiver keeps what it has.
+    has_share: Vec<bool>,
     /// The node's share of partitions is certainly the mean rounded up.
     has_ceiling: Vec<bool>,
     /// The node is one of several with equal load, of which only some can keep one partition above the rounded-down
@@ -32,20 +34,37 @@ struct Shares {
     largest: Vec<Option<u64>>,
 }
 
+/// The receivers that share the partitions, and how many those are.
+///
+/// A node that hangs can neither give nor take. A full one can only give, so it has a share only while it is above it.
+fn sharing_nodes(view: &PlacementModel<'_>) -> (Vec<usize>, usize) {
+    let all = 0..view.nodes.len();
+    let leaving = all.clone().filter(|n| !view.receives[*n]);
+    let to_shed: usize = leaving.map(|n| view.movable[n].len()).sum();
+    let mut sharing: Vec<usize> = all
+        .filter(|n| view.receives[*n] && !view.is_hung(*n))
+        .collect();
+
+    // Each node that is left out raises the share of the others.
+    loop {
+        let count = sharing.len();
+        let total = to_shed + sharing.iter().map(|n| view.load[*n]).sum::<usize>();
+        sharing.retain(|n| view.has_good_disk(*n) || view.load[*n] > total / count);
+        if sharing.len() == count {
+            return (sharing, total);
+        }
+    }
+}
+
 impl Shares {
     fn new(view: &PlacementModel<'_>) -> Option<Self> {
-        let count = view.nodes.len();
-        let mut receivers: Vec<usize> = (0..count).filter(|n| view.receives[*n]).collect();
-        if receivers.is_empty() {
+        if !view.receives.contains(&true) {
             return None;
         }
-        let to_shed: usize = (0..count)
-            .filter(|n| !view.receives[*n])
-            .map(|n| view.movable[n].len())
-            .sum();
-        let total = to_shed + receivers.iter().map(|n| view.load[*n]).sum::<usize>();
-        let floor = total / receivers.len();
-        let ceilings = total % receivers.len();
+        let count = view.nodes.len();
+        let (mut receivers, total) = sharing_nodes(view);
+        let floor = total / receivers.len().max(1);
+        let ceilings = total % receivers.len().max(1);
         // Inbound partitions cannot leave yet. A node that they keep above the mean gets a rounded-up share before
         // fuller nodes that can shed.
         let rank = |n: usize| {
@@ -60,6 +79,7 @@ impl Shares {
             .collect();
         let mut shares = Self {
             floor,
+            has_share: vec![false; count],
             has_ceiling: vec![false; count],
             tied: vec![false; count],
             tied_down: 0,
@@ -71,6 +91,7 @@ impl Shares {
                 .map(largest_size_if_unconstrained)
                 .collect(),
         };
+        receivers.iter().for_each(|n| shares.has_share[*n] = true);
         if full.len() <= ceilings {
             full.iter().for_each(|n| shares.has_ceiling[*n] = true);
             return Some(shares);
@@ -96,6 +117,9 @@ impl Shares {
         if !view.receives[node] {
             return view.movable[node].len();
         }
+        if !self.has_share[node] {
+            return 0;
+        }
         let share = self.floor + usize::from(self.has_ceiling[node] || self.tied[node]);
         view.load[node].saturating_sub(share)
     }
@@ -115,7 +139,7 @@ impl Shares {
 
     /// Whether `node` has fewer partitions than its fair share.
     fn is_below_share(&self, view: &PlacementModel<'_>, node: usize) -> bool {
-        view.receives[node]
+        self.has_share[node]
             && (view.load[node] < self.floor
                 || (view.load[node] == self.floor && self.spare_ceilings > 0))
     }
@@ -448,6 +472,8 @@ fn remaining_moves(view: &PlacementModel<'_>, shares: &Shares, stuck: &[bool]) -
 struct Unplaced {
     place: usize,
     unreported: usize,
+    /// The count, and one of the nodes that hang.
+    hung: Option<(usize, usize)>,
     room: usize,
     largest: u64,
     roomiest: Option<(u64, usize)>,
@@ -458,6 +484,7 @@ impl Unplaced {
         match obstacle {
             PlacementObstacle::NoPlace => self.place += 1,
             PlacementObstacle::Unreported => self.unreported += 1,
+            PlacementObstacle::Hung(node) => self.hung.get_or_insert((0, node)).0 += 1,
             PlacementObstacle::NoRoom(node, room) => {
                 self.room += 1;
                 self.largest = self.largest.max(bytes);
@@ -475,6 +502,13 @@ impl Unplaced {
         if self.unreported > 0 {
             let (node, partitions) = (node.clone(), self.unreported);
             view.add_plan_note(PlanNote::Unreported { node, partitions });
+        }
+        if let Some((partitions, target)) = self.hung {
+            view.add_plan_note(PlanNote::AwaitsDisk {
+                node: node.clone(),
+                partitions,
+                target: view.nodes[target].clone(),
+            });
         }
         if self.room > 0 {
             let roomiest = self.roomiest;

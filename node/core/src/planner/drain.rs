@@ -63,6 +63,13 @@ pub enum NodeRemovalObstacle {
         /// The eligible node with the most space, and that space in bytes.
         roomiest: Option<(NodeId, u64)>,
     },
+    /// Some of the node's partitions can go only to a node whose disk hangs.
+    AwaitsDisk {
+        /// The number of partitions that wait.
+        partitions: usize,
+        /// The node whose disk hangs.
+        target: NodeId,
+    },
     /// This many partitions have no eligible target until old copies are reclaimed.
     NoPlace(usize),
     /// This many partitions wait for sizes or free space to be reported to the leader.
@@ -145,6 +152,11 @@ impl fmt::Display for NodeRemovalObstacle {
                 }
                 f.write_str("; free some there, or add a node")
             }
+            Self::AwaitsDisk { partitions, target } => write!(
+                f,
+                "has {} waiting for {target}, whose disk hangs",
+                count_with_noun(partitions, "partition", "partitions")
+            ),
             Self::NoPlace(n) => write!(
                 f,
                 "has {} of which every other node still keeps an old copy",
@@ -275,6 +287,14 @@ fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> 
             partitions: *partitions,
             largest: *largest,
             roomiest: roomiest.clone(),
+        }),
+        PlanNote::AwaitsDisk {
+            node: of,
+            partitions,
+            target,
+        } if of == node => Some(NodeRemovalObstacle::AwaitsDisk {
+            partitions: *partitions,
+            target: target.clone(),
         }),
         PlanNote::NoPlace {
             node: of,
@@ -415,6 +435,7 @@ impl NodeRemovalObstacle {
             | Self::Quorum { .. } => true,
             Self::NotDraining
             | Self::Owned(_)
+            | Self::AwaitsDisk { .. }
             | Self::NoPlace(_)
             | Self::SizesUnreported(_)
             | Self::Inbound(_)

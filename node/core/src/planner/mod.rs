@@ -6,6 +6,7 @@
 //! * a plan has the fewest moves that bring every living, non-draining member to the floor or the
 //!   ceiling of its share, as far as old copies and disk space allow; a draining node is emptied to
 //!   any node with space, even above a ceiling;
+//! * a node whose disk is full or hangs receives nothing, and the others share what it cannot take;
 //! * a moving partition counts at its target and is left alone;
 //! * every step gets closer to balance, so replanning reaches a fixpoint and never oscillates;
 //! * preferences (child apart from its parent, topics spread, fewest bytes) choose among equally
@@ -13,16 +14,19 @@
 
 mod candidates;
 mod choose;
+mod disks;
 mod drain;
 mod notes;
 mod preview;
 mod queue;
 mod slots;
+mod verdict;
 mod view;
 
 #[cfg(test)]
 mod tests;
 
+pub use disks::{DiskCondition, ReportedDiskUsage};
 pub use drain::{
     BlockerNeedingOperator, NodeRemovalObstacle, RaftMembershipView, RemainingDataReport,
     blockers_needing_operator, list_node_removal_obstacles,
@@ -31,10 +35,10 @@ pub use notes::{AWAITS_REPORTS, HumanReadableBytes, PlanNote, write_dead_target_
 pub use preview::{DrainTotals, preview_drain};
 pub use queue::PendingMoveQueue;
 pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
+pub use verdict::{PlacementVerdict, judge_placement, places_partitions};
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
-use crate::meta::{Command, MetaState, Refusal};
-use alloc::collections::{BTreeMap, BTreeSet};
+use crate::meta::{Command, MetaState};
 use alloc::vec::Vec;
 use core::fmt;
 use slots::MoveInSlot;
@@ -47,7 +51,7 @@ pub const PLAN_STEPS_MAX: usize = 4_096;
 /// Why a partition should move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveReason {
-    /// The target of the partition's running move is dead or draining.
+    /// The target of the partition's running move is dead or draining, or its disk hangs.
     Retarget,
     /// The owner is draining.
     Drain,
@@ -136,6 +140,8 @@ pub enum CancelReason {
     TargetDead,
     /// The target is draining.
     TargetDraining,
+    /// The target's disk hangs.
+    TargetHangs,
 }
 
 impl fmt::Display for CancelReason {
@@ -144,6 +150,7 @@ impl fmt::Display for CancelReason {
             Self::OwnerDead => "the owner is dead",
             Self::TargetDead => "the target is dead",
             Self::TargetDraining => "the target is being drained",
+            Self::TargetHangs => "the target's disk hangs",
         })
     }
 }
@@ -198,22 +205,6 @@ impl RebalancePlan {
     pub const fn is_balanced(&self) -> bool {
         self.steps.is_empty() && self.cancels.is_empty() && self.later.is_empty()
     }
-}
-
-/// The nodes' reports about their disks.
-#[derive(Clone, Copy, Debug)]
-pub struct ReportedDiskUsage<'a> {
-    /// Partition sizes in bytes, from their owners. A partition that has a log is not placed until
-    /// its size is here.
-    pub sizes: &'a BTreeMap<PartitionKey, u64>,
-    /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node receives
-    /// nothing until it is listed here.
-    ///
-    /// [`MOVE_MIN_FREE_DISK_BYTES`]: crate::defaults::MOVE_MIN_FREE_DISK_BYTES
-    pub free: &'a BTreeMap<NodeId, u64>,
-    /// Pairs of partition and target that ran out of space despite the reports. They are not tried
-    /// again.
-    pub full: &'a BTreeSet<(PartitionKey, NodeId)>,
 }
 
 /// Computes a plan for `state`. Without `disks`, every partition fits everywhere. The target checks
@@ -280,31 +271,6 @@ pub fn plan_with_step_limit(
         plan.notes.push(PlanNote::Balanced { moving });
     }
     plan
-}
-
-/// Refuses a move of `key` to `target` if the reports show too little space there. Without a report
-/// from the target or the owner, returns `None`: the target then checks its own disk.
-pub fn refuse_if_no_space(
-    state: &MetaState,
-    disks: ReportedDiskUsage<'_>,
-    key: PartitionKey,
-    target: &NodeId,
-) -> Option<Refusal> {
-    let assignment = state.assignment(key)?;
-    if assignment
-        .target
-        .as_ref()
-        .is_some_and(|t| t.node == *target)
-    {
-        // The move already runs, and its space is already counted.
-        return None;
-    }
-    let view = PlacementModel::new(state, Some(disks));
-    let (needed, room) = (
-        view.partition_size_bytes(key, assignment)?,
-        view.free_bytes_by_node_id(target)?,
-    );
-    (needed > room).then_some(Refusal::NoRoom { needed, room })
 }
 
 /// Puts as many steps into `plan.steps` as there are slots, and the rest into `plan.later`.

@@ -3,6 +3,7 @@
 //! Invariants: a note carries all the nodes, counts and bytes that its text needs. A caller may
 //! replace partition keys with names, but needs no other lookup.
 
+use crate::defaults::PLACEMENT_MIN_FREE_DISK_BYTES;
 use crate::ids::{NodeId, PartitionKey};
 use crate::plural::count_with_noun;
 use core::fmt;
@@ -22,6 +23,22 @@ pub enum PlanNote {
     Paused,
     /// No member is alive and not draining.
     NoReceiver,
+    /// A node gets no partitions because of its disk.
+    CannotStore {
+        /// The node.
+        node: NodeId,
+        /// The disk hangs. Otherwise it is full, or nearly.
+        is_hung: bool,
+    },
+    /// Partitions should leave a node, and can go only to one whose disk hangs.
+    AwaitsDisk {
+        /// The current owner.
+        node: NodeId,
+        /// The number of partitions that wait.
+        partitions: usize,
+        /// The node whose disk hangs.
+        target: NodeId,
+    },
     /// Partitions stay on a dead node, because its disk has their only copy.
     OwnerDead {
         /// The dead owner.
@@ -100,6 +117,29 @@ impl fmt::Display for PlanNote {
             Self::Paused => f.write_str("rebalancing is paused; no move is started"),
             Self::NoReceiver => f.write_str(
                 "no member is alive and not draining; start a node or cancel a decommission",
+            ),
+            Self::CannotStore {
+                node,
+                is_hung: true,
+            } => {
+                write!(f, "{node} gets no partitions while its disk hangs")
+            }
+            Self::CannotStore {
+                node,
+                is_hung: false,
+            } => write!(
+                f,
+                "{node} gets no partitions until more than {} are free on its disk",
+                HumanReadableBytes(PLACEMENT_MIN_FREE_DISK_BYTES)
+            ),
+            Self::AwaitsDisk {
+                node,
+                partitions,
+                target,
+            } => write!(
+                f,
+                "{} of {node} must wait for {target}, whose disk hangs",
+                count_with_noun(partitions, "partition", "partitions")
             ),
             Self::OwnerDead { node, partitions } => write!(
                 f,

@@ -3,11 +3,13 @@
 //! Invariants: a moving partition counts at its target; if that target can no longer receive, the
 //! partition counts at its owner and may move again; a dead owner's partitions stay and count
 //! nowhere; a node's room is its reported free space, less the staging reserve and all inbound
-//! partitions; a partition of unreported size fits nowhere.
+//! partitions; a partition of unreported size fits nowhere; nothing fits on a disk that is not in
+//! good condition.
 
 use super::slots::MoveInSlot;
 use super::{
-    CancelReason, MoveCancelScope, MoveReason, PlanNote, PlannedMoveCancellation, ReportedDiskUsage,
+    CancelReason, DiskCondition, MoveCancelScope, MoveReason, PlanNote, PlannedMoveCancellation,
+    ReportedDiskUsage,
 };
 use crate::defaults::MOVE_MIN_FREE_DISK_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
@@ -54,6 +56,8 @@ pub(super) enum PlacementObstacle {
     NoPlace,
     /// The partition's size, or an eligible node's room, has not been reported.
     Unreported,
+    /// The disk of this eligible node hangs, and no other has room.
+    Hung(usize),
     /// No eligible node has room. Holds the node with the most room, and that room in bytes.
     NoRoom(usize, u64),
 }
@@ -63,6 +67,7 @@ pub(super) struct PlacementModel<'a> {
     pub(super) applied: RaftIndex,
     pub(super) nodes: Vec<&'a NodeId>,
     pub(super) receives: Vec<bool>,
+    condition: Vec<DiskCondition>,
     pub(super) load: Vec<usize>,
     pub(super) movable: Vec<VecDeque<MovablePartition>>,
     pub(super) holders: Vec<(PartitionKey, MoveInSlot)>,
@@ -89,7 +94,10 @@ impl<'a> PlacementModel<'a> {
                 Some(free.saturating_sub(MOVE_MIN_FREE_DISK_BYTES))
             }
         };
+        let condition =
+            |id: &&NodeId| disks.map_or(DiskCondition::Good, |disks| disks.condition(id));
         let mut view = Self {
+            condition: nodes.iter().map(condition).collect(),
             applied: state.applied,
             receives: nodes
                 .iter()
@@ -147,21 +155,41 @@ impl<'a> PlacementModel<'a> {
             }
         }
         for node in 0..count {
-            let id = view.nodes[node].clone();
-            if dead_owned[node] > 0 {
-                view.add_plan_note(PlanNote::OwnerDead {
-                    node: id.clone(),
-                    partitions: dead_owned[node],
-                });
-            }
-            if dead_moving[node] > 0 {
-                view.add_plan_note(PlanNote::SourceDead {
-                    node: id,
-                    moves: dead_moving[node],
-                });
-            }
+            view.note_node(node, dead_owned[node], dead_moving[node]);
         }
         view
+    }
+
+    /// Notes what keeps a node from taking part: its disk, or its death with so many partitions and moves.
+    fn note_node(&mut self, node: usize, dead_owned: usize, dead_moving: usize) {
+        let id = self.nodes[node];
+
+        if self.receives[node] && !self.has_good_disk(node) {
+            self.add_plan_note(PlanNote::CannotStore {
+                node: id.clone(),
+                is_hung: self.is_hung(node),
+            });
+        }
+        if dead_owned > 0 {
+            self.add_plan_note(PlanNote::OwnerDead {
+                node: id.clone(),
+                partitions: dead_owned,
+            });
+        }
+        if dead_moving > 0 {
+            self.add_plan_note(PlanNote::SourceDead {
+                node: id.clone(),
+                moves: dead_moving,
+            });
+        }
+    }
+
+    pub(super) fn has_good_disk(&self, node: usize) -> bool {
+        self.condition[node] == DiskCondition::Good
+    }
+
+    pub(super) fn is_hung(&self, node: usize) -> bool {
+        self.condition[node] == DiskCondition::Hung
     }
 
     /// A partition's size; `None` until its owner has reported.
@@ -220,7 +248,8 @@ impl<'a> PlacementModel<'a> {
     ) {
         let owner = self.index(&assignment.owner);
         let to = self.index(&target.node);
-        if self.receives[to] {
+        // A target whose disk has filled up ends the move itself. One that hangs cannot.
+        if self.receives[to] && !self.is_hung(to) {
             let holder = MoveInSlot {
                 owner: assignment.owner.clone(),
                 target: target.node.clone(),
@@ -232,7 +261,9 @@ impl<'a> PlacementModel<'a> {
             self.count_at(key, to, bytes, true);
             return;
         }
-        let reason = if state
+        let reason = if self.receives[to] {
+            CancelReason::TargetHangs
+        } else if state
             .members
             .get(&target.node)
             .is_some_and(|member| member.draining)
@@ -242,13 +273,15 @@ impl<'a> PlacementModel<'a> {
             CancelReason::TargetDead
         };
         self.dead_handoff(key, target, reason);
-        if target.manual && reason == CancelReason::TargetDead {
+        if target.manual && reason != CancelReason::TargetDraining {
             // The operator chose this target, and it may come back.
             self.count_at(key, owner, bytes, false);
-            self.add_plan_note(PlanNote::ManualTargetDead {
-                key,
-                target: target.node.clone(),
-            });
+            if reason == CancelReason::TargetDead {
+                self.add_plan_note(PlanNote::ManualTargetDead {
+                    key,
+                    target: target.node.clone(),
+                });
+            }
             return;
         }
         self.stale.push((key, target.clone(), reason));
@@ -347,6 +380,7 @@ impl<'a> PlacementModel<'a> {
         less: u64,
     ) -> bool {
         self.is_eligible_target(item, node)
+            && self.has_good_disk(node)
             && item.size_known
             && !item.full.contains(&node)
             && self.room[node].is_some_and(|room| item.bytes <= room.saturating_add(less))
@@ -367,6 +401,9 @@ impl<'a> PlacementModel<'a> {
         let unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
         if !item.size_known || eligible.iter().any(unreported) {
             return PlacementObstacle::Unreported;
+        }
+        if let Some(hung) = eligible.iter().find(|node| self.is_hung(**node)) {
+            return PlacementObstacle::Hung(*hung);
         }
         let room = |node: usize| {
             // A node that ran out of space had less than it reported.

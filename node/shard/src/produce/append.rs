@@ -53,6 +53,11 @@ pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardA
             records,
             answer,
         } => {
+            // Each retry of the sender would otherwise wait here too, with its records.
+            if let Err(fault) = shard.ctx.refuse_if_disk_hangs() {
+                return drop(answer.send(Err(fault)));
+            }
+
             let _ = answer.send(match shard.get_or_open_partition(key).await {
                 Ok(partition) if partition.copy.epoch == epoch => {
                     partition.append_from_ingress_wal(wal, records).await

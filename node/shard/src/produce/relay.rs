@@ -205,6 +205,7 @@ impl Shard {
         if self.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
+        self.ctx.refuse_if_disk_hangs()?;
         let _producing = self.produce.producing.clone();
         let is_moving = self
             .applied_metadata()

@@ -9,6 +9,7 @@ use narad_base::metrics::PartitionDepth;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;
+use std::collections::HashSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -70,6 +71,17 @@ impl Shard {
         self.ctx.metrics.work.add_thread_cost_counts();
         let (partitions, mut depths) = (self.all_open_partitions(), Vec::new());
         load_oldest_record_ages(&partitions).await;
+
+        let state = self.ctx.applied_metadata();
+        let dead_letter_topics: HashSet<TopicId> = (state.topics.values())
+            .filter_map(|topic| {
+                state
+                    .names
+                    .get(topic.settings.dead_letter.as_ref()?)
+                    .copied()
+            })
+            .collect();
+
         for partition in partitions.iter().filter(|one| one.may_consume()) {
             let figures = partition.counters(Retention::default());
             let view = PartitionView {
@@ -83,11 +95,8 @@ impl Shard {
                 ready: view.ready(),
                 backlog: figures.backlog,
                 bytes: figures.bytes,
-                at_quota: self
-                    .ctx
-                    .applied_metadata()
-                    .at_quota
-                    .contains(&partition.key().topic),
+                at_quota: state.at_quota.contains(&partition.key().topic),
+                holds_dead_letters: dead_letter_topics.contains(&partition.key().topic),
                 paused: partition.leases.borrow().policy().paused,
                 first_unfinished: (partition.key().partition.0, figures.frontier.0),
             };

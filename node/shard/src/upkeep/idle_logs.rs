@@ -3,10 +3,13 @@
 //!
 //! Invariants: an idle node does no work once everything is released.
 
-use crate::limits::{IDLE_LOG_CHECK_MS, PAUSE_AFTER_CLOSING_FILES_MS};
+use crate::limits::{IDLE_LOG_CHECK_MS, LOG_FILES_SHARE_CHECK_MS, PAUSE_AFTER_CLOSING_FILES_MS};
 use crate::{Shard, sleep_ms};
+use futures::future::select;
+use narad_base::process::files;
 use narad_core::ids::CopyId;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 
 /// Releases the files, memory and preallocated space of every log that was idle for a whole interval.
@@ -38,11 +41,18 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
 /// close their files first.
 pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
     let shards = u64::from(shard.ctx.config.shards).max(1);
-    // Logs get half of the open file limit. The other half is for connections, partition moves and Raft.
-    let most = narad_base::process::files::open_file_limit() / (2 * shards);
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
-        narad_storage::more_open_files_than(most).await;
+        narad_storage::more_open_files_than(files::log_files_assured() / shards).await;
+
+        // From here on the share depends on the connections, which come and go unannounced.
+        let most = files::log_files_max() / shards;
+        if narad_storage::open_files() <= most {
+            let exceeded = pin!(narad_storage::more_open_files_than(most));
+            select(exceeded, pin!(sleep_ms(LOG_FILES_SHARE_CHECK_MS))).await;
+            continue;
+        }
+
         let open = shard.all_open_partitions().into_iter();
         let open: Vec<_> = open.filter(|one| one.log.has_open_files()).collect();
         let (quiet, busy): (Vec<_>, Vec<_>) = open

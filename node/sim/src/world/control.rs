@@ -151,7 +151,11 @@ impl World {
         let id = self.nodes[n].id.clone();
         let deaths = self.last().members[&id].deaths;
         self.commands = self.commands.saturating_sub(1);
-        self.commit(&Command::ForgetMember { id, deaths });
+        self.commit(&Command::ForgetMember {
+            id,
+            deaths,
+            full: Vec::new(),
+        });
         // It hears of it when it comes back, and does nothing any more but hand over.
         if self.nodes[n].removed {
             self.crash(n, Left::Nothing);

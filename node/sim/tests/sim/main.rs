@@ -5,6 +5,7 @@ mod found;
 mod mutations;
 mod parts;
 mod phases;
+mod placing;
 mod promises;
 mod scenarios;
 mod spent;

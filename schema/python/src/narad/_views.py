@@ -135,6 +135,7 @@ class Member(View):
     status: str
     role: str
     diskWarning: str
+    diskHung: bool
 
 
 class CopyTimes(View):

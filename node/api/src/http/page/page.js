@@ -34,6 +34,7 @@ function nodeRow(node) {
     [
       alive && node.draining ? badge("draining", "warn") : badge(node.status, alive ? "good" : "bad"),
       small(node.held),
+      node.disk_hung && small("disk hangs: it refuses records", "bad"),
       node.disk_full && small("disk full: it refuses records", "bad"),
       node.failed_partitions && small(`failed partitions: ${node.failed_partitions}`, "bad"),
     ],
@@ -177,11 +178,17 @@ function showSummary() {
   const total = (field) => (topics.length && topics.every((one) => one[field] == null) ? null : sum(topics, (one) => one[field]));
   const unavailable = total("unavailable");
   const unsafe = members.filter((node) => node.disk_warning).map((node) => node.id);
+  const hung = members.filter((node) => node.disk_hung).map((node) => node.id);
+  const disksOf = (ids) => `the ${ids.length > 1 ? "disks" : "disk"} of ${ids.join(", ")}`;
+  const warnings = [
+    hung.length && `${disksOf(hung)} ${hung.length > 1 ? "hang" : "hangs"}`,
+    unsafe.length && `${disksOf(unsafe)} can lose records`,
+  ];
   const tile = (title, figure, detail, bad, warning) => element("div", {},
     element("dt", {}, title), element("dd", { class: bad ? "bad" : "" }, figure, small(detail), small(warning, "bad")));
   show("summary",
     tile("Nodes alive", `${alive} of ${members.length}`, leader ? `${leader} leads` : "no leader", !leader || alive < members.length,
-      unsafe.length && `the ${unsafe.length > 1 ? "disks" : "disk"} of ${unsafe.join(", ")} can lose records`),
+      warnings.filter(Boolean).join("; ")),
     tile("Topics", count(topics.length),
       unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
     tile("Unfinished records", atLeast(total("unfinished"), unavailable), statesText(states(topics.flatMap((one) => one.partitions)))),

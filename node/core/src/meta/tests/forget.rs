@@ -8,6 +8,7 @@ fn forget(world: &World, number: u64) -> Command {
     Command::ForgetMember {
         id: node(number),
         deaths: world.state.members[&node(number)].deaths,
+        full: alloc::vec::Vec::new(),
     }
 }
 

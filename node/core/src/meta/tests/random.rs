@@ -33,6 +33,7 @@ fn random_command(rng: &mut Rng, world: &World, old: &[Command]) -> Command {
             5 => Command::ForgetMember {
                 id: node(number),
                 deaths,
+                full: alloc::vec::Vec::new(),
             },
             6 if rng.chance(15) => match world.state.topics.keys().next() {
                 Some(topic) => Command::DeleteTopic { topic: *topic },

@@ -1,6 +1,7 @@
 //! Tests of the planner: its cases, and its promises against brute force and random histories.
 
 mod cases;
+mod conditions;
 mod drains;
 mod histories;
 mod optimum;
@@ -11,6 +12,7 @@ use super::*;
 use crate::meta::tests::*;
 use crate::meta::{Command, Reply};
 use crate::testing::Rng;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec;
@@ -26,6 +28,7 @@ struct DiskReports {
     sizes: BTreeMap<PartitionKey, u64>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
+    hung: BTreeSet<NodeId>,
 }
 
 impl DiskReports {
@@ -40,13 +43,23 @@ impl DiskReports {
         Self {
             sizes: sizes.into_iter().collect(),
             free: room.into_iter().map(free).collect(),
-            full: BTreeSet::new(),
+            ..Self::default()
         }
     }
 
     fn disks(&self) -> Option<ReportedDiskUsage<'_>> {
-        let Self { sizes, free, full } = self;
-        Some(ReportedDiskUsage { sizes, free, full })
+        let Self {
+            sizes,
+            free,
+            full,
+            hung,
+        } = self;
+        Some(ReportedDiskUsage {
+            sizes,
+            free,
+            full,
+            hung,
+        })
     }
 }
 

@@ -83,6 +83,7 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
             sizes: &state.assignments().map(|(key, _)| (key, bytes)).collect(),
             free: &(1..=4).map(|n| (node(n), 1 << 40)).collect(),
             full: &BTreeSet::new(),
+            hung: &BTreeSet::new(),
         };
         for (key, now) in state.assignments() {
             world.done(Command::MarkOpened {

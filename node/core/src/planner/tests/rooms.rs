@@ -138,7 +138,7 @@ fn an_operators_move_to_a_node_without_room_is_refused_before_it_begins() {
     let (mut world, reports) = sized(2, &[(1, 100), (1, 60)], &[(1, 0), (2, 150)]);
     let keys = keys(&world);
     let asked = |world: &World, reports: &DiskReports, key| {
-        refuse_if_no_space(
+        verdict::refuse_unfit_target(
             &world.state,
             reports.disks().expect("reports"),
             key,
