@@ -48,10 +48,12 @@ async fn begin<'a>(
     dir: &str,
 ) -> Result<Vec<Backup>, (&'a MemberView, WireError)> {
     join_all(members.iter().map(async |member| {
-        session
-            .begin_backup(&member.addr, dir)
-            .await
-            .map_err(|error| (member, error))
+        let begun = async {
+            session
+                .begin_backup(session.address_of(member).await?, dir)
+                .await
+        };
+        begun.await.map_err(|error| (member, error))
     }))
     .await
     .into_iter()

@@ -7,7 +7,8 @@ use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::output::ProgressDisplay;
 use narad_text::user_input;
-use narad_wire::client::{Client, ClientOptions};
+use narad_wire::client::{Client, ClientOptions, MemberView};
+use narad_wire::error::WireError;
 use narad_wire::runtime::Tokio;
 use std::ops::Deref;
 use std::time::{Duration, Instant};
@@ -78,6 +79,24 @@ impl CliSession {
             error.hint = hint;
         }
         Err(error)
+    }
+
+    /// The address of a member, for a call that is meant for that node alone.
+    ///
+    /// # Errors
+    /// [`WireError::Connect`] if another node answers there, as may happen to a dead member.
+    pub(super) async fn address_of<'a>(
+        &self,
+        member: &'a MemberView,
+    ) -> Result<&'a str, WireError> {
+        match self.pool().info(&member.addr).await? {
+            Some(node) if node.id != member.id => Err(WireError::Connect {
+                addr: member.addr.clone(),
+                message: format!("node {} answers there, expected {}", node.id, member.id),
+                retry_after_ms: 0,
+            }),
+            Some(_) | None => Ok(&member.addr),
+        }
     }
 
     /// Warns that a removed node's key remains valid.

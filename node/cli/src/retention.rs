@@ -126,7 +126,9 @@ pub(super) async fn run_confirm_clock_command(
         .iter()
         .find(|member| member.id == node)
         .ok_or_else(unknown)?;
-    let time_ms = session.confirm_clock(&member.addr).await?;
+    let time_ms = session
+        .confirm_clock(session.address_of(member).await?)
+        .await?;
     if session.json {
         return out.write_json_line(&json!({"node": node, "time_ms": time_ms}));
     }

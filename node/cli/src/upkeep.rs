@@ -33,15 +33,9 @@ fn part(asked: Result<impl serde::Serialize, WireError>) -> Value {
 pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) -> CliResult {
     let members = session.members().await?;
     let nodes = join_all(members.members.iter().map(async |member| {
-        (
-            &member.id,
-            part(
-                session
-                    .report(&member.addr)
-                    .await
-                    .map(|text| serde_json::from_str(&text).unwrap_or(Value::String(text))),
-            ),
-        )
+        let report = async { session.report(session.address_of(member).await?).await };
+        let parse = |text: String| serde_json::from_str(&text).unwrap_or(Value::String(text));
+        (&member.id, part(report.await.map(parse)))
     }));
     let (nodes, topics, moves, plan) = futures::join!(
         nodes,
@@ -89,8 +83,14 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
     for _ in 0..TRIM_ROUNDS_MAX {
         let nodes = session.locate(name).await?.nodes;
         let each = nodes.into_iter().map(async |node| {
-            let outcome = session.trim_topic(&node.addr, name).await;
-            outcome.map_err(|error| prefix_error_with_node(&node.id, error))
+            let outcome = async {
+                session
+                    .trim_topic(session.address_of(&node).await?, name)
+                    .await
+            };
+            outcome
+                .await
+                .map_err(|error| prefix_error_with_node(&node.id, error))
         });
         trimmed.retain(Result::is_ok);
         trimmed.extend(join_all(each).await);

@@ -2,7 +2,7 @@
 
 use crate::client::with_client;
 use crate::support::{Cluster, founders, free_ports, started, votes, wait_for};
-use crate::{json, ok, says};
+use crate::{fails, json, ok, says};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_wire::error::ErrorCode;
 use narad_wire::pool::PeerPool;
@@ -60,6 +60,15 @@ fn a_new_id_at_a_dead_voters_address_keeps_the_quorum() {
     cluster.node("n4").relocate(port);
     cluster.node("n4").start_ready();
     wait_for("n4 votes", || cluster.node("n2").member("n4").filter(votes));
+
+    // A command for one node must not reach its successor.
+    let dir = cluster.dir.join("backup");
+    for command in [
+        &["backup", dir.to_str().unwrap(), "--node", "n1"][..],
+        &["cluster", "confirm-clock", "n1"],
+    ] {
+        says(&fails(&server, command), &["node n4 answers there"]);
+    }
 
     // Every commit needs n4 now, while the leader goes on calling n1 at the same address.
     cluster.node("n3").kill();
