@@ -304,7 +304,7 @@ impl ControlCore {
         }
     }
 
-    /// Chooses the next leader: a voter with a recent heartbeat, preferably not draining, and with the least log lag.
+    /// Chooses the next leader: a voter with a recent heartbeat, preferably neither hung nor draining, and with the least log lag.
     pub(super) fn choose_next_leader(&self, leaving: Option<&NodeId>) -> Option<NodeId> {
         let state = self.state();
         let now = mono_ms();
@@ -319,7 +319,11 @@ impl ControlCore {
             .filter(|id| clock.silent_ms(now, id).is_some_and(|ms| ms <= lately_ms))
             .min_by_key(|id| {
                 let lag = self.raft.lag(id.as_str()).unwrap_or(u64::MAX);
-                (!state.can_receive_partitions(id), lag)
+                (
+                    self.has_hung_disk(&state, id),
+                    !state.can_receive_partitions(id),
+                    lag,
+                )
             })
     }
 }

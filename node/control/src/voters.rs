@@ -31,11 +31,12 @@ impl ControlCore {
         }
     }
 
-    /// Whether a learner answers, has caught up, and is not draining.
+    /// Whether a learner answers, has caught up, and is neither draining nor hung.
     pub(super) fn is_ready_to_vote(&self, state: &MetaState, id: &NodeId) -> bool {
         let lag = self.raft.lag(id.as_str());
         state.can_receive_partitions(id)
             && self.answers(id)
+            && !self.has_hung_disk(state, id)
             && lag.is_some_and(|lag| lag <= limits::LEARNER_PROMOTION_LAG_MAX)
     }
 
