@@ -129,6 +129,9 @@ fn text(node: &str, loss: &LossView) -> String {
         "accepted records, how many is not known".to_owned()
     };
     text.push_str(&format!("\n  {told} in its ingress WAL"));
+    if loss.told {
+        text.push_str(", as last reported");
+    }
     for note in &loss.notes {
         text.push_str(&format!("\nnote: {note}"));
     }

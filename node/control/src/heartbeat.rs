@@ -294,10 +294,7 @@ async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatRe
     let (mut leader, mut addr) = first_asked(core).ok_or("no leader is known")?;
     for _ in 0..2 {
         if leader == *core.id() {
-            return core
-                .handle_heartbeat(beat)
-                .await
-                .map_err(|error| error.to_string());
+            return beat_to_self(core, beat).await;
         }
         match core.send_heartbeat_to_leader(&leader, &addr, &beat).await {
             Ok(answer) => return Ok(answer),
@@ -316,6 +313,21 @@ async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatRe
         }
     }
     Err("leadership is changing".into())
+}
+
+/// A deposed leader whose disk hangs cannot save the new term, and goes on taking itself for the
+/// leader. Without a deadline its heartbeats would never reach the others, and it would be called dead.
+async fn beat_to_self(
+    core: &Rc<ControlCore>,
+    beat: NodeHeartbeat,
+) -> Result<HeartbeatResponse, String> {
+    let limit = Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS);
+    let answered = glommio::timer::timeout(limit, async { Ok(core.handle_heartbeat(beat).await) });
+
+    match answered.await {
+        Ok(answer) => answer.map_err(|error| error.to_string()),
+        Err(_) => Err("no majority confirms this leader".into()),
+    }
 }
 
 #[cfg(test)]

@@ -408,7 +408,14 @@ impl ControlCore {
             Err(error) => {
                 tracing::info!(?command, %error, "a member's life");
                 match error {
-                    ProposeError::Unknown { .. } => ProposalResult::Unknown,
+                    ProposeError::Unknown { .. } => {
+                        // Voters whose disks hang still confirm the leader, so nothing else shows this.
+                        tracing::warn!(
+                            %node,
+                            "this member's status is not committed; a majority of the voters must run on working disks"
+                        );
+                        ProposalResult::Unknown
+                    }
                     ProposeError::Unavailable { .. } | ProposeError::NotLeader { .. } => {
                         ProposalResult::NotProposed
                     }

@@ -51,7 +51,8 @@ impl ControlCore {
         };
 
         tracing::warn!(
-            "no leader for {} s; {} of the {} voters must run and reach each other: {}",
+            "no leader for {} s; {} of the {} voters must run and reach each other: {}. If too \
+             many are gone for good, see \"A lost quorum\" in the handbook",
             leaderless_ms / 1_000,
             majority_of(voters.len()),
             voters.len(),

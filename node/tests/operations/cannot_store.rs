@@ -10,6 +10,7 @@ use crate::{
 use narad_wire::client::{Client, ClientOptions, Record, calls};
 use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Tokio;
+use nix::sys::signal::Signal;
 use std::process::Command;
 use std::time::Duration;
 
@@ -139,6 +140,12 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
             &["alive, hung", "disk hangs"],
         );
         place_beside_n3(&cluster, "disk hangs");
+        let backup = cluster.dir.join("backup");
+        let refusal = fails(
+            &server,
+            &["backup", backup.to_str().unwrap(), "--node", "n3"],
+        );
+        says(&refusal, &["n3", "disk hangs"]);
 
         // This is longer than `dead_after_ms`, and the metadata has changed beyond what n3 could store.
         std::thread::sleep(Duration::from_secs(5));
@@ -157,6 +164,28 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
         wait_readiness(&cluster.nodes[2], 200);
         wait_owned(&cluster, &[4, 4, 4]);
     }
+}
+
+#[test]
+fn a_leader_that_is_deposed_while_its_disk_hangs_is_heard_by_the_next_as_root() {
+    let mut cluster = founders("store-deposed", 3, &[]);
+    let disk = on_small_disk(cluster.node("n1"), ROOMY_BYTES);
+    cluster.node("n1").set("--disk-hung-after-ms", "2000");
+    cluster.start_ready();
+    cluster.lead("n1");
+
+    // The pause comes first, because a thread that waits for the disk would not stop.
+    cluster.nodes[0].signal(Signal::SIGSTOP);
+    let _frozen = Frozen::begin(&disk);
+    wait_for("another node leads", || {
+        let view = cluster.nodes[1].get("/v1/cluster/members")?;
+        (view["leader"] == "n2" || view["leader"] == "n3").then_some(())
+    });
+    cluster.nodes[0].signal(Signal::SIGCONT);
+
+    wait_for("the new leader hears of the hang", || {
+        (cluster.nodes[1].member("n1")?["disk_hung"] == true).then_some(())
+    });
 }
 
 #[test]

@@ -75,6 +75,10 @@ impl Api {
                 "name it as on the node's machine",
             ));
         }
+        if ctx.disk_watch.is_hung() {
+            let fault = WireFault::new(ErrorCode::Refused, "this node's disk hangs");
+            return Err(fault.hint("back up each of the others with --node ID"));
+        }
         let settled = || {
             let state = ctx.applied_metadata();
             let here = state
