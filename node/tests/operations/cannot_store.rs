@@ -1,5 +1,6 @@
 //! Nodes that live but cannot store, because their disks are full or hang.
 
+use crate::client::with_client;
 use crate::disks::on_small_disk;
 use crate::small_disk::Mount;
 use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
@@ -7,8 +8,10 @@ use crate::{
     fails, json, numbered, on_tokio, produce, run, says, wait_consumed, wait_dead, wait_metric,
     with_topic, words,
 };
+use narad_core::ids::{NodeId, NodeIncarnation};
 use narad_wire::client::{Client, ClientOptions, Record, calls};
 use narad_wire::error::ErrorCode;
+use narad_wire::pool::PeerPool;
 use narad_wire::runtime::Tokio;
 use nix::sys::signal::Signal;
 use std::process::Command;
@@ -53,6 +56,26 @@ fn wait_readiness(node: &Node, status: u16) -> String {
         let (now, body) = node.http("GET", "/readyz")?;
         (now == status).then_some(body)
     })
+}
+
+/// Restarts would never reach n3: without lag, a stopping leader picks the first other voter.
+fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
+    wait_for("it leads", || {
+        let leader = cluster.leader();
+        if leader == id {
+            return Some(());
+        }
+
+        let addr = cluster.node(&leader).addr();
+        with_client(Vec::new(), move |_| async move {
+            let pool = PeerPool::for_control_plane(NodeId("test".into()), NodeIncarnation(1));
+            let peer = pool.peer(&NodeId(leader), &addr).await.unwrap();
+            let mut call = peer.transfer_leader_request();
+            call.get().set_to(id);
+            call.send().promise.await.unwrap();
+        });
+        None
+    });
 }
 
 /// Gives partitions to the cluster by every road, of which n3 must get none. It ends with n1 and n2 owning 6 each.
@@ -125,7 +148,7 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
         let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
         cluster.node("n3").set("--disk-hung-after-ms", "2000");
         cluster.start_ready();
-        cluster.lead(leader);
+        hand_lead_to(&mut cluster, leader);
         let server = cluster.nodes[0].addr();
 
         let logged = cluster.nodes[2].log().len();
