@@ -219,18 +219,14 @@ impl ControlCore {
 
     /// Computes the rebalance plan from `state` and the nodes' disk reports.
     pub(super) fn plan_rebalance(&self, state: &MetaState) -> RebalancePlan {
-        let beats = self.beats.borrow();
-        let known = beats.disk_usage_snapshot();
+        let known = self.disk_usage();
         planner::compute_rebalance_plan(state, Some(known.as_reported_usage()), self.plan_limits())
     }
 
     /// Computes the plan on a helper thread, so that planning thousands of partitions does not prolong a move's
     /// freeze.
     async fn plan_aside(&self, state: Arc<MetaState>) -> RebalancePlan {
-        let (known, limits) = (
-            self.beats.borrow().disk_usage_snapshot(),
-            self.plan_limits(),
-        );
+        let (known, limits) = (self.disk_usage(), self.plan_limits());
         narad_wire::runtime::wakers::blocking(move || {
             planner::compute_rebalance_plan(&state, Some(known.as_reported_usage()), limits)
         })
@@ -239,8 +235,7 @@ impl ControlCore {
 
     /// Computes the plan for display, including later moves up to the display limit.
     pub(super) fn rebalance_plan_for_display(&self, state: &MetaState) -> RebalancePlan {
-        let beats = self.beats.borrow();
-        let known = beats.disk_usage_snapshot();
+        let known = self.disk_usage();
         let bounds = self.plan_limits();
         planner::plan_with_step_limit(
             state,
@@ -262,8 +257,7 @@ impl ControlCore {
         state: &MetaState,
         node: &narad_core::ids::NodeId,
     ) -> RebalancePlan {
-        let beats = self.beats.borrow();
-        let known = beats.disk_usage_snapshot();
+        let known = self.disk_usage();
         planner::preview_drain(state, node, Some(known.as_reported_usage()))
     }
 

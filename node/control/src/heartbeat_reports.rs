@@ -113,7 +113,7 @@ impl HeartbeatReports {
     }
 
     /// A snapshot of partition sizes and the state of the disks, for the planner.
-    pub(super) fn disk_usage_snapshot(&self) -> DiskUsageSnapshot {
+    fn disk_usage_snapshot(&self) -> DiskUsageSnapshot {
         let told = self.reports.iter();
         let hung = told
             .clone()
@@ -287,6 +287,15 @@ impl FailureDetector {
 }
 
 impl ControlCore {
+    /// What this leader knows of the disks. Its own hang counts at once, as its views show it.
+    pub(super) fn disk_usage(&self) -> DiskUsageSnapshot {
+        let mut disks = self.beats.borrow().disk_usage_snapshot();
+        if self.ctx.disk_watch.is_hung() {
+            disks.hung.insert(self.id().clone());
+        }
+        disks
+    }
+
     /// Handles a heartbeat from any node, this one included.
     pub(super) async fn handle_heartbeat(
         self: &Rc<Self>,

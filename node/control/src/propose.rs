@@ -202,7 +202,7 @@ impl ControlCore {
         }
 
         let state = self.state();
-        let disks = self.beats.borrow().disk_usage_snapshot();
+        let disks = self.disk_usage();
         let verdict = planner::judge_placement(&state, disks.as_reported_usage(), command);
 
         // A founding member that has not registered has not reported which features it supports.
