@@ -1,8 +1,8 @@
 //! All disk access of an executor: O_DIRECT files on io_uring, and blocking calls on helper threads.
 //!
 //! [`dirs`] handles small files and directories. [`priority`], [`low_priority`] and [`shared`] let appends go before
-//! copies, also between nodes on one disk. [`flush`] lets several logs share a sync. [`progress`] shows whether
-//! writes end.
+//! copies, also between nodes on one disk. [`flush`] lets several logs share a sync. [`progress`]
+//! shows whether writes end.
 //!
 //! Invariants: the executor never blocks. A write is complete or an error. In test builds the fault layer can record
 //! and fail every operation.

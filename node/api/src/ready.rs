@@ -1,7 +1,8 @@
 //! The node's readiness check.
 //!
-//! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every shard responds, the
-//! disk does not hang and no partition has failed; otherwise the reason is reported.
+//! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every
+//! shard responds, the disk does not hang and no partition has failed; otherwise the reason is
+//! reported.
 
 use narad_base::context::NodeContext;
 use narad_base::messages::ShardAdminRequest;

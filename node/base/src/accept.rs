@@ -4,8 +4,9 @@
 //! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
 //! deadline, and the oldest is closed when there are too many.
 //!
-//! A connection that finds no descriptor but in the [reserve](crate::process::files) stays a stranger unless it is a
-//! member's. That is enough for a probe, and a client's calls are answered `busy`.
+//! A connection that finds no descriptor but in the [reserve](crate::process::files) stays a
+//! stranger unless it is a member's. That is enough for a probe, and a client's calls are answered
+//! `busy`.
 
 mod send_batching;
 
@@ -39,8 +40,8 @@ use tokio::sync::oneshot;
 
 /// Pause after a failed accept, which usually means that descriptors are used up.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Pause after accepting a connection into the reserve. The one that it has displaced closes meanwhile, and a member
-/// gets time to name itself before a flood displaces it too.
+/// Pause after accepting a connection into the reserve. The one that it has displaced closes
+/// meanwhile, and a member gets time to name itself before a flood displaces it too.
 const RESERVE_PAUSE: Duration = Duration::from_millis(1);
 /// Most unauthenticated connections per executor, so that they cannot crowd out authenticated ones.
 const STRANGERS_MAX: usize = 512;

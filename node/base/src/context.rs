@@ -244,7 +244,8 @@ impl NodeContext {
         self.meta.borrow().clone()
     }
 
-    /// Refuses new records while the disk hangs, so that their sender need not wait to go elsewhere.
+    /// Refuses new records while the disk hangs, so that their sender need not wait to go
+    /// elsewhere.
     ///
     /// # Errors
     /// `unavailable`; nothing was stored.

@@ -1,8 +1,9 @@
 //! Opens and locks a node's data directory, checks its identity, and checks that the node's ports are free.
 //!
-//! Invariants: a start that is refused here leaves nothing behind; two processes never share a directory; once a
-//! cluster may count on a directory ([`claim`]), it keeps its node id and its disk identity for ever, so a wiped disk
-//! under an old id is recognised; once it is known which cluster it belongs to, that stays as well.
+//! Invariants: a start that is refused here leaves nothing behind; two processes never share a
+//! directory; once a cluster may count on a directory ([`claim`]), it keeps its node id and its
+//! disk identity for ever, so a wiped disk under an old id is recognised; once it is known which
+//! cluster it belongs to, that stays as well.
 
 pub mod claim;
 pub mod contents;

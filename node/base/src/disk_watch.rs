@@ -1,9 +1,11 @@
-//! Watches the data disk: its free space, and whether it hangs. [`narad_core::disk_hang`] decides the latter.
+//! Watches the data disk: its free space, and whether it hangs. [`narad_core::disk_hang`] decides
+//! the latter.
 //!
-//! One thread asks the disk, and may wait for it without end. Another one judges, and never touches the disk.
+//! One thread asks the disk, and may wait for it without end. Another one judges, and never touches
+//! the disk.
 //!
-//! Invariants: executors only read what these threads have found, so no heartbeat or readiness check waits for the
-//! disk; a hang is logged once, and so is its end.
+//! Invariants: executors only read what these threads have found, so no heartbeat or readiness
+//! check waits for the disk; a hang is logged once, and so is its end.
 
 use crate::config::Config;
 use crate::data_dir::LOCK;
@@ -109,7 +111,8 @@ fn judge(watch: &Weak<DiskWatch>, limit_ms: u64, interval_ms: u64, errands: &Syn
             return;
         };
 
-        // A question for the free space that hangs holds up the probe, so it counts in the probe's place.
+        // A question for the free space that hangs holds up the probe, so it counts in the probe's
+        // place.
         let mut progress = narad_storage::take_write_progress();
         progress.is_oldest_waiting |= watch.is_measuring.load(Relaxed);
         detector.look(interval_ms, progress);

@@ -131,7 +131,8 @@ pub fn node_overloaded(what: &str) -> WireFault {
         .retry_after_ms(50)
 }
 
-/// The error for a client whose connection has taken a descriptor that is kept for members and probes.
+/// The error for a client whose connection has taken a descriptor that is kept for members and
+/// probes.
 pub(crate) fn out_of_descriptors() -> WireFault {
     node_overloaded("the clients' share of this node's open files")
         .hint("use fewer connections or another node, or raise LimitNOFILE there")

@@ -54,10 +54,11 @@ pub const READINESS_POLL_INTERVAL_MS: u64 = 50;
 pub const HEARTBEATS_IN_FLIGHT_MAX: usize = 4;
 /// How often between two heartbeats a draining node checks whether it is empty. A check may read every assignment.
 pub const DRAIN_CHECKS_PER_HEARTBEAT: u32 = 10;
-/// Looks at the disk's writes within `disk_hung_after_ms`, at least: a hang is noticed a tenth or two late.
+/// Looks at the disk's writes within `disk_hung_after_ms`, at least: a hang is noticed a tenth or
+/// two late.
 pub const DISK_LOOKS_PER_HANG_LIMIT: u64 = 10;
-/// How many heartbeats long a leader waits for a member's first report before it places partitions without it. One of
-/// them may have gone to the former leader.
+/// How many heartbeats long a leader waits for a member's first report before it places partitions
+/// without it. One of them may have gone to the former leader.
 pub const FIRST_REPORT_HEARTBEATS: u64 = 2;
 /// The longest such wait, in ms, so that a command still ends within [`RAFT_PROPOSAL_TIMEOUT_MS`].
 pub const FIRST_REPORT_WAIT_MAX_MS: u64 = 3_000;

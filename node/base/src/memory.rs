@@ -195,7 +195,8 @@ impl ShardMemory {
         Ok(())
     }
 
-    /// Charges a connection that must not be refused: a member's, or one that another shard had admitted.
+    /// Charges a connection that must not be refused: a member's, or one that another shard had
+    /// admitted.
     pub fn admit_regardless(
         &self,
         ctx: &NodeContext,

@@ -81,8 +81,8 @@ pub fn authorize_peer(
 ) -> Result<PeerIdentity, WireFault> {
     let (sender, named) = identify_peer(ctx, caller, params)?;
 
-    // The connection outlasts this moment, and its later calls name no cluster. Topic ids and epochs
-    // are much the same in every cluster, so a stranger's records would be stored.
+    // The connection outlasts this moment, and its later calls name no cluster. Topic ids and
+    // epochs are much the same in every cluster, so a stranger's records would be stored.
     if named.is_some() && ctx.known_cluster_id().is_none() {
         return Err(cluster_unknown());
     }
@@ -162,7 +162,8 @@ fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
 pub struct ControlCalls {
     ctx: Arc<NodeContext>,
     pub sender: Arc<PeerIdentity>,
-    /// The cluster that the peer named at the control core, which admits it before it knows its own.
+    /// The cluster that the peer named at the control core, which admits it before it knows its
+    /// own.
     named_cluster: Option<ClusterId>,
 }
 

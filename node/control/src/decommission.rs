@@ -1,4 +1,5 @@
-//! Changes of Raft's membership: promoting learners, replacing dead voters, and removing drained nodes.
+//! Changes of Raft's membership: promoting learners, replacing dead voters, and removing drained
+//! nodes.
 //!
 //! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted before a voter
 //! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
@@ -132,8 +133,8 @@ impl ControlCore {
         self.voter_group(state, membership).next_change()
     }
 
-    /// Whether a learner should get a vote, or a membership change is unfinished. No metadata change
-    /// signals either, only Raft's own progress.
+    /// Whether a learner should get a vote, or a membership change is unfinished. No metadata
+    /// change signals either, only Raft's own progress.
     pub(super) fn is_voter_change_due(&self) -> bool {
         let membership = self.raft.membership();
         membership.joint
@@ -304,7 +305,8 @@ impl ControlCore {
         }
     }
 
-    /// Chooses the next leader: a voter with a recent heartbeat, preferably neither hung nor draining, and with the least log lag.
+    /// Chooses the next leader: a voter with a recent heartbeat, preferably neither hung nor
+    /// draining, and with the least log lag.
     pub(super) fn choose_next_leader(&self, leaving: Option<&NodeId>) -> Option<NodeId> {
         let state = self.state();
         let now = mono_ms();

@@ -2,8 +2,8 @@
 //! to its moving partitions.
 //!
 //! Invariants: a lease counts from the sending of the heartbeat that earned it, and only once the commit index that
-//! came with it is applied here (R10; the core's lease machine decides); neither a slow answer, nor a slow shard, nor
-//! the disk delays the next heartbeat.
+//! came with it is applied here (R10; the core's lease machine decides); neither a slow answer, nor
+//! a slow shard, nor the disk delays the next heartbeat.
 
 use crate::ControlCore;
 use futures::future::{Either, select};
@@ -316,7 +316,8 @@ async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatRe
 }
 
 /// A deposed leader whose disk hangs cannot save the new term, and goes on taking itself for the
-/// leader. Without a deadline its heartbeats would never reach the others, and it would be called dead.
+/// leader. Without a deadline its heartbeats would never reach the others, and it would be called
+/// dead.
 async fn beat_to_self(
     core: &Rc<ControlCore>,
     beat: NodeHeartbeat,

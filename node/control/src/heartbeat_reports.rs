@@ -212,7 +212,8 @@ impl HeartbeatReports {
 struct News {
     /// The report has changed in a way that may allow its sender's removal.
     for_removal: bool,
-    /// The planner has learnt a partition's size for the first time, or a new condition of this node's disk.
+    /// The planner has learnt a partition's size for the first time, or a new condition of this
+    /// node's disk.
     for_planner: bool,
 }
 
@@ -418,7 +419,8 @@ impl ControlCore {
                 tracing::info!(?command, %error, "a member's life");
                 match error {
                     ProposeError::Unknown { .. } => {
-                        // Voters whose disks hang still confirm the leader, so nothing else shows this.
+                        // Voters whose disks hang still confirm the leader, so nothing else shows
+                        // this.
                         tracing::warn!(
                             %node,
                             "this member's status is not committed; a majority of the voters must run on working disks"

@@ -60,7 +60,8 @@ impl ControlCore {
         );
     }
 
-    /// What is seen of a voter, as the rest of a sentence. `None` if a majority confirms that it leads.
+    /// What is seen of a voter, as the rest of a sentence. `None` if a majority confirms that it
+    /// leads.
     async fn ask_voter(&self, id: &NodeId, addr: &str) -> Option<String> {
         if id == self.id() {
             return self

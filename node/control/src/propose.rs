@@ -218,8 +218,8 @@ impl ControlCore {
         }
     }
 
-    /// Waits for the heartbeats that are due after an election or a member's start. Until then, a disk that cannot store
-    /// looks like any other.
+    /// Waits for the heartbeats that are due after an election or a member's start. Until then, a
+    /// disk that cannot store looks like any other.
     async fn wait_for_first_reports(&self) {
         let heartbeats_ms = self.ctx.config.timings.heartbeat_ms * limits::FIRST_REPORT_HEARTBEATS;
         let due_ms = heartbeats_ms.min(limits::FIRST_REPORT_WAIT_MAX_MS);

@@ -49,7 +49,8 @@ impl ControlCore {
         };
         match self.fetch_members_from_peer(&leader).await {
             Ok(mut view) => {
-                // A leader before release 0.16.0 passes on no warnings, and one before 0.17.0 no hangs.
+                // A leader before release 0.16.0 passes on no warnings, and one before 0.17.0 no
+                // hangs.
                 let mut members = view.members.iter_mut();
                 if let Some(own) = members.find(|one| one.id == self.id().0) {
                     own.disk_warning = self.ctx.disk_warning.clone();
@@ -70,8 +71,9 @@ impl ControlCore {
         self.raft.barrier(self.status_timeout() / 2).await.is_ok()
     }
 
-    /// The id and address of a remote leader, unless too many status requests are already being forwarded. The limit stops an
-    /// endless loop between two nodes that each believe the other leads.
+    /// The id and address of a remote leader, unless too many status requests are already being
+    /// forwarded. The limit stops an endless loop between two nodes that each believe the other
+    /// leads.
     fn whom_to_ask(&self) -> Option<((NodeId, String), tokio::sync::SemaphorePermit<'_>)> {
         if self.leads() {
             return None;

@@ -13,8 +13,8 @@ pub const CLOCK_DRIFT_MS: u64 = 1_000;
 pub const DEAD_AFTER_MS: u64 = 15_000;
 /// Time after the source's death before a move's target may take over with its copy, in ms.
 pub const FORCE_PROMOTE_AFTER_MS: u64 = 120_000;
-/// Time for which a write waits while none ends, after which a disk counts as hung, in ms. A working disk ends some write
-/// within a second or two, however long its queue is.
+/// Time for which a write waits while none ends, after which a disk counts as hung, in ms. A
+/// working disk ends some write within a second or two, however long its queue is.
 pub const DISK_HUNG_AFTER_MS: u64 = 10_000;
 /// The shortest Raft election timeout, in ms.
 pub const ELECTION_MIN_MS: u64 = 1_000;
@@ -97,11 +97,12 @@ pub const SEGMENT_BYTES: u64 = 256 << 20;
 pub const APPEND_MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 /// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write, of 4 MiB.
 pub const DISK_FULL_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + (4 << 20);
-/// A node needs more free bytes than this to get a partition, even an empty one: the reserve and one segment.
+/// A node needs more free bytes than this to get a partition, even an empty one: the reserve and
+/// one segment.
 pub const PLACEMENT_MIN_FREE_DISK_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + SEGMENT_BYTES;
 /// Free disk bytes that moves must leave on a target. The reserve lets its partitions keep appending until an operator
-/// or retention frees space. It covers three segments, plus what moves write while the planner's disk report is two
-/// heartbeats old.
+/// or retention frees space. It covers three segments, plus what moves write while the planner's
+/// disk report is two heartbeats old.
 pub const MOVE_MIN_FREE_DISK_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;

@@ -1,12 +1,14 @@
 //! Tells a disk that hangs from one that is slow.
 //!
-//! A disk hangs if a durable write waits and none has ended for the limit. A slow disk keeps ending writes, however
-//! long its queue is, so a load that slows all nodes takes none of them out of service.
+//! A disk hangs if a durable write waits and none has ended for the limit. A slow disk keeps ending
+//! writes, however long its queue is, so a load that slows all nodes takes none of them out of
+//! service.
 //!
-//! Invariants: time passes only by looks, so a process that was paused finds no hang; an idle disk is given a write to
-//! end; a hang ends with its cause.
+//! Invariants: time passes only by looks, so a process that was paused finds no hang; an idle disk
+//! is given a write to end; a hang ends with its cause.
 
-/// A single write may wait this many times the limit while others end. Beyond that, a part of the disk hangs.
+/// A single write may wait this many times the limit while others end. Beyond that, a part of the
+/// disk hangs.
 const SINGLE_WRITE_LIMITS: u64 = 6;
 
 /// What has happened to a node's durable writes since the previous look.

@@ -1,7 +1,7 @@
 //! A pool of idle bulk connections, reused between the moves of small partitions.
 //!
-//! Invariants: no move waits for a stream, so one that stalls holds up no other. A stream is here only between two
-//! copies, and not for long, since it takes a thread of its source.
+//! Invariants: no move waits for a stream, so one that stalls holds up no other. A stream is here
+//! only between two copies, and not for long, since it takes a thread of its source.
 
 use crate::limits::{IDLE_STREAM_TIMEOUT_MS, IDLE_STREAMS_PER_SOURCE};
 use narad_wire::bulk::BulkStream;

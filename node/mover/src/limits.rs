@@ -49,8 +49,8 @@ pub(super) const FREEZE_RENEWAL_INTERVAL_MS: u64 = 1_000;
 /// checkpoint a second each showed in the clients' p99.
 pub(super) const COPY_CHECKPOINT_INTERVAL_MS: u64 = 3_000;
 /// Interval between saves of the source's report during the catch-up. The report is also saved
-/// before a freeze, a promotion or a pause. After a crash in between, the move resumes as if the unsaved
-/// reports had never arrived.
+/// before a freeze, a promotion or a pause. After a crash in between, the move resumes as if the
+/// unsaved reports had never arrived.
 pub(super) const SOURCE_REPORT_SAVE_INTERVAL_MS: u64 = 250;
 
 /// Shortest interval between two lease updates of a move. They only keep the handover small, and a short pass leaves

@@ -196,7 +196,8 @@ impl RaftNode {
         Some(metrics.last_log_index?.saturating_sub(matched))
     }
 
-    /// Whether member `id` has accepted this node as its leader, in this term and at most so long ago.
+    /// Whether member `id` has accepted this node as its leader, in this term and at most so long
+    /// ago.
     pub fn has_answered_within(&self, id: &str, limit: Duration) -> bool {
         let term = self.raft().metrics().borrow_watched().current_term;
         let answered = self.inner.answers.last_answer(&RaftNodeId::from(id), term);

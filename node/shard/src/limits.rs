@@ -137,7 +137,8 @@ pub const COMMAND_CALL_TIMEOUT_MS: u64 = WAL_DRAIN_TIMEOUT_MS + COMMAND_METADATA
 pub(crate) const REDRIVE_CLAIM_MS: u64 = 6 * PEER_APPEND_TIMEOUT_MS;
 /// Interval of the search for idle logs. A log without activity for a whole interval is trimmed.
 pub(crate) const IDLE_LOG_CHECK_MS: u64 = 10_000;
-/// How often a shard with many open files looks at what the connections leave for them. Few clients connect in that time.
+/// How often a shard with many open files looks at what the connections leave for them. Few clients
+/// connect in that time.
 pub(crate) const LOG_FILES_SHARE_CHECK_MS: u64 = 100;
 /// Pause after closing files because too many were open. A file in use closes only when its append
 /// or read ends.

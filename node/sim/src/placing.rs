@@ -1,10 +1,11 @@
 //! Where partitions go while disks fill up, hang and recover: a small model, explored to its end.
 //!
-//! Three nodes report their disks. An operator gives orders, and the planner plans. A planned move may be proposed after
-//! the reports have changed.
+//! Three nodes report their disks. An operator gives orders, and the planner plans. A planned move
+//! may be proposed after the reports have changed.
 //!
-//! Invariants: the planner, the leader's verdict and the metadata are the code that a node runs; a move is one step,
-//! which needs both disks to answer; partitions are empty, since those fit everywhere by their size.
+//! Invariants: the planner, the leader's verdict and the metadata are the code that a node runs; a
+//! move is one step, which needs both disks to answer; partitions are empty, since those fit
+//! everywhere by their size.
 
 use narad_core::defaults::{MOVE_MIN_FREE_DISK_BYTES, PLACEMENT_MIN_FREE_DISK_BYTES};
 use narad_core::ids::{
@@ -60,9 +61,11 @@ impl Mutation {
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// Changes of a disk that are explored: two nodes in trouble, or one that recovers.
 const DISK_CHANGES: u8 = 2;
-/// Orders of the operator that are explored: one that makes an imbalance or a drain, and one that meets it.
+/// Orders of the operator that are explored: one that makes an imbalance or a drain, and one that
+/// meets it.
 const ORDERS: u8 = 2;
-/// The planner must be at rest after so many passes. Each finishes its moves, so two or three are enough.
+/// The planner must be at rest after so many passes. Each finishes its moves, so two or three are
+/// enough.
 const PASSES_MAX: usize = 8;
 
 type Broken = &'static str;

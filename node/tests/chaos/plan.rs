@@ -94,7 +94,8 @@ impl Fault {
         )
     }
 
-    /// Two voters without their logs may be a lost quorum, and an address has room for one stand-in.
+    /// Two voters without their logs may be a lost quorum, and an address has room for one
+    /// stand-in.
     fn comes_once(self) -> bool {
         use Fault::*;
         self.damages_raft() || matches!(self, Wiped | Renamed | Stranger | Swapped | Restored)

@@ -78,7 +78,8 @@ fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
     });
 }
 
-/// Gives partitions to the cluster by every road, of which n3 must get none. It ends with n1 and n2 owning 6 each.
+/// Gives partitions to the cluster by every road, of which n3 must get none. It ends with n1 and n2
+/// owning 6 each.
 fn place_beside_n3(cluster: &Cluster, refusal: &str) {
     let server = cluster.nodes[0].addr();
     run(&server, "topic create new --partitions 6");
@@ -170,7 +171,8 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
         );
         says(&refusal, &["n3", "disk hangs"]);
 
-        // This is longer than `dead_after_ms`, and the metadata has changed beyond what n3 could store.
+        // This is longer than `dead_after_ms`, and the metadata has changed beyond what n3 could
+        // store.
         std::thread::sleep(Duration::from_secs(5));
         let loss = cluster.nodes[0]
             .get("/v1/cluster/members/n3/forget")

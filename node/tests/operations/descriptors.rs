@@ -45,7 +45,8 @@ fn members_and_probes_get_through_while_clients_and_logs_hold_all_they_may() {
         &format!("topic create t --partitions {PARTITIONS}"),
     );
 
-    // Logs that come first leave less to the clients. Clients that come first must not push the logs over the limit.
+    // Logs that come first leave less to the clients. Clients that come first must not push the
+    // logs over the limit.
     let node = &cluster.nodes[0];
     let mut producer = BufReader::new(TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap());
     let mut produce = |partition| {
@@ -73,7 +74,8 @@ fn members_and_probes_get_through_while_clients_and_logs_hold_all_they_may() {
     });
     says(&body, &["busy", "open files"]);
 
-    // Each of these takes another kind of connection: to the control core, for the members, and to a shard.
+    // Each of these takes another kind of connection: to the control core, for the members, and to
+    // a shard.
     cluster.add("n2", &[&format!("--join={server}")]);
     cluster.node("n2").start_ready();
     let other = cluster.node("n2").addr();

@@ -1,7 +1,7 @@
 //! Whether this process's durable writes end, for a thread that watches the disk.
 //!
-//! A write reads no clock. It counts in the current one of two generations, and the watcher begins a new generation
-//! when the older one is empty. So the older one holds the oldest write.
+//! A write reads no clock. It counts in the current one of two generations, and the watcher begins
+//! a new generation when the older one is empty. So the older one holds the oldest write.
 //!
 //! Invariants: a write is counted until its guard is dropped; there is one watcher.
 

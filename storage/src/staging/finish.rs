@@ -174,8 +174,8 @@ impl Staging {
     /// frame. The result lets the caller open the copy without reading it.
     ///
     /// # Errors
-    /// [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written. [`StageError::OutOfOrder`]
-    /// before the install. After the disk's error, roll the copy back.
+    /// [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written.
+    /// [`StageError::OutOfOrder`] before the install. After the disk's error, roll the copy back.
     pub async fn finish(
         &mut self,
         capture: &Manifest,
@@ -253,7 +253,8 @@ impl Staging {
         ))
     }
 
-    /// Ends a promoted copy with its last whole frame. Only the last segment can lack a part of one.
+    /// Ends a promoted copy with its last whole frame. Only the last segment can lack a part of
+    /// one.
     async fn end_with_whole_frame(&mut self) -> Result<(), StageError> {
         self.drain().await?;
 

@@ -30,8 +30,8 @@ fn has_source_capture(mark: InstallMark) -> bool {
     mark.is_captured() && mark.handoff_id.is_some()
 }
 
-/// The captured manifest, without segments, of a copy that move `by` installed and finished in a handoff.
-/// `None` if there is no such copy.
+/// The captured manifest, without segments, of a copy that move `by` installed and finished in a
+/// handoff. `None` if there is no such copy.
 pub async fn installed_manifest(
     root: &Path,
     copy: CopyId,

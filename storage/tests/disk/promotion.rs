@@ -19,7 +19,8 @@ fn small() -> Options {
     }
 }
 
-/// A log of several segments, whose groups have several frames. Record `n` has the sequence `n + 1`.
+/// A log of several segments, whose groups have several frames. Record `n` has the sequence `n +
+/// 1`.
 async fn source(root: &Path) -> Log {
     let log = Log::create(root, copy(1), &small()).await.unwrap();
     for group in 0..GROUPS {

@@ -4,9 +4,9 @@
 //! each of which begins at the next multiple of 4096. The range may lie beyond the durable end. The source answers it
 //! with pieces as the bytes become durable, and with an empty piece while it waits.
 //!
-//! A target may ask the source to name its high-watermark. A piece then says whether all its records
-//! lie below it, and so names the end of each frame that arrives whole. It gives no number beyond
-//! that, because a copy that has heard of a record cannot be promoted without it.
+//! A target may ask the source to name its high-watermark. A piece then says whether all its
+//! records lie below it, and so names the end of each frame that arrives whole. It gives no number
+//! beyond that, because a copy that has heard of a record cannot be promoted without it.
 //!
 //! Invariants: a piece lies in one segment; its header and trailer end in a CRC32C.
 //!

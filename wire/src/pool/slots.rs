@@ -310,8 +310,8 @@ impl<R: Runtime> NodePool<R> {
         drop(removed);
     }
 
-    /// Dials `addr` again beside `conn`, whose node a caller did not expect: a host name may lead to
-    /// another machine by now. The new connection is used only if another process answers.
+    /// Dials `addr` again beside `conn`, whose node a caller did not expect: a host name may lead
+    /// to another machine by now. The new connection is used only if another process answers.
     pub(super) fn look_for_another_process(&self, addr: &str, conn: &Rc<PooledConnection>) {
         if conn.dialled.get().elapsed() < self.inner.options.backoff_max {
             return;

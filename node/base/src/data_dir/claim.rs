@@ -1,10 +1,11 @@
 //! Decides whether a data directory is still free for a restore or for another node id.
 //!
-//! A first start leaves files even if no cluster takes the node. So a new directory gets a marker, which is removed
-//! before each request to join, and comes back if the answer rules a registration out.
+//! A first start leaves files even if no cluster takes the node. So a new directory gets a marker,
+//! which is removed before each request to join, and comes back if the answer rules a registration
+//! out.
 //!
-//! Invariants: a directory that may be registered is not free, also after a lost answer or a crash; nor is one with a
-//! vote, a Raft log, a record or any unknown file, whatever the marker says.
+//! Invariants: a directory that may be registered is not free, also after a lost answer or a crash;
+//! nor is one with a vote, a Raft log, a record or any unknown file, whatever the marker says.
 
 use super::copying::list_recursively;
 use super::restored::set_flag;
@@ -31,7 +32,8 @@ pub(super) fn set_unclaimed(dir: &Path, unclaimed: bool) -> Result<(), DataDirEr
     set_flag(dir, UNCLAIMED, unclaimed)
 }
 
-/// Whether the directory holds only what starts have left that no cluster took. In doubt, it does not.
+/// Whether the directory holds only what starts have left that no cluster took. In doubt, it does
+/// not.
 pub(super) fn is_free(dir: &Path) -> bool {
     dir.join(UNCLAIMED).exists()
         && read_node_file(dir).is_ok_and(|node| node.cluster.is_none())
@@ -111,10 +113,12 @@ pub(super) fn clear_if_free(dir: &Path) -> Result<(), DataDirError> {
     sync_dir(dir)
 }
 
-/// Empties the target of a restore if it is free. The result keeps nodes from starting there until it is dropped.
+/// Empties the target of a restore if it is free. The result keeps nodes from starting there until
+/// it is dropped.
 ///
 /// # Errors
-/// [`DataDirError::InUse`] if a node runs there, and [`DataDirError::NotEmpty`] if the directory holds anything else.
+/// [`DataDirError::InUse`] if a node runs there, and [`DataDirError::NotEmpty`] if the directory
+/// holds anything else.
 pub fn vacate_for_restore(dir: &Path) -> Result<Option<File>, DataDirError> {
     if !dir.exists() {
         return Ok(None);

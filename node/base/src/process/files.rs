@@ -1,7 +1,8 @@
 //! How many files this process may open, and who gets them.
 //!
-//! Clients and logs share three quarters of the limit. The last quarter is a reserve: half of it for logs that clients
-//! have crowded out, a quarter for new connections that may be members or probes, and the rest for members, Raft and moves.
+//! Clients and logs share three quarters of the limit. The last quarter is a reserve: half of it
+//! for logs that clients have crowded out, a quarter for new connections that may be members or
+//! probes, and the rest for members, Raft and moves.
 //!
 //! Invariants: a node uses the hard limit on open files, up to a cap; a shell's low default does not decide how many
 //! partitions a node serves.
@@ -27,7 +28,8 @@ pub(crate) fn shared_descriptors() -> u64 {
     open_file_limit() / 4 * 3
 }
 
-/// Whether a descriptor is in the reserve. The kernel assigns the lowest free number, so all others were taken.
+/// Whether a descriptor is in the reserve. The kernel assigns the lowest free number, so all others
+/// were taken.
 pub fn is_in_descriptor_reserve(descriptor: &impl std::os::fd::AsRawFd) -> bool {
     u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= shared_descriptors())
 }
@@ -42,7 +44,8 @@ pub fn log_files_assured() -> u64 {
     open_file_limit() / 8
 }
 
-/// How many files the logs may keep open now: what the connections leave, and half of the limit at most.
+/// How many files the logs may keep open now: what the connections leave, and half of the limit at
+/// most.
 pub fn log_files_max() -> u64 {
     let left = shared_descriptors().saturating_sub(CONNECTIONS.load(Relaxed));
 

@@ -1,5 +1,5 @@
-//! Chooses the hosts of a node's certificate. A renewal never drops one silently, since Narad's own clients would
-//! go on while every HTTP client refuses the node.
+//! Chooses the hosts of a node's certificate. A renewal never drops one silently, since Narad's own
+//! clients would go on while every HTTP client refuses the node.
 
 use super::issuer::LOOPBACK;
 use narad_text::certificates::parse_der_certificate;
@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use x509_parser::extensions::GeneralName;
 
-/// The hosts for the certificate that goes to `file`: those that are `named`, or else those that the file has.
+/// The hosts for the certificate that goes to `file`: those that are `named`, or else those that
+/// the file has.
 pub(super) fn choose(
     file: &Path,
     named: &[String],

@@ -36,7 +36,8 @@ struct Shares {
 
 /// The receivers that share the partitions, and how many those are.
 ///
-/// A node that hangs can neither give nor take. A full one can only give, so it has a share only while it is above it.
+/// A node that hangs can neither give nor take. A full one can only give, so it has a share only
+/// while it is above it.
 fn sharing_nodes(view: &PlacementModel<'_>) -> (Vec<usize>, usize) {
     let all = 0..view.nodes.len();
     let leaving = all.clone().filter(|n| !view.receives[*n]);

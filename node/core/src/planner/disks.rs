@@ -10,8 +10,8 @@ pub struct ReportedDiskUsage<'a> {
     /// Partition sizes in bytes, from their owners. A partition that has a log is not placed until
     /// its size is here.
     pub sizes: &'a BTreeMap<PartitionKey, u64>,
-    /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node receives
-    /// nothing until it is listed here.
+    /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node
+    /// receives nothing until it is listed here.
     ///
     /// [`MOVE_MIN_FREE_DISK_BYTES`]: crate::defaults::MOVE_MIN_FREE_DISK_BYTES
     pub free: &'a BTreeMap<NodeId, u64>,

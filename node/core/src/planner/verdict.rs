@@ -1,8 +1,10 @@
-//! The leader's verdict on a command that places partitions, which keeps them off disks that cannot store.
+//! The leader's verdict on a command that places partitions, which keeps them off disks that cannot
+//! store.
 //!
-//! Invariants: the leader decides from heartbeats, and writes its decision into the command. No guard of the metadata
-//! knows of disks, so nodes of all releases apply a command alike. A partition moves only to a disk in good condition.
-//! One that must go somewhere goes to the best disks that there are.
+//! Invariants: the leader decides from heartbeats, and writes its decision into the command. No
+//! guard of the metadata knows of disks, so nodes of all releases apply a command alike. A
+//! partition moves only to a disk in good condition. One that must go somewhere goes to the best
+//! disks that there are.
 
 use super::disks::{DiskCondition, ReportedDiskUsage};
 use super::view::PlacementModel;
@@ -25,7 +27,8 @@ pub enum PlacementVerdict {
     AllDisksHang,
 }
 
-/// Whether a command gives partitions to nodes, so that the leader must ask [`judge_placement`] first.
+/// Whether a command gives partitions to nodes, so that the leader must ask [`judge_placement`]
+/// first.
 pub fn places_partitions(command: &Command) -> bool {
     match command {
         Command::WithinQuota { change, .. } | Command::WithQueue { change, .. } => {
@@ -54,7 +57,8 @@ pub fn judge_placement(
         ..
     } = command
     {
-        // The planner has counted the room for its own moves, but its plan may be older than the reports.
+        // The planner has counted the room for its own moves, but its plan may be older than the
+        // reports.
         let is_in_doubt = *manual || disks.condition(target) != DiskCondition::Good;
         let refusal = is_in_doubt.then(|| refuse_unfit_target(state, disks, *key, target));
 
@@ -85,7 +89,8 @@ pub fn judge_placement(
     }
 }
 
-/// Writes the nodes to avoid into a command, and returns the feature that a member needs to apply it then.
+/// Writes the nodes to avoid into a command, and returns the feature that a member needs to apply
+/// it then.
 fn name_avoided_nodes(command: &mut Command, avoided: Vec<NodeId>) -> Option<Feature> {
     match command {
         Command::WithinQuota { change, .. } | Command::WithQueue { change, .. } => {
@@ -120,8 +125,8 @@ fn name_avoided_nodes(command: &mut Command, avoided: Vec<NodeId>) -> Option<Fea
     }
 }
 
-/// Refuses a move of `key` to `target` if the reports show that it cannot be stored there. Where a report is missing,
-/// the target checks its own disk.
+/// Refuses a move of `key` to `target` if the reports show that it cannot be stored there. Where a
+/// report is missing, the target checks its own disk.
 pub(super) fn refuse_unfit_target(
     state: &MetaState,
     disks: ReportedDiskUsage<'_>,

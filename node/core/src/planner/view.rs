@@ -160,7 +160,8 @@ impl<'a> PlacementModel<'a> {
         view
     }
 
-    /// Notes what keeps a node from taking part: its disk, or its death with so many partitions and moves.
+    /// Notes what keeps a node from taking part: its disk, or its death with so many partitions and
+    /// moves.
     fn note_node(&mut self, node: usize, dead_owned: usize, dead_moving: usize) {
         let id = self.nodes[node];
 

@@ -92,7 +92,8 @@ impl PeerAnswers {
         (known.vote.leader_id.term == term).then_some(known.at)
     }
 
-    /// Whether a majority of each set of voters accepted `leader` in `term`, in requests sent after `began`.
+    /// Whether a majority of each set of voters accepted `leader` in `term`, in requests sent after
+    /// `began`.
     pub(crate) fn majority_since(
         &self,
         began: RequestNumber,

@@ -1,4 +1,5 @@
-//! No road takes a partition to a disk that cannot store it, and the planner comes to rest beside such disks.
+//! No road takes a partition to a disk that cannot store it, and the planner comes to rest beside
+//! such disks.
 
 use narad_sim::placing::{Mutation, check};
 use narad_sim::report;

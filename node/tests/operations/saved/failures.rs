@@ -1,4 +1,5 @@
-//! What release 0.16.0 added: jobs that keep the reason of their last failure, and a topic with a rate.
+//! What release 0.16.0 added: jobs that keep the reason of their last failure, and a topic with a
+//! rate.
 
 use super::jobs::{call, lease, post};
 use crate::support::{Node, wait_for};

@@ -250,8 +250,9 @@ pub enum InboundMoveEffect {
     /// Like RefreshSource, and ask the source to divert these records to the topic's other partitions. Result: as for
     /// RefreshSource, or Steered.
     SteerSource(crate::moves::Steer),
-    /// Do all work that can precede the freeze, and save the report. This needs a handoff permit, so that the syncs of
-    /// many moves do not queue inside their freezes. Result: InstallPrepared, WaitedForPermit or Failed.
+    /// Do all work that can precede the freeze, and save the report. This needs a handoff permit,
+    /// so that the syncs of many moves do not queue inside their freezes. Result: InstallPrepared,
+    /// WaitedForPermit or Failed.
     PrepareInstall {
         /// The copy's identity after the ownership change.
         next: CopyId,

@@ -1,4 +1,5 @@
-//! Disks that are full or hang: what the plan says, and what becomes of shares, drains and commands.
+//! Disks that are full or hang: what the plan says, and what becomes of shares, drains and
+//! commands.
 
 use super::*;
 use crate::defaults::{DISK_FULL_BYTES, PLACEMENT_MIN_FREE_DISK_BYTES};
