@@ -155,9 +155,8 @@ impl Api {
                 WireFault { message, ..fault }.hint("decommission it instead, which loses nothing")
             }
             Refusal::OtherDeath => {
-                let message = format!(
-                    "{id} was heard since its loss was listed, or that list named other deaths: nothing was changed"
-                );
+                let message =
+                    format!("{id} was heard since its loss was listed: nothing was changed");
                 WireFault { message, ..fault }
                     .hint("list what would be lost now: narad cluster forget ID --dry-run")
             }
