@@ -44,6 +44,23 @@ def numbered(count: int) -> list[narad.Record]:
     return [narad.Record(b"%d" % number) for number in range(count)]
 
 
+@contextlib.contextmanager
+def interrupted(is_due, action):
+    """Runs `action` before the first line of the package at which `is_due`, as a signal handler would."""
+
+    def trace(frame, event, _):
+        if event == "line" and frame.f_globals["__name__"].startswith("narad") and is_due(frame):
+            sys.settrace(None)
+            action()
+        return trace
+
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(None)
+
+
 class Program:
     """A Python process. Its waits end after a minute, so that a hang fails one test."""
 
@@ -69,10 +86,14 @@ class Program:
 
 
 class Relay:
-    """A way to a node, which can begin to refuse connections or to swallow all bytes, or the answers."""
+    """A way to a node, which can begin to refuse connections to swallow all bytes or the answers, or to hold those."""
 
     #: Reads that were not passed on.
     swallowed = 0
+    #: Connections that their clients have ended.
+    ended = 0
+    #: The answers that wait, with their ways; None unless answers are held.
+    held = None
 
     async def start(self, node):
         self._node, self._writers, self._silent = node, [], ()
@@ -85,6 +106,14 @@ class Relay:
 
     def lose_answers(self):
         self._silent = ("answers",)
+
+    def hold_answers(self):
+        self.held = []
+
+    def pass_answers(self):
+        held, self.held = self.held, None
+        for sink, data in held:
+            sink.write(data)
 
     def cut(self):
         """Ends the connections. New ones work."""
@@ -102,13 +131,20 @@ class Relay:
         with contextlib.suppress(asyncio.CancelledError):  # the end of the test
             pumps = self._pump(reader, forth, "calls"), self._pump(back, writer, "answers")
             await asyncio.gather(*pumps, return_exceptions=True)
+        for end in writer, forth:
+            end.transport.abort()
 
     async def _pump(self, source, sink, what):
         while data := await source.read(1 << 16):
             if what in self._silent or sink.is_closing():
                 self.swallowed += 1
+            elif what == "answers" and self.held is not None:
+                self.held.append((sink, data))
             else:
                 sink.write(data)
+        if what == "calls":
+            self.ended += 1
+            sink.close()
 
 
 class Case(unittest.IsolatedAsyncioTestCase):
@@ -132,6 +168,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self) -> None:
         loop, unhandled = asyncio.get_running_loop(), []
         loop.set_debug(False)
+        if os.environ.get("NARAD_TEST_EAGER"):
+            loop.set_task_factory(asyncio.eager_task_factory)
         loop.set_exception_handler(lambda _, context: unhandled.append(str(context)))
         self.addCleanup(self.assertEqual, unhandled, [])
         admin = self.connect()
@@ -161,12 +199,13 @@ class Case(unittest.IsolatedAsyncioTestCase):
         await self.client.produce(topic, records)
         return topic
 
-    async def start(self, *arguments, pass_fds=(), **environment):
+    async def start(self, *arguments, pass_fds=(), cwd=None, **environment):
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, *arguments),
             env={**os.environ, **environment},
             pass_fds=pass_fds,
+            cwd=cwd,
             start_new_session=True,
             # A script's background jobs ignore SIGINT, and their children would too.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
@@ -175,6 +214,11 @@ class Case(unittest.IsolatedAsyncioTestCase):
         program = Program(process)
         self.addAsyncCleanup(program.kill)
         return program
+
+    def patch(self, name, value):
+        patch = mock.patch(name, value)
+        patch.start()
+        self.addCleanup(patch.stop)
 
     def hide_members(self):
         """The test's clients learn no other way to the cluster, and make no calls of their own."""

@@ -1,10 +1,16 @@
-"""The client under gunicorn, gevent and eventlet."""
+"""The client under gunicorn, uWSGI, gevent and eventlet."""
 
 import asyncio
 import socket
 import urllib.request
+from pathlib import Path
 
 from support import HOSTED, PROGRAMS, Case
+
+
+def fetch(url):
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=90) as reply:
+        return reply.read().decode()
 
 
 class Hosts(Case):
@@ -31,15 +37,11 @@ class Hosts(Case):
                 )
                 url = f"http://127.0.0.1:{listener.getsockname()[1]}"
 
-            def fetch(path):
-                with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url + path, timeout=90) as reply:
-                    return reply.read().decode()
-
             for which in ("used", "unused", "new"):
                 if kind != "sync":  # the one worker serves the second request while the first waits
-                    poll = asyncio.create_task(asyncio.to_thread(fetch, f"/{which}/consume"))
+                    poll = asyncio.create_task(asyncio.to_thread(fetch, f"{url}/{which}/consume"))
                     await asyncio.sleep(0.1)
-                self.assertEqual(await asyncio.to_thread(fetch, f"/{which}/produce"), "stored")
+                self.assertEqual(await asyncio.to_thread(fetch, f"{url}/{which}/produce"), "stored")
                 if kind != "sync":
                     self.assertEqual(await poll, which)
             server.process.terminate()
@@ -47,3 +49,21 @@ class Hosts(Case):
 
         await asyncio.gather(check("gevent", "--preload"), check("gevent"))
         await asyncio.gather(check("sync", "--preload"), check("gthread", "--preload", "--threads=2"))
+
+    async def test_under_uwsgi_whose_master_forks_without_hooks(self):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            server = await self.start(
+                *("-c", "import pyuwsgi; pyuwsgi.run()", "--http-socket", f"fd://{listener.fileno()}", "--master"),
+                *("--need-app", "--die-on-term", "--wsgi-file", PROGRAMS / "web.py"),
+                pass_fds=[listener.fileno()],
+                TOPIC=self.topic,
+                **HOSTED,
+            )
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+        for which in ("used", "unused", "new"):
+            self.assertEqual(await asyncio.to_thread(fetch, f"{url}/{which}/produce"), "stored")
+        # A second thread could want the interpreter's lock when the master replaces a worker.
+        self.assertEqual(len(list(Path(f"/proc/{server.process.pid}/task").iterdir())), 1)
+        server.process.terminate()
+        self.assertNotIn("Traceback", await server.ended(0))

@@ -3,14 +3,13 @@
 import asyncio
 import contextlib
 import itertools
-import sys
 import threading
 import time
 import warnings
 from datetime import timedelta
 from unittest import mock
 
-from support import Case, numbered, until
+from support import Case, interrupted, numbered, until
 
 import narad
 from narad._blocking.background import Background
@@ -21,23 +20,6 @@ from narad._protocol.session import Session
 
 def counting(kind, name):
     return mock.patch.object(kind, name, autospec=True, side_effect=getattr(kind, name))
-
-
-@contextlib.contextmanager
-def interrupted(is_due, action):
-    """Runs `action` before the first line of the package at which `is_due`, as a signal handler would."""
-
-    def trace(frame, event, _):
-        if event == "line" and frame.f_globals["__name__"].startswith("narad") and is_due(frame):
-            sys.settrace(None)
-            action()
-        return trace
-
-    sys.settrace(trace)
-    try:
-        yield
-    finally:
-        sys.settrace(None)
 
 
 def in_write(frame):
@@ -55,11 +37,6 @@ class Lone(Case):
         self.hide_members()
         self.patch("narad._connection.channel.BORROWED_WAIT_S", 60)  # a busy machine must not look like a long poll
         self.plain = self.warmed(self.servers)
-
-    def patch(self, name, value):
-        patch = mock.patch(name, value)
-        patch.start()
-        self.addCleanup(patch.stop)
 
     def warmed(self, servers, **options):
         client = narad.BlockingClient(servers, **options)

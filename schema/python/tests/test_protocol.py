@@ -14,8 +14,12 @@ from narad._protocol.frames import MESSAGE_MAX_BYTES, Frames
 from narad._protocol.session import Failure, Goodbye, Unimplemented
 
 
+def sent_messages(session):
+    return [RPC.Message.from_segments(segments) for _, segments in Frames().feed(session.take_unsent())]
+
+
 def sent(session):
-    return [RPC.Message.from_segments(segments).to_dict() for _, segments in Frames().feed(session.take_unsent())]
+    return [message.to_dict() for message in sent_messages(session)]
 
 
 class Protocol(unittest.TestCase):
@@ -27,25 +31,50 @@ class Protocol(unittest.TestCase):
     def finished(self):
         return [(one["finish"]["questionId"], one["finish"]["releaseResultCaps"]) for one in sent(self.session)]
 
-    def test_a_receipt_is_released_with_the_last_byte_of_its_answer(self):
+    def test_a_receipt_is_released_when_its_caller_has_the_answer(self):
         data = answer(self.question, "consume", first_words=1)
         for at in range(len(data)):
-            self.assertEqual((self.question.outcome, sent(self.session)), (None, []))
+            self.assertIsNone(self.question.outcome)
             self.session.receive(data[at : at + 1])
-        self.assertEqual((len(self.question.outcome.records), self.finished()), (2, [(self.question.id, True)]))
+        self.assertEqual((len(self.question.outcome.records), sent(self.session)), (2, []))
+        self.session.confirm(self.question)
+        self.assertEqual(self.finished(), [(self.question.id, True)])
 
     def test_no_finish_is_sent_that_the_node_does_not_need(self):
         self.session.receive(answer(self.question, "consume", noFinishNeeded=True))
+        self.session.confirm(self.question)
         self.assertEqual((len(self.question.outcome.records), self.finished()), (2, []))
 
     def test_a_cancelled_question_is_finished_once_and_takes_one_answer(self):
-        self.session.cancel(self.question)
-        self.session.receive(answer(self.question, "consume"))
-        self.assertEqual((self.session.ended, self.finished()), (None, [(self.question.id, True)]))
-        self.session.receive(answer(self.question, "consume"))
+        question = self.session.call("info", (), {})
+        self.session.take_unsent()
+        self.session.cancel(question)
+        self.session.receive(answer(question))
+        self.assertEqual((self.session.ended, self.finished()), (None, [(question.id, True)]))
+        self.session.receive(answer(question))
         self.assertRegex(str(self.session.ended), "no question")
 
+    def test_a_cancelled_consume_keeps_its_receipt_until_its_records_are_back(self):
+        for is_crossed in True, False:
+            self.setUp()
+            steps = [lambda: self.session.cancel(self.question)]
+            steps.insert(is_crossed, lambda: self.session.receive(answer(self.question, "consume")))
+            for step in steps:
+                step()
+
+            finish, call = sent_messages(self.session)
+            self.assertEqual((finish.finish.questionId, finish.finish.releaseResultCaps), (self.question.id, False))
+            nack = call.call.params.content.as_struct(narad.schema.Node.schema.methods["nack"].param_type)
+            self.assertEqual((nack.topic, len(nack.leases), nack.unread), ("t", 2, True))
+
+            self.session.receive(answer(self.session._questions[call.call.questionId], noFinishNeeded=True))
+            self.assertEqual([one["release"]["referenceCount"] for one in sent(self.session)], [1])
+            self.assertTrue(self.session.is_at_rest())
+
     def test_ids_go_round_past_those_in_use(self):
+        login = self.session.call("login", ("ann", "secret"), {})
+        self.session.receive(answer(login))
+        self.session.receive(answer(self.question, "consume"))
         self.question = self.session.call("info", (), {})
         self.session._next_id = (1 << 31) - 1
         ids = [self.session.call("info", (), {}).id for _ in range(2)]

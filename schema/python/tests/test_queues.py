@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+from datetime import timedelta
 from unittest import mock
 
 from support import Case, numbered
@@ -123,3 +124,41 @@ class Queues(Case):
         ends = [f"@{socket.gethostname()}:{pid}" for pid in program.output.split()]
         self.assertCountEqual([name.lstrip("ü") for name in names], ends)
         self.assertLessEqual({len(name.encode()) for name in names}, {127, 128})
+
+
+class Children(Case):
+    async def test_a_child_gets_its_parents_records(self):
+        await self.client.produce(self.topic, [narad.Record(b"before")])
+        late, whole, slow = (f"{self.topic}-{name}" for name in ("late", "whole", "slow"))
+        with narad.BlockingClient() as plain:
+            child = plain.create_child(late, self.topic, visibility_ms=4_000)
+        await self.client.create_child(whole, self.topic, 2, from_start=True)
+        delayed = await self.client.create_child(slow, self.topic, delay=timedelta(hours=1))
+        self.assertEqual((len(child.partitions), child.settings.visibilityMs, delayed.delayMs), (1, 4_000, 3_600_000))
+
+        await self.client.produce(self.topic, [narad.Record(b"after")])
+        for topic, wanted in (late, {b"after"}), (whole, {b"before", b"after"}):
+            got = set()
+            while not got >= wanted:
+                got |= {one.record.value for one in await self.client.consume(topic, wait_ms=60_000)}
+            self.assertEqual(got, wanted)
+
+    async def test_exist_ok_takes_only_a_child_of_that_parent(self):
+        child, placed = f"{self.topic}-child", f"{self.topic}-placed"
+        created = await self.client.create_child(child, self.topic, exist_ok=True)
+        self.assertEqual((await self.client.create_child(child, self.topic, exist_ok=True)).id, created.id)
+
+        with self.assertWarnsRegex(UserWarning, "makes no child.*create_child") as warned:
+            await self.client.create_topic(placed, 1, self.topic)
+        self.assertEqual(warned.filename, __file__)
+        with self.assertRaisesRegex(narad.NaradError, "is no child of"):
+            await self.client.create_child(placed, self.topic, exist_ok=True)
+
+    async def test_a_topic_grows_as_on_the_command_line(self):
+        self.assertEqual(len((await self.client.alter_topic(self.topic, partitions=2)).partitions), 2)
+        both = await self.client.alter_topic(self.topic, partitions=3, dedup_until_done=True)
+        self.assertEqual((len(both.partitions), both.settings.dedupUntilDone), (3, True))
+
+    async def test_seconds_as_a_replays_time_are_pointed_out(self):
+        with self.assertWarnsRegex(UserWarning, "looks like seconds"):
+            [one async for one in self.client.replay(self.topic, 0, from_time_ms=1.8e9)]

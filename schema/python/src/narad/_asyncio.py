@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import inspect
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from typing import Any
 
 from ._client.calls import LAST_OFFSET, Calls
+from ._client.state import LoopStates, State
+from ._connection.line import Line
 from ._errors import NaradError
 from ._numbers import Millis, count
+from ._process import fork
 from ._process.signals import working
 from ._records import Delivery, Replayed
 from ._worker.time_limit import TimeLimit
@@ -22,7 +27,8 @@ from ._worker.worker import Worker
 class Client(Calls):
     """Talks to one of `servers` ("host:port"), and to the next or another member when that fails.
 
-    Tasks of one event loop can share it. Every time in ms or seconds can be a timedelta.
+    Tasks and threads can share it. Each event loop makes connections of its own, which end when nothing refers to
+    the client any more. Every time in ms or seconds can be a timedelta.
 
     `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
     long poll waits; none is begun after `give_up_s`. The first call connects.
@@ -38,6 +44,29 @@ class Client(Calls):
         self.close()
         await asyncio.sleep(0)  # the connection's task ends, in case this is the event loop's last turn
 
+    def close(self) -> None:
+        """Ends the connections of all event loops. Calls that still run fail."""
+        self._state.close()
+        with contextlib.suppress(RuntimeError):  # no event loop runs here
+            self._here().close()  # at once, and not in a later turn
+        self._states.close()
+
+    def _start_with(self, line: Line) -> None:
+        super()._start_with(line)
+        self._states = LoopStates(line)
+
+        # Not at the exit, since exit functions may use the client.
+        self._finalizer = weakref.finalize(self, self._states.close)
+        self._finalizer.atexit = False  # type: ignore[misc]
+
+    def _here(self) -> State:
+        loop = asyncio.get_running_loop()
+        if found := self._states.by_loop.get(loop):
+            return found[0]
+
+        fork.notice()
+        return self._states.add(loop)
+
     async def work(
         self,
         topic: Topics,
@@ -52,7 +81,9 @@ class Client(Calls):
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
 
         Runs until `stop` is set or, without one, until SIGINT, SIGTERM or SIGHUP. Running handlers finish first; the
-        record of one that fails meanwhile goes back uncounted.
+        record of one that fails meanwhile goes back uncounted. Then the program's handler from `signal.signal` is
+        called. One from `loop.add_signal_handler` runs at once, so it should set `stop`, and not cancel the worker.
+        Leases last `visibility_ms`, whatever the topic's setting.
         Without `retry_delay_ms`, the topic's retry backoff decides when a record comes again, or else 1 s, doubling.
         A handler learns from `delivery.lease_lost` that the record may go to another worker.
 
@@ -91,6 +122,7 @@ class Client(Calls):
 
     async def connected(self) -> Any:
         """pycapnp's `Node` after the login, for the schema's other calls. Nothing is retried there."""
+        self._finalizer.detach()  # the node may be all that the program keeps
         node = await self._line.guest_node()
         if isinstance(node, NaradError):
             raise copy.copy(node)

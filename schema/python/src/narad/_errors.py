@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import sys
 import traceback
+import warnings
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Union
 
@@ -50,6 +52,13 @@ def raise_if_foreign(error: BaseException) -> None:
     """Keeps a clause for a common type of exception from replacing one of the program's."""
     if is_foreign(error):
         raise error
+
+
+def warn(message: str) -> None:
+    """Names the line that has called the package, if that is on this thread."""
+    names = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe())]
+    own_frames = next((at for at, name in enumerate(names) if not name.startswith("narad.")), 0)
+    warnings.warn(message, stacklevel=own_frames + 1)
 
 
 class NaradError(Exception):

@@ -24,7 +24,7 @@ Fields = dict[str, Any]
 _new = tuple.__new__
 
 #: As ms this is in 1973, so a smaller float comes from `time.time()`.
-_FLOAT_MS_MIN = 1e11
+FLOAT_MS_MIN = 1e11
 
 
 class _Record(NamedTuple):
@@ -170,7 +170,7 @@ def record_fields(record: Record) -> Fields:
     if key is not None:
         fields["key"] = as_bytes("key", key)
     if time_ms != 0:
-        if isinstance(time_ms, float) and time_ms < _FLOAT_MS_MIN:
+        if isinstance(time_ms, float) and time_ms < FLOAT_MS_MIN:
             raise TypeError(f"time_ms counts milliseconds since 1970, and {time_ms} looks like seconds")
         whole_ms = time_ms // 1 if isinstance(time_ms, float) else time_ms
         fields["timeMs"] = count("time_ms, in ms since 1970,", whole_ms, most=UINT64_MAX)

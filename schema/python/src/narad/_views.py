@@ -81,6 +81,8 @@ class PartitionInfo(View):
 
 class Topic(View):
     name: str
+    parent: str
+    attached: bool
     settings: TopicSettings
     partitions: list[PartitionInfo]
     children: list[Child]

@@ -1,21 +1,32 @@
-"""The thread whose event loop runs the workers of a process's blocking clients, and their calls that are not alone."""
+"""The thread whose event loop runs the workers of a process's blocking clients, and their calls that are not alone.
+
+Where no thread may run or stay behind, as in late exit functions, each call runs on an event loop
+of its own instead.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import atexit
 import contextlib
+import math
 import selectors
-import socket
+import sys
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from queue import Empty
 from typing import Any, TypeVar
 
+from .._errors import NaradError
 from .._process import fork, green
 from .._process.green import POLLIN, POLLOUT
 
 T = TypeVar("T")
+
+#: How often a waiting caller looks whether the thread still runs.
+_LOOK_S = 0.5
+#: How long the exit waits for the thread, which may stand still in a log handler.
+_END_S = 5.0
 
 
 class _Poll(selectors.BaseSelector):
@@ -50,55 +61,34 @@ class _Poll(selectors.BaseSelector):
         return self._keys
 
 
-class _Loop(asyncio.SelectorEventLoop):
-    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-        """On a native thread. asyncio's executor may be made of greenlets, and ends with the main thread."""
-        lookup = green.native_getaddrinfo if green.patched("socket") else socket.getaddrinfo
-        answer = self.create_future()
-
-        def run() -> None:
-            try:
-                resolve(answer, lookup(host, port, **options))
-            except Exception as error:
-                resolve(answer, error)
-
-        green.start_native_thread(run, ())
-        if isinstance(found := await answer, Exception):
-            raise found
-        return found
+def _new_loop() -> asyncio.AbstractEventLoop:
+    return asyncio.SelectorEventLoop(_Poll() if green.native_poll else None)
 
 
-def resolve(future: asyncio.Future[T], result: T) -> None:
-    """Sets a result from another thread, unless the future is cancelled or its event loop is closed."""
-
-    def set_result() -> None:
-        if not future.done():
-            future.set_result(result)
-
-    with contextlib.suppress(RuntimeError):
-        future.get_loop().call_soon_threadsafe(set_result)
+def _close(loop: asyncio.AbstractEventLoop) -> None:
+    """The end of its tasks also ends its connections."""
+    if tasks := asyncio.all_tasks(loop):
+        for task in tasks:
+            task.cancel()
+        loop.run_until_complete(asyncio.wait(tasks))
+    loop.close()
 
 
 class Background:
     def __init__(self) -> None:
-        #: Closes each open client at the interpreter's exit.
-        self.closers: set[Callable[[], None]] = set()
-        self.loop = _Loop(_Poll() if green.native_poll else None)
+        self.loop = _new_loop()
         self._thread_id: int | None = None
         self._ended = green.NativeQueue()
 
     def check_caller(self) -> None:
         if self._thread_id == green.native_thread_id():
             raise RuntimeError("a BlockingClient cannot be called on its own thread, as by a log handler of narad")
-        if self.loop.is_closed():
-            raise RuntimeError("the client is closed, because the interpreter is exiting")
 
-    def post(self, callback: Callable[..., object], *args: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the event loop is closed
-            self.loop.call_soon_threadsafe(callback, *args)
+    def run(self, work: Coroutine[Any, Any, T], stall_s: float = math.inf, wake_s: float = _LOOK_S) -> T:
+        """Waits for a coroutine, unless the event loop stands still for `stall_s`.
 
-    def run(self, work: Coroutine[Any, Any, T], wake_s: float | None = None) -> T:
-        """Waits for a coroutine. With `wake_s` the caller wakes that often, for signals that other threads caught."""
+        The caller wakes every `wake_s`, also for signals that other threads caught.
+        """
         # Not `run_coroutine_threadsafe`: its chained futures show in the time of every call.
         tasks: list[asyncio.Task[T]] = []
         mailbox = green.mailbox()
@@ -111,72 +101,130 @@ class Background:
             tasks.append(self.loop.create_task(work))
             tasks[0].add_done_callback(end)
 
-        task: asyncio.Task[T] | None = None
         try:
             self.loop.call_soon_threadsafe(begin)
-            while task is None:
-                try:
-                    task = ended.get(timeout=wake_s)
-                except Empty:
-                    pass
+            self._wait(ended, tasks, stall_s, wake_s)
         except BaseException:  # Ctrl-C, or a greenlet's timeout
             # A turn later the task has begun, and so cleans up after a call that a borrower has left to it.
-            self.post(self.loop.call_soon, lambda: tasks and tasks[0].cancel())
+            self.loop.call_soon_threadsafe(self.loop.call_soon, lambda: tasks and tasks[0].cancel())
             raise
-        if task.cancelled():
+
+        if tasks[0].cancelled():
             raise CancelledError
-        return task.result()
+        return tasks[0].result()
+
+    def _wait(self, ended: Any, tasks: list[asyncio.Task[T]], stall_s: float, wake_s: float) -> None:
+        # It counts its own waits and reads no clock, so a process that was stopped as a whole is no stall.
+        unanswered: list[None] = []
+        while True:
+            try:
+                ended.get(timeout=wake_s)
+                return
+            except Empty:
+                if tasks and tasks[0].done():  # the greenlet that carries results may have been killed
+                    return
+
+            if len(unanswered) * wake_s > stall_s:
+                message = f"the client's thread has stood still for {stall_s:g} s"
+                raise NaradError("timeout", message, "does a handler of the log narad wait for this caller?")
+            if stall_s < math.inf:
+                unanswered.append(None)
+                self.loop.call_soon_threadsafe(unanswered.clear)
 
     def serve(self) -> None:
         self._thread_id = green.native_thread_id()
         try:
             self.loop.run_forever()
-            self.loop.run_until_complete(self._clean_up())
+            _close(self.loop)
         finally:
             self._ended.put(None)
 
-    async def _clean_up(self) -> None:
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        while self.closers:
-            self.closers.pop()()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        await self.loop.shutdown_asyncgens()
-
     def end(self) -> None:
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._ended.get()
-        self.loop.close()
+        with contextlib.suppress(Empty):
+            self._ended.get(timeout=_END_S)
 
 
 # A dict for its atomic `setdefault`. A lock could be held by a thread that a fork leaves behind.
 _started: dict[str, Background] = {}
+_is_exiting = False
+#: The calls under way, on any thread. Each enters before it asks for the thread, so the exit misses none.
+calls: set[object] = set()
 
 
 def background() -> Background:
     """This process's thread, which the first call starts."""
-    fork.notice()
-    if found := _started.get("thread"):
+    if found := running():
         return found
+    _refuse_if_finalizing()
+
     new = Background()
     try:
         green.start_native_thread(new.serve, ())
     except RuntimeError:
         new.loop.close()
         raise
+
     if (found := _started.setdefault("thread", new)) is not new:
         new.end()
     return found
 
 
+def running() -> Background | None:
+    """The thread, if it was started. Once the interpreter is being taken down, no other thread runs."""
+    fork.notice()
+    return None if sys.is_finalizing() else _started.get("thread")
+
+
+def usable() -> Background | None:
+    """As `background`, or None where a call has to do without it."""
+    if not _is_exiting and (found := running()):
+        return found
+    _refuse_if_finalizing()
+    if _is_exiting or fork.comes_without_hooks():
+        return None
+
+    try:
+        return background()
+    except RuntimeError:  # as in an exit function of Python 3.12.0
+        return None
+
+
+def _refuse_if_finalizing() -> None:
+    if sys.is_finalizing():
+        raise RuntimeError("the interpreter is being taken down; make last calls in a function of atexit")
+
+
+def post(callback: Callable[..., object], *args: object) -> None:
+    """Has the thread call this, if there is one."""
+    if found := running():
+        found.loop.call_soon_threadsafe(callback, *args)
+
+
+def run_without_thread(work: Coroutine[Any, Any, T]) -> T:
+    """As `asyncio.run`, but it leaves the caller's event loop and signal handlers alone."""
+    loop = _new_loop()
+    callers_loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        return loop.run_until_complete(work)
+    finally:
+        _close(loop)
+        asyncio._set_running_loop(callers_loop)
+
+
 @fork.in_child
 def _forget() -> None:
+    calls.clear()
     fork.inherited.append(_started.pop("thread", None))
 
 
 @atexit.register
 def _end() -> None:
-    fork.notice()
-    if found := _started.get("thread"):
-        found.end()
+    """A thread that lives on keeps the program's objects from being freed, and so its files from being flushed."""
+    global _is_exiting
+    _is_exiting = True
+
+    # A later exit function may wait for another thread's call.
+    if running() and not calls:
+        _started.pop("thread").end()

@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
 import functools
 import os
 import threading
+import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import timedelta
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._client.calls import LAST_OFFSET, Calls
+from .._connection.waiting import spawn, within
 from .._credentials import Credentials
-from .._numbers import Millis, Seconds, count
+from .._errors import NaradError
+from .._numbers import Millis, Seconds, count, seconds
+from .._process.green import native_thread_id
 from .._process.signals import working
-from .._records import Delivery, Replayed
+from .._records import Delivery, Replayed, read_deliveries
 from .._worker.time_limit import TimeLimit
 from .._worker.topics import Topics
 from .._worker.worker import Worker
-from .background import background
+from .background import background, calls, post, run_without_thread, running, usable
 from .handler_threads import HandlerThreads
-from .lender import Lender, OnLoop, Start
+from .lender import Lender, OnLoop, Start, is_own
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -32,6 +37,8 @@ T = TypeVar("T")
 
 #: How often a worker looks at its `threading.Event`, which asyncio cannot wait for.
 _STOP_CHECK_S = 0.05
+#: How long an interrupted consume waits for its records to go back: enough for a node that is there.
+_GIVE_BACK_S = 1.0
 
 
 class _Work:
@@ -58,7 +65,7 @@ class _Work:
     async def run(self, worker: Worker) -> BaseException | None:
         self._running = True
         self._stopping = asyncio.Event()
-        task = asyncio.create_task(worker.run(self._stopping))
+        task = spawn(worker.run(self._stopping))
         try:
             while not task.done():
                 self._look()
@@ -106,8 +113,35 @@ async def _close(client: Calls) -> None:
     client.close()
 
 
+def _close_later(lender: Lender) -> None:
+    """The garbage collector calls it, on any thread and at any moment."""
+    post(lambda: spawn(lender.run(_close)))
+
+
+async def _call_apart(client: Calls, start: Start[T]) -> T:
+    """On connections that end with the call."""
+    apart = client._renewed()
+    apart._line.access = contextlib.AsyncExitStack
+    try:
+        return await start(apart)
+    finally:
+        apart.close()
+
+
+async def _give_back(lender: Lender, topic: str, leased: list[Delivery], caller: int) -> None:
+    """Follows an interrupted consume. Its task is cancelled by now, so `leased` no longer grows."""
+    await asyncio.sleep(0)
+    lender.discard_loan_of(caller)
+    if leased:
+        with contextlib.suppress(NaradError, RuntimeError, asyncio.TimeoutError):  # the leases then run out
+            await within(_GIVE_BACK_S, lender.run(lambda client: client.nack(topic, leased, unread=True)))
+
+
 class BlockingClient:
-    """`Client` without `await`. Threads can share it; their small batches then share calls."""
+    """`Client` without `await`. Threads can share it; their small batches then share calls.
+
+    Its connections end when it is closed, or nothing refers to it any more.
+    """
 
     def __init__(
         self,
@@ -123,6 +157,11 @@ class BlockingClient:
         self._lender = Lender(
             Calls(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context)
         )
+        #: The longest that a call could take if the thread ran.
+        self._stall_s = seconds("call_s", call_s) + seconds("give_up_s", give_up_s)
+
+        # Not at the exit, since exit functions may use the client.
+        weakref.finalize(self, _close_later, self._lender).atexit = False  # type: ignore[misc]
 
     def __enter__(self) -> BlockingClient:
         return self
@@ -137,13 +176,38 @@ class BlockingClient:
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
-        if not (thread := background()).loop.is_closed():
+        if thread := running():
             thread.check_caller()
-            thread.run(self._lender.run(_close))
-            thread.closers.discard(self._lender.close_at_exit)
+            thread.run(self._lender.run(_close), self._stall_s)
+        else:
+            self._lender.client.close()
+
+    def consume(
+        self,
+        topic: str,
+        max_records: int = 100,
+        max_bytes: int = 1 << 20,
+        wait_ms: Millis = 0,
+        visibility_ms: Millis = 0,
+    ) -> list[Delivery]:
+        """As `Client.consume`. A signal's exception or a greenlet's timeout gives the records back uncounted."""
+        leased: list[Delivery] = []
+
+        def read(answer: Any) -> list[Delivery]:
+            leased.extend(read_deliveries(answer))
+            return leased
+
+        try:
+            return self._call(
+                lambda client: client._consume(read, topic, max_records, max_bytes, wait_ms, visibility_ms)
+            )
+        except BaseException as error:
+            if not is_own(error) and (thread := running()):
+                with contextlib.suppress(NaradError):  # the thread stands still
+                    thread.run(_give_back(self._lender, topic, leased, native_thread_id()), _GIVE_BACK_S)
+            raise
 
     produce = _blocking(Calls.produce)
-    consume = _blocking(Calls.consume)
     ack = _blocking(Calls.ack)
     nack = _blocking(Calls.nack)
     postpone = _blocking(Calls.postpone)
@@ -151,6 +215,7 @@ class BlockingClient:
     cancel = _blocking(Calls.cancel)
     extend = _blocking(Calls.extend)
     create_topic = _blocking(Calls.create_topic)
+    create_child = _blocking(Calls.create_child)
     alter_topic = _blocking(Calls.alter_topic)
     describe_topic = _blocking(Calls.describe_topic)
     delete_topic = _blocking(Calls.delete_topic)
@@ -203,11 +268,10 @@ class BlockingClient:
         client = cast(Calls, OnLoop(self._lender))
         worker = Worker.checked(client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms, limit)
         worker.borrower = work if threads.are_native() else None
-        thread.closers.add(self._lender.close_at_exit)
         with working(work.ask_to_stop if stop is None else None):
             atexit.register(work.finish)
             try:
-                ending = thread.run(work.run(worker), _STOP_CHECK_S)
+                ending = thread.run(work.run(worker), wake_s=_STOP_CHECK_S)
             finally:
                 if work.asked_to_stop or not threads.are_busy():  # a second signal waits for no handler
                     atexit.unregister(work.finish)
@@ -215,10 +279,15 @@ class BlockingClient:
             raise ending
 
     def _call(self, start: Start[T]) -> T:
-        thread = background()
-        thread.check_caller()
-        begun = self._lender.begin(start)
-        if not isinstance(begun, CoroutineType):
-            return cast(T, begun)
-        thread.closers.add(self._lender.close_at_exit)
-        return cast(T, thread.run(begun))
+        try:
+            calls.add(start)
+            if not (thread := usable()):
+                return run_without_thread(_call_apart(self._lender.client, start))
+
+            thread.check_caller()
+            begun = self._lender.begin(start)
+            if not isinstance(begun, CoroutineType):
+                return cast(T, begun)
+            return cast(T, thread.run(begun, self._stall_s))
+        finally:
+            calls.discard(start)

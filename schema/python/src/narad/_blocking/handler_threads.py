@@ -13,10 +13,10 @@ import os
 import threading
 from collections.abc import Callable
 
+from .._connection.waiting import resolve
 from .._process import fork, green
 from .._records import Delivery
 from .._worker.handlers import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
-from .background import resolve
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 

@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar
 from .._client.calls import Calls
 from .._errors import NaradError, is_foreign
 from .._process import fork, green
-from .background import background
+from .background import post
 
 T = TypeVar("T")
 Start = Callable[[Calls], Coroutine[Any, Any, T]]
@@ -56,13 +56,13 @@ class _Loan:
         self._free.append(None)
 
     def lend(self) -> None:
-        self.client._lend()
+        self.client._state.lend()
         self.is_on_loop = False
         self.free()
 
     def take_back(self) -> None:
         self.borrower, self.is_stuck, self.is_on_loop = None, False, True
-        self.client._take_back()
+        self.client._state.take_back()
 
 
 class _Rest(Generic[T]):
@@ -75,7 +75,7 @@ class _Rest(Generic[T]):
         return self._work.__await__()
 
 
-def _is_own(error: BaseException) -> bool:
+def is_own(error: BaseException) -> bool:
     """The package has raised it where it meant to, so the client is whole."""
     return not is_foreign(error) and isinstance(error, (NaradError, TypeError, ValueError, RuntimeError))
 
@@ -114,17 +114,17 @@ class Lender:
             result: T = end.value
             return result
         except BaseException as error:
-            if _is_own(error):
+            if is_own(error):
                 self._give_back(loan)
             else:
-                background().post(self._discard, loan)
+                post(self._discard, loan)
             raise
         return self._go_on(loan, work)
 
     def _give_back(self, loan: _Loan) -> None:
         loan.free()
         if self._users or loan is not self._loan:
-            background().post(self._on_return, loan)
+            post(self._on_return, loan)
 
     async def run(self, start: Start[T]) -> T:
         self._calls += 1
@@ -184,7 +184,7 @@ class Lender:
         if loan is not self._loan:
             if not loan.users:
                 loan.client.close()
-        elif not self._users and time.monotonic() >= self._crowded_until and loan.client._is_at_rest():
+        elif not self._users and time.monotonic() >= self._crowded_until and loan.client._state.is_at_rest():
             loan.lend()
 
     async def _wait(self, limit_s: float) -> None:
@@ -205,6 +205,8 @@ class Lender:
 
     def _replace(self) -> None:
         """Further calls get a connection of their own. The borrower's is closed when its call has ended."""
+        # A borrower that was interrupted at the wrong moment never gives it back.
+        weakref.finalize(self._loan, post, self.client.close).atexit = False  # type: ignore[misc]
         self._loan = _Loan(self.client._renewed())
         self._wake()
 
@@ -214,9 +216,10 @@ class Lender:
             self._replace()
         loan.client.close()
 
-    def close_at_exit(self) -> None:
-        if self._loan.is_on_loop or self._loan.take():
-            self.client.close()
+    def discard_loan_of(self, thread: int) -> None:
+        """For a caller that was interrupted while it passed its call, or the client, to the event loop."""
+        if self._loan.borrower == thread:
+            self._discard(self._loan)
 
 
 class OnLoop:

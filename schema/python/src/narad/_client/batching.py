@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Any
 
 from .._connection.line import Line
+from .._connection.waiting import spawn
 from .._extras import extras_bytes
 from .._records import Fields
 
@@ -66,7 +67,7 @@ class Joiner:
             return await attempt(items)
         if first := self._first:
             self._first = None
-            self._senders[first[0]] = asyncio.create_task(self._drain(*first))
+            self._begin_drain(*first, asyncio.get_running_loop())
         answer: asyncio.Future[list[Any]]
         self._lone_calls = 0 if self._queues else self._lone_calls + 1
         if key in self._queues:
@@ -92,18 +93,26 @@ class Joiner:
             self._first = None
         for _, _, answer in self._queues[key]:
             if not answer.done():
-                self._senders[key] = answer.get_loop().create_task(self._drain(key, attempt))
+                self._begin_drain(key, attempt, answer.get_loop())
                 return
         del self._queues[key]
+
+    def _begin_drain(self, key: Hashable, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> None:
+        sender = self._senders[key] = spawn(self._drain(key, attempt), loop)
+        # A task that is cancelled before it begins runs no `finally`, and later calls would wait for it.
+        sender.add_done_callback(lambda _: self._end_drain(key) if self._senders.get(key) is sender else None)
 
     async def _drain(self, key: Hashable, attempt: Attempt) -> None:
         try:
             while self._queues[key]:
                 await self._send_next(key, attempt)
         finally:
-            del self._senders[key]
-            for _, _, answer in self._queues.pop(key):
-                answer.cancel()
+            self._end_drain(key)
+
+    def _end_drain(self, key: Hashable) -> None:
+        del self._senders[key]
+        for _, _, answer in self._queues.pop(key):
+            answer.cancel()
 
     async def _send_next(self, key: Hashable, attempt: Attempt) -> None:
         queue, shares, joined_bytes = self._queues[key], [], 0

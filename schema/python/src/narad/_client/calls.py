@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, cast, get_args
 
-from .._connection.connection import TOO_OLD
-from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, counted, read_reason
+from .._connection.connection import TOO_OLD, Send
+from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, counted, read_reason, warn
 from .._extras import Text, give_id, give_random_ids, id_bytes
 from .._numbers import UINT32_MAX, UINT64_MAX, Millis, count, duration, millis, remaining_ms
 from .._records import (
+    FLOAT_MS_MIN,
     Delivery,
     Fields,
     Placed,
@@ -34,6 +35,7 @@ from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
 JobState = Literal["waiting", "inFlight", "delayed"]
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
+ReadDeliveries = Callable[[Any], list[Delivery]]
 
 LAST_OFFSET = UINT64_MAX
 #: How long a node may wait for the others during a purge.
@@ -81,11 +83,19 @@ class Calls(Sender):
         wait_ms: Millis = 0,
         visibility_ms: Millis = 0,
     ) -> list[Delivery]:
-        """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first."""
+        """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first.
+
+        If the call is cancelled or interrupted, what it has leased goes back, and that delivery does not count.
+        """
+        return await self._consume(read_deliveries, topic, max_records, max_bytes, wait_ms, visibility_ms)
+
+    async def _consume(
+        self, read: ReadDeliveries, topic: str, max_records: int, max_bytes: int, wait_ms: Millis, visibility_ms: Millis
+    ) -> list[Delivery]:
         max_records, max_bytes = count("max_records", max_records), count("max_bytes", max_bytes)
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
-        return await self._lease(topic, max_records, wait_ms, visibility_ms, TRANSIENT, max_bytes)
+        return await self._lease(topic, max_records, wait_ms, visibility_ms, TRANSIENT, max_bytes, read)
 
     async def _lease(
         self,
@@ -95,6 +105,7 @@ class Calls(Sender):
         visibility_ms: int,
         again: frozenset[str],
         max_bytes: int = 1 << 20,
+        read: ReadDeliveries = read_deliveries,
     ) -> list[Delivery]:
         return await self._call(
             lambda node: node.consume(
@@ -105,7 +116,7 @@ class Calls(Sender):
                 visibilityMs=visibility_ms,
                 consumer=self.name,
             ),
-            read_deliveries,
+            read,
             again,
             wait_s=wait_ms / 1000,
         )
@@ -198,16 +209,62 @@ class Calls(Sender):
         `max_rate="100/s"` limits deliveries, and each partition gets an equal share of it. So `partitions` is 1 by
         default with a rate, and 3 without.
         With `exist_ok`, a topic that exists is returned as it is, whatever its partitions and settings.
+        `parent` only keeps the topic off that topic's nodes, and warns: `create_child` makes a child.
         """
+        if parent:
+            message = f"parent= makes no child: {topic!r} gets no record of {parent!r}; use create_child"
+            warn(message)
+
         fields = setting_fields(settings, ("partitions", "parent", "exist_ok"))
         if partitions is None:
             partitions = 1 if has_max_rate(fields) else 3
         partitions = count("partitions", partitions)
-        again = TRANSIENT if exist_ok else TRY_AGAIN
+        return await self._create(
+            topic, fields, exist_ok, lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic
+        )
+
+    async def create_child(
+        self,
+        /,
+        topic: str,
+        parent: str,
+        partitions: int | None = None,
+        *,
+        delay: timedelta | None = None,
+        from_start: bool = False,
+        exist_ok: bool = False,
+        **settings: Setting,
+    ) -> Topic:
+        """Creates a topic that gets every record which `parent` stores from now on, each `delay` later.
+
+        With `from_start` it also gets those that `parent` holds. `partitions` is the parent's by default, or 1 with
+        a rate. `settings` are as in `create_topic`.
+        With `exist_ok`, a child of this parent that exists is returned as it is, whatever its delay and settings.
+        """
+        fields = setting_fields(settings, ("partitions", "delay", "from_start", "exist_ok"))
+        partitions = 0 if partitions is None else count("partitions", partitions, 1)
+        delay_ms = 0 if delay is None else millis("delay", duration("delay", delay), most=UINT64_MAX)
+        if not isinstance(from_start, bool):
+            raise TypeError(f"from_start must be True or False, not {from_start!r}")
+        attach = {"parent": parent, "delayMs": delay_ms, "fromStart": from_start}
+
+        child = await self._create(
+            topic,
+            fields,
+            exist_ok,
+            lambda node: node.createChild(topic, partitions, fields, attach),
+            lambda answer: _read_topic(answer.attached),
+        )
+        if not child.attached or child.parent != parent:
+            message = f"topic {topic} exists, and is no child of {parent}"
+            raise NaradError("topicExists", message, "choose another name, or use narad topic attach")
+        return child
+
+    async def _create(
+        self, topic: str, fields: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
+    ) -> Topic:
         try:
-            created = await self._call(
-                lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic, again
-            )
+            created = await self._call(send, read, TRANSIENT if exist_ok else TRY_AGAIN)
         except NaradError as error:
             if exist_ok and error.code == "topicExists":
                 return await self.describe_topic(topic)
@@ -221,9 +278,20 @@ class Calls(Sender):
         self._order.learn(topic, created.settings.ordered)
         return adopted(created, fields, "created")
 
-    async def alter_topic(self, /, topic: str, **settings: Setting) -> Topic:
-        """Changes these settings and leaves the others."""
-        fields = setting_fields(settings)
+    async def alter_topic(self, /, topic: str, *, partitions: int | None = None, **settings: Setting) -> Topic:
+        """Changes these settings and leaves the others. With `partitions` it grows, and keys hash over all of them.
+
+        Unlike the command line, it does not ask before a lower retention or `feed_only` discards records.
+        `describe_topic` says what a retention would delete.
+        """
+        fields = setting_fields(settings, ("partitions",))
+        if partitions is not None:
+            # First, since a topic with `dedup_until_done` cannot grow.
+            partitions = count("partitions", partitions, 1)
+            grown = await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
+            if not fields:
+                return grown
+
         altered = await self._call(lambda node: node.alterTopic(topic, fields, list(fields)), _read_topic)
         return adopted(altered, fields, "altered")
 
@@ -348,6 +416,9 @@ class Calls(Sender):
     ) -> tuple[list[Replayed], int]:
         """Records, and where to go on: `end` after the last."""
         partition = count("partition", partition)
+        if isinstance(from_time_ms, float) and 0 < from_time_ms < FLOAT_MS_MIN:
+            message = f"from_time_ms counts milliseconds since 1970, and {from_time_ms} looks like seconds"
+            warn(message)
         whole_ms = from_time_ms // 1 if isinstance(from_time_ms, float) else from_time_ms
         from_time_ms = count("from_time_ms", whole_ms, most=UINT64_MAX)
 

@@ -28,7 +28,7 @@ class Floor:
 
     @contextlib.contextmanager
     def polling(self) -> Iterator[None]:
-        """A poll is waited for and not cancelled, since records that are on their way would count as delivered."""
+        """A poll is waited for and not cancelled, since records that are on their way are leased meanwhile."""
         poll = asyncio.get_running_loop().create_future()
         self.add(poll)
         try:

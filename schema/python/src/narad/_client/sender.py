@@ -10,7 +10,7 @@ import random
 import time
 import weakref
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -23,17 +23,17 @@ from .._errors import ELSEWHERE, TRANSIENT, UNKNOWN, NaradError
 from .._numbers import Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
-from .batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
+from .batching import CALL_MAX_BYTES, Attempt, size_bytes, split
 from .floor import Floor
 from .name import chosen_name, process_name
 from .order import Order, unsent
-from .spread import Spread
+from .state import State
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
 T = TypeVar("T")
-SendItems = Callable[[Any, list[Fields]], Awaitable[Any]]
+SendItems = Callable[[Any, list[Fields]], Any]
 Unsettled = list[tuple[Delivery, NaradError]]
 
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
@@ -73,7 +73,6 @@ class Sender:
         self._start_with(Line(*resolve(servers, credentials, context), seconds("call_s", call_s)))
         self._give_up_s = seconds("give_up_s", give_up_s)
         self._dedup_ids = dedup_ids
-        self._floor = Floor()
         #: Calls and records that were sent again, by error code.
         self.repeated: Counter[str] = Counter()
         #: The same for leases.
@@ -88,8 +87,7 @@ class Sender:
 
     def close(self) -> None:
         """Ends the connections. Calls that still run fail."""
-        for line in self._spread.lines():
-            line.close()
+        self._state.close()
 
     def _patient(self) -> Self:
         """This client, on the same connection, for a caller that bounds the time of its calls by itself."""
@@ -98,26 +96,30 @@ class Sender:
         return patient
 
     def _start_with(self, line: Line) -> None:
-        self._line, self._spread, self._joiner, self._order = line, Spread(line), Joiner(line), Order()
+        self._state = State(line)
+
+    def _here(self) -> State:
+        """The state that the running call has to use."""
+        return self._state
+
+    @property
+    def _line(self) -> Line:
+        return self._here().line
+
+    @property
+    def _order(self) -> Order:
+        return self._here().order
+
+    @property
+    def _floor(self) -> Floor:
+        return self._here().floor
 
     def _renewed(self) -> Self:
         """A client with the same settings, which makes connections of its own."""
         renewed = copy.copy(self)
-        renewed._start_with(self._line.again())
+        renewed._state = State(self._line.again(), self._floor)
         _clients.add(renewed)
         return renewed
-
-    def _is_at_rest(self) -> bool:
-        """Nothing is left of cancelled calls, so a blocking caller can borrow the client."""
-        return self._joiner.is_at_rest() and all(line.is_at_rest() for line in self._spread.lines())
-
-    def _lend(self) -> None:
-        for line in self._spread.lines():
-            line.lend()
-
-    def _take_back(self) -> None:
-        for line in self._spread.lines():
-            line.take_back()
 
     async def _store(
         self,
@@ -130,7 +132,7 @@ class Sender:
     ) -> list[Any]:
         # Each method is joined apart, so that a node without `produceFull` fails nobody else's plain records.
         once = partial(self._attempt, send, read) if partition >= 0 else partial(self._in_turn, topic, send, read)
-        attempt = partial(self._joiner.send, (topic, partition, method), once)
+        attempt = partial(self._here().joiner.send, (topic, partition, method), once)
         store = partial(self._repeat, attempt, self.repeated)
         if self._order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
             return await self._store_keyed(topic, keys, items, store)
@@ -141,7 +143,7 @@ class Sender:
         with self._order.turn(topic, keys) as turn:
             answer: bool | NaradError | None = self._order.is_ordered(topic)
             if answer is None:
-                ask = partial(self._joiner.send, (topic, "locate"), partial(self._ask_if_ordered, topic))
+                ask = partial(self._here().joiner.send, (topic, "locate"), partial(self._ask_if_ordered, topic))
                 (answer,) = await self._repeat(ask, self.repeated, [{}])
             if isinstance(answer, NaradError):
                 turn.note(items, [answer] * len(items))
@@ -181,7 +183,7 @@ class Sender:
         if join:
             # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
             partitions = frozenset([lease["partition"] for lease in leases])
-            attempt = partial(self._joiner.send, (join, partitions), attempt)
+            attempt = partial(self._here().joiner.send, (join, partitions), attempt)
         results = await _each(split(leases), partial(self._repeat, attempt, self.settled_again))
         if not any(results):
             return []
@@ -193,10 +195,11 @@ class Sender:
     async def _in_turn(
         self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
     ) -> list[Any]:
-        owner, line = await self._spread.owner_for(topic, items) or ("", None)
+        spread = self._here().spread
+        owner, line = await spread.owner_for(topic, items) or ("", None)
         results = await self._attempt(send, read, items, line=line)
         if line and any_failed(results) and any(type(one) is NaradError and one.code in TRANSIENT for one in results):
-            self._spread.rest(owner)
+            spread.rest(owner)
         return results
 
     async def _attempt(
@@ -244,8 +247,7 @@ def _start_anew() -> None:
     """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
     for client in _clients:
         fork.inherited.append(copy.copy(client))
-        client._start_with(client._line.unconnected())
-        client._floor = Floor()
+        client._start_with(client._state.line.unconnected())
 
 
 async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .._connection.line import Line
-from .._connection.roster import Known, read_members
+from .._connection.roster import Known, address, read_members
 from .._connection.waiting import to_event_loop, within
 from .._errors import NaradError
 from .._records import Fields
@@ -101,6 +101,8 @@ class Spread:
 
     async def _reach(self, owner: str) -> Line | None:
         try:
+            if (dead := self._own.roster.dead) and address(owner) in dead:
+                return None
             line = self._lines.get(owner) or self._lines.setdefault(owner, self._own.beside(owner))
             if line.open_connection():
                 return line

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from .._process.green import POLLIN, native_poll
 from .._protocol.session import Failure, Question, Session
 from .stream import CLOSED, READ_BYTES, Tls
+from .waiting import spawn
 
 #: How long a borrower waits for an answer before it leaves its call to the event loop. Other callers wait meanwhile,
 #: and beside a longer wait the change of threads hardly counts.
@@ -26,6 +27,8 @@ class Channel:
         self.session = Session()
         self.loop = asyncio.get_running_loop()
         self.is_lent = False
+        #: How often bytes have come.
+        self.arrivals = 0
         self._socket, self._number, self._tls = connection, connection.fileno(), tls
         self._is_closed = False
         #: What the socket has not taken yet. The callers wait for their answers, which bounds it.
@@ -39,7 +42,7 @@ class Channel:
             self._has_reader = True
         except NotImplementedError:  # the default event loop of Windows
             self._has_reader = False
-        self._living = self.loop.create_task(self._live())
+        self._living = spawn(self._live())
         self.on_close(self.close)
 
     async def _live(self) -> None:
@@ -50,10 +53,16 @@ class Channel:
             while not self._is_closed:
                 self._received(await self.loop.sock_recv(self._socket, READ_BYTES))
 
-    def close(self, why: str = CLOSED) -> None:
+    def close(self, why: str | None = None) -> None:
+        """Without `why` nothing has failed, so the node is told that what is still leased here was never read."""
         if self._is_closed:
             return
         self._is_closed = True
+
+        if why is None and not self._backlog and not self._writing and (farewell := self.session.farewell()):
+            with contextlib.suppress(OSError):  # the node then sees a lost connection
+                self._socket.send(self._tls.encrypt(farewell) if self._tls else farewell)
+
         with contextlib.suppress(RuntimeError):  # the event loop is closed
             if self.is_lent:
                 self.loop.call_soon_threadsafe(self._living.cancel)
@@ -66,14 +75,14 @@ class Channel:
                     self._writing.cancel()
                 self._living.cancel()
         self._socket.close()
-        self.session.end(Failure(why))
+        self.session.end(Failure(why or CLOSED))
 
     def on_close(self, callback: Callable[[], object]) -> None:
         """The event loop calls it soon after the end."""
         self._living.add_done_callback(lambda _: callback())
 
     def can_be_lent(self) -> bool:
-        return self._poll is not None and self._writing is None
+        return self._poll is not None and self._writing is None and self.session.is_at_rest()
 
     def lend(self) -> None:
         if not self._is_closed:
@@ -114,6 +123,7 @@ class Channel:
                 return
 
     def _received(self, data: bytes) -> None:
+        self.arrivals += 1
         end = None if data else CLOSED
         if data and self._tls:
             data, end = self._tls.decrypt(data)
@@ -144,7 +154,7 @@ class Channel:
 
     def _write_later(self) -> None:
         if self._backlog and not self._writing and not self.is_lent:
-            self._writing = self.loop.create_task(self._write_backlog())
+            self._writing = spawn(self._write_backlog(), self.loop)
 
     async def _write_backlog(self) -> None:
         try:

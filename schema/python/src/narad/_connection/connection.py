@@ -7,9 +7,9 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import capnp
 
@@ -19,11 +19,11 @@ from .channel import Channel
 from .guest import Guest
 from .roster import Address, Roster, read_members
 from .stream import CLOSED
-from .waiting import NO_ANSWER, to_event_loop, within
+from .waiting import NO_ANSWER, spawn, to_event_loop, within
 
 T = TypeVar("T")
 #: Makes one call on a `Node`, whose methods take their arguments as pycapnp's do.
-Send = Callable[[Any], Awaitable[Any]]
+Send = Callable[[Any], Question]
 
 #: The message for a method that the node lacks.
 TOO_OLD = "the node is too old for this call"
@@ -31,6 +31,8 @@ TOO_OLD = "the node is too old for this call"
 _MEMBERS_S = 2.0
 #: The same after a failure, and at a node before 0.10.0, which asks the leader.
 _MEMBERS_SLOW_S = 10.0
+#: A node that sends nothing for so long after that question is left, as by the Rust client.
+_SILENT_S = 5.0
 #: A connection that was read so lately is as fresh as one whose end is still on its way.
 _FRESH_S = 0.001
 
@@ -38,12 +40,21 @@ _FRESH_S = 0.001
 class _Node:
     """Has the methods of the schema's `Node`."""
 
-    def __init__(self, call: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(self, call: Callable[..., Question]) -> None:
         self._call = call
 
-    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+    def __getattr__(self, name: str) -> Callable[..., Question]:
         method = vars(self)[name] = functools.partial(self._call, name)
         return method
+
+
+class Watch(NamedTuple):
+    """What a connection needs to look after its client, also while that is idle."""
+
+    roster: Roster
+    #: Surrounds the use of the connection, and ends a loan.
+    access: Callable[[], AbstractAsyncContextManager[object]]
+    on_silence: Callable[[], object]
 
 
 class Connection:
@@ -86,38 +97,50 @@ class Connection:
 
     def catch_up(self) -> None:
         """Reads an end that came while nobody looked. A call that was sent after it would have an unknown outcome."""
-        if not self.channel.is_lent and self.channel.loop is not asyncio.get_running_loop():
-            self.close()
-        elif not self._deadlines and time.monotonic() - self._used > _FRESH_S:
+        if not self._deadlines and time.monotonic() - self._used > _FRESH_S:
             self.channel.read()
 
-    def watch_members(self, roster: Roster, access: Callable[[], AbstractAsyncContextManager[object]]) -> None:
-        """Keeps the roster fresh while this connection lasts, also if it is idle. `access` ends a loan."""
-        self._watching = asyncio.create_task(self._learn_members(roster, access))
+    def watch_members(self, watch: Watch) -> None:
+        """Keeps the roster fresh while this connection lasts, and notices when its node falls silent."""
+        self._watching = spawn(self._watch(watch))
 
-    async def _learn_members(self, roster: Roster, access: Callable[[], AbstractAsyncContextManager[object]]) -> None:
+    async def _watch(self, watch: Watch) -> None:
         is_local = False
-        async with access():
+        async with watch.access():
             # A failure here must not end the connection under the program's calls.
-            with contextlib.suppress(Failure, asyncio.TimeoutError, *MALFORMED):
+            with contextlib.suppress(Failure, *MALFORMED):
                 if not self.channel.is_lent:  # else a borrower is stuck with it
-                    answer = await within(_MEMBERS_SLOW_S, self._node.members(local=True))
-                    roster.learn(read_members(answer.members), is_whole=True)
-                    is_local = answer.local
+                    is_local = await self._learn_members(watch)
+
         if self.takes_calls():
             pause_s = _MEMBERS_S if is_local else _MEMBERS_SLOW_S
-            self._watching = self.channel.loop.call_later(pause_s, self.watch_members, roster, access)
+            self._watching = self.channel.loop.call_later(pause_s, self.watch_members, watch)
+
+    async def _learn_members(self, watch: Watch) -> bool:
+        """Whether the node has answered from its own metadata."""
+        arrivals = self.channel.arrivals
+        try:
+            answer = await within(_SILENT_S, self._answer(self._node.members(local=True)))
+        except asyncio.TimeoutError:
+            self.channel.read()  # it may be the event loop that stood still
+            if self.channel.arrivals == arrivals and self.takes_calls():
+                watch.on_silence()
+            return False
+
+        watch.roster.learn(read_members(answer.members), is_whole=True)
+        return bool(answer.local)
 
     async def greet(self, place: Address, roster: Roster, login: tuple[str, str] | None) -> NaradError | None:
         # In TLS 1.3 a client learns only from its first read that its certificate was refused.
         await self._answer(self._session.bootstrap())
-        answer = await self._node.info()
+        answer = await self._answer(self._node.info())
         if not roster.admits(place, answer.info.id, answer.info.incarnation, answer.cluster):
             why = f"node {answer.info.id} answers there, and is no known member of this cluster"
             return NaradError("unavailable", f"{place[0]}:{place[1]}: {why}")
         if login is None:
             return None
-        answer, self._login = await self._node.login(*login), login
+        answer = await self._answer(self._node.login(*login))
+        self._login = login
         return NaradError.read(answer.error) if answer._has("error") else None
 
     async def guest_node(self, limit_s: float) -> Any:
@@ -136,26 +159,36 @@ class Connection:
         if self._session.ended:
             return NaradError("unavailable", CLOSED, "try again")
         try:
-            sent = send(self._node)
+            question = send(self._node)
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
             raise_if_foreign(cause)
             raise TypeError(f"an argument does not fit: {words(cause)}") from None
-        deadline = self._deadlines[sent] = time.monotonic() + limit_s
+        deadline = self._deadlines[question] = time.monotonic() + limit_s
         if deadline < self._timer_at and not self.channel.is_lent:
             self._set_timer(deadline)
         try:
-            answer = await sent
-            return NaradError.read(answer.error) if _has_error(answer) else read(answer)
+            answer = await self._answer(question)
+            result = NaradError.read(answer.error) if _has_error(answer) else read(answer)
+            if question.topic is not None:
+                await self._confirm(question)
+            return result
         except (Failure, *MALFORMED) as cause:
             return self._lost(cause)
         finally:
-            del self._deadlines[sent]
+            del self._deadlines[question]
             self._used = time.monotonic()
             if self._retired:
                 self.retire()
 
-    def _call(self, name: str, /, *args: object, **named: object) -> Awaitable[Any]:
-        return self._answer(self._session.call(name, args, named))
+    def _call(self, name: str, /, *args: object, **named: object) -> Question:
+        return self._session.call(name, args, named)
+
+    async def _confirm(self, question: Question) -> None:
+        """On the event loop it does not wait, so no cancellation comes between it and the caller."""
+        self._session.confirm(question)
+        self.channel.flush()
+        if self.channel.is_lent and self.channel.has_backlog():
+            await to_event_loop()
 
     async def _answer(self, question: Question) -> Any:
         channel = self.channel
@@ -173,6 +206,8 @@ class Connection:
         except asyncio.CancelledError:
             self._session.cancel(question)
             channel.flush()
+            if self._session.ended:
+                channel.close()
             raise
         if isinstance(question.outcome, Failure):
             raise type(question.outcome)(*question.outcome.args)  # calls share the reason of an end
@@ -206,6 +241,7 @@ class Connection:
         if isinstance(cause, Goodbye):
             self.retire()
             return NaradError("shuttingDown", "this node is shutting down", "use another node")
+        self.channel.close(CLOSED)
         self.close()
         message = f"the answer of a node was lost: {words(cause) or CLOSED}"
         return NaradError("unknownOutcome", message, "look at the state before you try again")

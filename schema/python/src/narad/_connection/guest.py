@@ -20,7 +20,7 @@ from .._protocol.session import words
 from .._records import schema
 from .channel import Channel
 from .stream import CLOSED
-from .waiting import NO_ANSWER, within
+from .waiting import NO_ANSWER, spawn, within
 
 
 class _Thread(NativeLocal):  # type: ignore[misc]
@@ -65,7 +65,7 @@ class Guest(asyncio.Protocol):
         self._stream: Any = None
         self._transport: asyncio.Transport | None = None
         self._ended: asyncio.Future[None] | None = None
-        self._entering = asyncio.create_task(self._enter_within(login, limit_s))
+        self._entering = spawn(self._enter_within(login, limit_s))
 
     async def entered(self) -> Any:
         """pycapnp's `Node`, or a `NaradError`."""

@@ -7,7 +7,7 @@ import contextlib
 import copy
 import logging
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeVar
 
@@ -16,10 +16,10 @@ from .._errors import ELSEWHERE, TRANSIENT, NaradError
 from .._process.green import log
 from .._protocol.session import MALFORMED, Failure, Unimplemented, words
 from .channel import Channel
-from .connection import Connection, Send
+from .connection import Connection, Send, Watch
 from .roster import Address, Roster, address
 from .stream import CLOSED, open_stream
-from .waiting import NO_ANSWER, to_event_loop, within
+from .waiting import NO_ANSWER, spawn, to_event_loop, within
 
 T = TypeVar("T")
 
@@ -45,6 +45,8 @@ class Line:
         self._connection: Connection | None = None
         self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dialling: asyncio.Task[Connection | NaradError] | None = None
+        #: Where the latest dial went.
+        self._dialled = self._servers[0]
         self.is_closed = False
         self._is_main = True
         self._outage_logged = False
@@ -97,11 +99,11 @@ class Line:
 
     def close(self) -> None:
         self.is_closed = True
-        if self._dialling and not self._dialling.done():
-            self._dialling.cancel()
         for connection in [self._connection, *self._retiring]:
             if connection:
                 connection.close()
+        if self._dialling and not self._dialling.done():
+            self._dialling.cancel()
 
     def drop(self) -> None:
         """Makes the next call dial anew."""
@@ -134,11 +136,12 @@ class Line:
             if self.is_lent:
                 await to_event_loop()
                 continue
-            # Shared, so that a wrong password is tried once and not by every waiting call.
-            if self._dialling is None or self._dialling.done():
-                self._dialling = asyncio.create_task(self._dial_any())
-            dialling = self._dialling
-            await asyncio.wait([dialling])
+
+            # The dial goes on for later calls, since it may take longer than an attempt.
+            dialling = self._begin_dial()
+            await asyncio.wait([dialling], timeout=self._call_s)
+            if not dialling.done():
+                return self._no_node([NaradError("unavailable", f"{_name(self._dialled)}: {NO_ANSWER}")])
             if not dialling.cancelled():
                 return dialling.result()
         raise RuntimeError("the client is closed")
@@ -148,30 +151,57 @@ class Line:
         connection = await self.connected()
         return connection if isinstance(connection, NaradError) else await connection.guest_node(self._call_s)
 
-    async def _dial_any(self) -> Connection | NaradError:
-        errors = []
+    def _begin_dial(self) -> asyncio.Task[Connection | NaradError]:
+        """Calls share it, so that a wrong password is tried once and not by each of them."""
+        if self._dialling is None or self._dialling.done():
+            self._dialling = spawn(self._dial_any())
+        return self._dialling
+
+    def _leave_silent_node(self) -> None:
+        """Dials another node now, so that the next call does not have to wait for this one."""
+        self.roster.dead |= {self._dialled}
+        self._begin_dial()
+        self.drop()
+
+    def _places(self) -> Iterator[tuple[Address, bool]]:
+        """Where a round of dials goes, and whether the user has given that address."""
+        dead = []
         for _ in range(len(self._servers)):
             self._servers = self._servers[1:] + self._servers[:1]
-            result = await self._dial(self._servers[-1], _CONNECT_S)
-            if isinstance(result, Connection) or result.detail == "wrong_secret":
-                self._outage_logged = False
-                return result
-            errors.append(result)
-        # What is wrong with these is not told: the user has not chosen them.
+            if self._servers[-1] in self.roster.dead:
+                dead.append(self._servers[-1])
+            else:
+                yield self._servers[-1], True
+
         for place in self.roster.others(_LEARNED_DIALS) if self._is_main else []:
-            if isinstance(result := await self._dial(place, _LEARNED_CONNECT_S), Connection):
+            yield place, False
+        for place in dead:
+            yield place, True
+
+    async def _dial_any(self) -> Connection | NaradError:
+        errors = []
+        for place, is_given in self._places():
+            self._dialled = place
+            result = await self._dial(place, min(_CONNECT_S if is_given else _LEARNED_CONNECT_S, self._call_s))
+            if isinstance(result, Connection) or (is_given and result.detail == "wrong_secret"):
                 self._outage_logged = False
                 return result
+            if is_given:  # what is wrong with the others is not told: the user has not chosen them
+                errors.append(result)
+
         # One node's bad certificate is no reason to give up while another may come back.
-        if any(error.code in TRANSIENT for error in errors):
-            message = "no node answers: " + "; ".join(error.message for error in errors)
-            # Once for each outage: calls are retried for a minute, and would be silent until then.
-            if self._is_main and not self._outage_logged:
-                log(logging.WARNING, "%s", message)
-                self._outage_logged = True
-            advice_ms = max(error.retry_after_ms for error in errors)
-            return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
-        return errors[0]
+        return self._no_node(errors) if any(error.code in TRANSIENT for error in errors) else errors[0]
+
+    def _no_node(self, errors: list[NaradError]) -> NaradError:
+        message = "no node answers: " + "; ".join(error.message for error in errors)
+
+        # Once for each outage: calls are retried for a minute, and would be silent until then.
+        if self._is_main and not self._outage_logged:
+            log(logging.WARNING, "%s", message)
+            self._outage_logged = True
+
+        advice_ms = max(error.retry_after_ms for error in errors)
+        return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
 
     async def _dial(self, place: Address, connect_s: float) -> Connection | NaradError:
         (host, port), connection, tls = place, None, None
@@ -182,12 +212,12 @@ class Line:
                 return error
             self._connection = connection
             if self._is_main and connection.takes_calls():
-                connection.watch_members(self.roster, self.access)
+                connection.watch_members(Watch(self.roster, self.access, self._leave_silent_node))
             return connection
         except NaradError as unreadable:
             return unreadable
         except (OSError, asyncio.TimeoutError, Failure, *MALFORMED) as cause:
-            server = f"{host}:{port}"
+            server = _name(place)
             why = words(cause) or (NO_ANSWER if isinstance(cause, asyncio.TimeoutError) else CLOSED)
             if isinstance(cause, Unimplemented):
                 return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
@@ -195,3 +225,7 @@ class Line:
         finally:
             if connection and connection is not self._connection:
                 connection.close()
+
+
+def _name(place: Address) -> str:
+    return f"{place[0]}:{place[1]}"

@@ -10,6 +10,8 @@ import contextlib
 import re
 from typing import Any, NamedTuple
 
+from .._views import enumerant
+
 Address = tuple[str, int]
 
 _DEFAULT_PORT = 7420
@@ -28,13 +30,16 @@ class Known(NamedTuple):
     id: str
     addr: str
     incarnation: int
+    is_dead: bool = False
 
 
 def read_members(members: Any) -> list[Known]:
-    return [Known(one.id, one.addr, one.incarnation) for one in members]
+    return [Known(one.id, one.addr, one.incarnation, enumerant(one.status) == "dead") for one in members]
 
 
 class Roster:
+    """The lines of several threads share it, so its tables are replaced, and never grow in place."""
+
     def __init__(self, given: list[Address]) -> None:
         #: The user's addresses, each with the node that has answered there last.
         self._given: dict[Address, str | None] = dict.fromkeys(given)
@@ -43,20 +48,31 @@ class Roster:
         self._is_whole = False
         self._cluster = 0
         self._turn = 0
+        #: Where a call would only wait for its deadline: at members that are dead, or have fallen silent.
+        self.dead: frozenset[Address] = frozenset()
 
     def learn(self, members: list[Known], is_whole: bool) -> None:
-        if is_whole and members:  # a node that is joining knows nobody yet
-            self._members, self._is_whole = {}, True
+        is_whole = is_whole and bool(members)  # a node that is joining knows nobody yet
+        known = {} if is_whole else self._members.copy()
+        dead: set[Address] = set() if is_whole else set(self.dead)
+        alive: set[Address] = set()
+
         for one in members:
-            if one.id in self._members or len(self._members) < _MEMBERS_MAX:
+            if one.id in known or len(known) < _MEMBERS_MAX:
                 with contextlib.suppress(ValueError):  # after a restore a member has no address
-                    self._members[one.id] = address(one.addr), one.incarnation
+                    place = address(one.addr)
+                    known[one.id] = place, one.incarnation
+                    (dead if one.is_dead else alive).add(place)
+
+        self._members = known
+        self._is_whole |= is_whole
+        self.dead = frozenset(dead - alive)
 
     def others(self, most: int) -> list[Address]:
-        """The next few of the learned addresses."""
+        """The next few of the learned addresses, the dead ones last."""
         learned = [place for place, _ in self._members.values() if place not in self._given]
         at, self._turn = self._turn % (len(learned) or 1), self._turn + most
-        return (learned[at:] + learned[:at])[:most]
+        return sorted(learned[at:] + learned[:at], key=self.dead.__contains__)[:most]
 
     def admits(self, place: Address, node_id: str, incarnation: int, cluster: int) -> bool:
         """Whether the node that has answered there may be used. `cluster` is what it has told, or 0."""

@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import socket
 import ssl
+from typing import Any
 
 from .._credentials import NODE_NAME
-from .._process import fork
+from .._process import fork, green
 from .._process.green import NativeSocket, native_getaddrinfo
+from .waiting import resolve
 
 #: Below the size from which an allocation maps pages of its own.
 READ_BYTES = 120 << 10
@@ -71,12 +73,36 @@ async def open_stream(host: str, port: int, context: ssl.SSLContext | None) -> t
         raise
 
 
+async def _look_up(host: str, port: int) -> Any:
+    """On a thread of its own: the event loop's executor may be full, made of greenlets, or ended by the exit."""
+    getaddrinfo = native_getaddrinfo if green.patched("socket") else socket.getaddrinfo
+    answer = asyncio.get_running_loop().create_future()
+
+    def run() -> None:
+        try:
+            resolve(answer, getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except Exception as error:
+            resolve(answer, error)
+
+    if fork.comes_without_hooks():
+        run()
+    else:
+        try:
+            green.start_native_thread(run, ())
+        except RuntimeError:  # as in an exit function of Python 3.12.0
+            run()
+
+    if isinstance(found := await answer, Exception):
+        raise found
+    return found
+
+
 async def _open_socket(host: str, port: int) -> socket.socket:
     loop = asyncio.get_running_loop()
     try:
         found = native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except OSError:  # a name, not an address
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        found = await _look_up(host, port)
     failures = []
     for family, kind, protocol, _, place in found:
         try:

@@ -11,7 +11,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Any, NoReturn
 
 #: The parent's objects. A child never frees them: tasks would complain, and pycapnp aborts off its objects' thread.
 inherited: list[object] = []
@@ -40,6 +40,15 @@ def notice() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=notice)
+
+
+def comes_without_hooks() -> bool:
+    """Whether this process will fork behind Python's back, as uWSGI's master does.
+
+    A child then hangs for good if another thread wanted the interpreter's lock at that moment.
+    """
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0 and uwsgi.mule_id() == 0
 
 
 def withhold(connection: socket.socket) -> None:

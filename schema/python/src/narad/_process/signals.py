@@ -1,10 +1,11 @@
-"""Stops workers on SIGINT, SIGTERM and SIGHUP, and keeps that from the rest of the program and from forked children."""
+"""Stops workers on SIGINT, SIGTERM and SIGHUP, then tells the program, and keeps that from forked children."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import signal
+import sys
 import time
 from collections.abc import Container, Iterator
 from typing import Any
@@ -23,6 +24,8 @@ _signalled_at: float | None = None
 #: The running workers, each with what a signal calls; None if it has an event of its own.
 _workers: dict[object, Job | None] = {}
 _former_handlers: dict[int, Any] = {}
+#: The signals that the program has yet to hear of, each with the workers that are to end first.
+_held_back: dict[int, set[object]] = {}
 #: The signal masks of the threads that are in a fork.
 _masks: dict[int, set[Any]] = {}
 
@@ -55,18 +58,21 @@ def _on_signal(number: int, _: object) -> None:
     stops = [stop for stop in list(_workers.values()) if stop]
     if _signalled_at is None:
         _signalled_at = time.monotonic()
+    if stops and not _held_back and _is_programs(_former_handlers.get(number)):
+        _held_back[number] = {worker for worker, stop in list(_workers.items()) if stop}
     for stop in stops:
         stop()
     # systemd can send SIGHUP after SIGTERM, and means one stop. Without workers, the program has put this handler back.
     if not stops or (number not in HANGUP and time.monotonic() - _signalled_at >= _DOUBLED_S):
         _restore(but=HANGUP if stops else ())
+        _held_back.pop(number, None)
         if installed:
             signal.raise_signal(number)
 
 
 @contextlib.contextmanager
 def working(stop: Job | None) -> Iterator[None]:
-    """Surrounds a worker. With `stop`, the first stop signal calls that.
+    """Surrounds a worker. With `stop`, the first stop signal calls that, and after the worker the program's handler.
 
     A SIGINT or SIGTERM a second later does what it did before. A signal that the program ignores stays ignored.
     """
@@ -80,6 +86,19 @@ def working(stop: Job | None) -> Iterator[None]:
         if _workers.pop(worker, None) and not any(list(_workers.values())):
             with contextlib.suppress(ValueError):  # off the main thread nothing was installed
                 _restore()
+        _pass_on_after(worker)
+
+
+def _pass_on_after(worker: object) -> None:
+    for number, workers in list(_held_back.items()):
+        workers.discard(worker)
+        if not workers and _held_back.pop(number, None) is not None:
+            _former_handlers[number](number, sys._getframe())
+
+
+def _is_programs(handler: Any) -> bool:
+    """Python's own would end a program that has work left. An event loop hears of each signal by itself."""
+    return callable(handler) and handler is not signal.default_int_handler and not _belongs_to_event_loop(handler)
 
 
 def _block() -> None:
@@ -94,7 +113,8 @@ def _unblock() -> None:
 
 
 def _belongs_to_event_loop(handler: Any) -> bool:
-    module = getattr(getattr(handler, "func", handler), "__module__", None) or ""
+    function = getattr(handler, "func", handler)
+    module = getattr(function, "__module__", None) or type(getattr(function, "__self__", None)).__module__
     return module.partition(".")[0] in ("asyncio", "uvloop")
 
 
@@ -102,6 +122,7 @@ def _reset_in_child() -> None:
     try:
         if _workers:
             _workers.clear()
+            _held_back.clear()
             _restore()
             # An event loop's handlers do nothing in a child, and its wakeup descriptor would signal the parent.
             signal.set_wakeup_fd(-1)

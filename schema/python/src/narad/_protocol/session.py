@@ -1,7 +1,7 @@
 """The questions of one connection, and the messages that ask and answer them. pycapnp is only the codec.
 
-A receipt is released by the `receive` that brings it, and never with a later call: a disconnect in between would give
-back a job that runs.
+A consume's receipt is released when its caller takes the answer, and never with a later call: a
+disconnect in between would give back a job that runs. Records that no caller takes go back unread.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ _ECHO_MAX_BYTES = 1 << 10
 _DISCONNECTED, _UNIMPLEMENTED = 2, 3
 #: The reason with which a stopping node aborts a connection. No call that is still unanswered was started.
 _GOODBYE = "narad:goodbye"
+#: The reason with which a closing client says that it has read none of the answers that it has not confirmed.
+_UNREAD = "narad:unread"
 
 # Fields that are looked up once take a fifth of the time of pycapnp's attributes.
 _CALL, _RETURN, _ABORT = map(rpc.Message.schema.fields.get, ("call", "return", "abort"))
@@ -40,8 +42,17 @@ _QUESTION_ID, _PARAMS = map(rpc.Call.schema.fields.get, ("questionId", "params")
 _ANSWER_ID, _NO_FINISH, _RESULTS = map(rpc.Return.schema.fields.get, ("answerId", "noFinishNeeded", "results"))
 _CONTENT = rpc.Payload.schema.fields["content"]
 _NODE_ID = schema.Node.schema.node.id
-#: A Finish that releases its answer's capabilities: the segment table, the `Message`, and the question's id.
-_finish = functools.partial(struct.Struct("<IIQQQQ").pack, 0, 4, 1 << 48 | 1 << 32, 4, 1 << 32)
+#: A message of one word: the segment table, the `Message` up to its pointer, and that word.
+_short_message = struct.Struct("<IIQQQQ").pack
+_FINISH, _RELEASE = 4, 6
+
+
+def _finish(number: int, *, releases: bool = True) -> bytes:
+    return _short_message(0, 4, 1 << 48 | 1 << 32, _FINISH, 1 << 32, (not releases) << 32 | number)
+
+
+def _release(export: int) -> bytes:
+    return _short_message(0, 4, 1 << 48 | 1 << 32, _RELEASE, 1 << 32, 1 << 32 | export)
 
 
 class Failure(Exception):
@@ -71,13 +82,17 @@ def _method(name: str) -> _Method:
 class Question:
     """`outcome` is None until it is the results or a `Failure`. Then `on_outcome` is called."""
 
-    __slots__ = ("grants_node", "id", "on_outcome", "outcome", "results_type")
+    __slots__ = ("grants_node", "id", "is_cancelled", "on_outcome", "outcome", "payload", "results_type", "topic")
 
     def __init__(self, number: int, results_type: Any, grants_node: bool) -> None:
         self.id = number
         self.results_type = results_type
         #: The answer has the `Node` for later calls, so it is never finished.
         self.grants_node = grants_node
+        #: Of a consume, whose answer has to be confirmed or cancelled. None for other calls.
+        self.topic: object = None
+        self.is_cancelled = False
+        self.payload: Any = None
         self.outcome: Any = None
         self.on_outcome: Callable[[], object] | None = None
 
@@ -93,9 +108,15 @@ class Session:
     def __init__(self) -> None:
         self._frames = Frames()
         self._unsent: list[bytes] = []
-        #: A cancelled question is None until its Return has come, as one does for every question.
-        self._questions: dict[int, Question | None] = {}
+        #: Those without a Return. One comes for every question, also for a cancelled one.
+        self._questions: dict[int, Question] = {}
+        #: Ids that are answered and still in use: those that grant the `Node`, and consumes that no caller has taken.
+        self._granting: set[int] = set()
+        self._unconfirmed: set[int] = set()
+        #: The nacks of unread records that have no answer yet.
+        self._giving_back = 0
         self._next_id = _FIRST_ID
+        self._latest_method = ""
         self._node: int | None = None
         #: A call of each method on that `Node`, without id and arguments. To copy it is faster than to build it.
         self._blanks: dict[str, tuple[_Method, Any]] = {}
@@ -123,7 +144,12 @@ class Session:
             put(field, value)
         for field, value in named.items():
             put(field, value)
-        return self._ask(message, method.results, grants_node=name == "login")
+
+        self._latest_method = name
+        question = self._ask(message, method.results, grants_node=name == "login")
+        if name == "consume":
+            question.topic = named.get("topic", "")
+        return question
 
     def _blank(self, name: str) -> tuple[_Method, Any]:
         method = _method(name)
@@ -143,21 +169,70 @@ class Session:
             return question
         self._unsent.append(message.to_bytes())
         self._questions[question.id] = question
-        while self._next_id in self._questions or self._next_id == _END_ID:
-            self._next_id = _FIRST_ID + 2 if self._next_id == _END_ID else self._next_id + 1  # past bootstrap and login
+
+        while self._next_id in self._questions or self._next_id in self._granting or self._next_id in self._unconfirmed:
+            self._next_id = _FIRST_ID + (self._next_id + 1) % (_END_ID - _FIRST_ID)
         return question
 
-    def cancel(self, question: Question) -> None:
-        """The node ends the call, and gives back what that has leased."""
-        if self._questions.get(question.id) is question:
-            self._questions[question.id] = None
+    def is_at_rest(self) -> bool:
+        """No answer is to come. That of a cancelled consume may have records to give back."""
+        return not self._questions
+
+    def confirm(self, question: Question) -> None:
+        """The caller of a consume has its records, so they stay leased when the connection ends."""
+        if question.id in self._unconfirmed:
+            self._unconfirmed.remove(question.id)
             self._unsent.append(_finish(question.id))
+
+    def cancel(self, question: Question) -> None:
+        """The node ends the call. What that has leased goes back, also if its answer is on the way or here."""
+        is_answered = question.outcome is not None
+        if self.ended or question.is_cancelled or (is_answered and question.topic is None):
+            return
+        question.is_cancelled = True
+
+        # The node cannot see that a Finish has crossed its answer, and would take it for a confirmation.
+        if not is_answered or question.id in self._unconfirmed:
+            self._unconfirmed.discard(question.id)
+            self._unsent.append(_finish(question.id, releases=question.topic is None))
+
+        if question.payload is not None:
+            self._give_back(question)
+
+    def _give_back(self, question: Question) -> None:
+        """The receipt goes last: until then, the node gives the records back if the connection ends."""
+        try:
+            leases = [one.lease.to_dict() for one in question.outcome.records]
+            releases = [_release(one.senderHosted) for one in question.payload.capTable if one._has("senderHosted")]
+        except MALFORMED as cause:
+            return self.end(Failure(words(cause)))
+
+        def release() -> None:
+            self._giving_back -= 1
+            if not self.ended:
+                self._unsent += releases
+
+        self._giving_back += 1
+        if leases:
+            self.call("nack", (), {"topic": question.topic, "leases": leases, "unread": True}).on_outcome = release
+        else:
+            release()
+
+    def farewell(self) -> bytes:
+        """The last message of a client that closes, if records may be leased to it that no caller has.
+
+        A consume counts until the next call, since a signal's exception may have cut it off anywhere.
+        """
+        is_open = self._giving_back or any(one.topic is not None for one in self._questions.values())
+        if self.ended or not (is_open or self._unconfirmed or self._latest_method == "consume"):
+            return b""
+        return bytes(rpc.Message.new_message(abort={"reason": _UNREAD}).to_bytes())
 
     def end(self, reason: Failure) -> None:
         """Fails the unanswered questions, and all later ones."""
         if not self.ended:
             questions, self._questions, self._unsent, self.ended = self._questions, {}, [], reason
-            for question in filter(None, questions.values()):
+            for question in questions.values():
                 question._end(reason)
 
     def receive(self, data: bytes) -> None:
@@ -189,12 +264,25 @@ class Session:
             self._echo(message, len(whole))
 
     def _answer(self, number: int, answer: Any) -> None:
-        if question := self._questions[number]:
+        question = self._questions[number]
+        if not question.is_cancelled:
             outcome = self._outcome(question, answer)
-            if not question.grants_node and not answer._get_by_field(_NO_FINISH):
-                self._unsent.append(_finish(number))
+            self._finish_answered(question, answer)
             question._end(outcome)
-        del self._questions[number]
+        elif question.topic is not None and answer._has_by_field(_RESULTS):
+            question.outcome = self._outcome(question, answer)
+            self._give_back(question)
+        self._questions.pop(number, None)
+
+    def _finish_answered(self, question: Question, answer: Any) -> None:
+        if question.grants_node:
+            self._granting.add(question.id)
+        elif answer._get_by_field(_NO_FINISH):
+            pass
+        elif question.topic is not None and question.payload is not None:
+            self._unconfirmed.add(question.id)
+        else:
+            self._unsent.append(_finish(question.id))
 
     def _outcome(self, question: Question, answer: Any) -> object:
         if not answer._has_by_field(_RESULTS):
@@ -206,8 +294,11 @@ class Session:
             self._node, self._blanks = table[0].senderHosted, {}
         if self._node is None:
             raise ProtocolError("the peer offers no interface")
+
         content = payload._get_by_field(_CONTENT)
-        return content if question.results_type is None else content.as_struct(question.results_type)
+        results = content if question.results_type is None else content.as_struct(question.results_type)
+        question.payload = payload
+        return results
 
     def _echo(self, message: Any, size_bytes: int) -> None:
         self._echoes += 1

@@ -14,7 +14,7 @@ from collections import defaultdict
 from typing import Any
 
 from .._client.calls import Calls
-from .._connection.waiting import within
+from .._connection.waiting import spawn, within
 from .._errors import LEASE_GONE, NaradError
 from .._process.green import log
 from .._records import Delivery
@@ -131,7 +131,7 @@ class Keeper:
                         elif hold.trouble and now >= hold.until:
                             hold.report_overdue()
                 calls = {call for call in calls if not call.done()}
-                calls.update(asyncio.create_task(self._extend(held)) for held in partitions.values())
+                calls.update(spawn(self._extend(held)) for held in partitions.values())
         finally:
             for call in calls:
                 call.cancel()

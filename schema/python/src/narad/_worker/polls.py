@@ -1,8 +1,7 @@
 """How a worker of several topics leases records.
 
 It probes them in order, without parking. When all are empty, it parks polls for one record each, and takes the first
-record that comes. The other polls are left to end, since cancelling one could strand a lease, and their records go
-back uncounted.
+record that comes. The other polls are left to end, and their records go back uncounted.
 
 A handler that keeps the interpreter's lock, or blocks the event loop, would keep those records from going back. So
 every parked poll reserves a slot. With fewer free slots than topics, the later topics are probed at short intervals.
@@ -18,6 +17,7 @@ from collections.abc import Callable, Mapping
 
 from .._client.calls import Calls
 from .._client.settings import Rules
+from .._connection.waiting import spawn
 from .._errors import TRANSIENT, NaradError
 from .._process.green import log
 from .._records import Delivery
@@ -124,7 +124,7 @@ class Polls:
             while self._is_idle and self._may_poll():
                 for topic in topics:
                     if topic not in self.long_polls and len(self.long_polls) < slots:
-                        self.long_polls[topic] = asyncio.create_task(self._long_poll(topic, wait_ms))
+                        self.long_polls[topic] = spawn(self._long_poll(topic, wait_ms))
                         self._client._floor.add(self.long_polls[topic])
                 ended, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
                 if not all(poll.result() for poll in ended):

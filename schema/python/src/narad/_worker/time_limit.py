@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import Any
 
+from .._connection.waiting import spawn
 from .._errors import NaradError, TimeLimitExceeded
 from .._numbers import WrongArgument, duration, format_duration
 from .leases import Hold
@@ -45,7 +46,7 @@ class TimeLimit:
         self, call: Coroutine[Any, Any, BaseException | None], hold: Hold, on_free_slot: Callable[[], None]
     ) -> BaseException | None:
         """Returns the handler's error. The handler gets a task of its own, since it may ignore a cancellation."""
-        began, handler = time.monotonic(), asyncio.create_task(call)
+        began, handler = time.monotonic(), spawn(call)
         try:
             await asyncio.wait([handler], timeout=self._limit_s)
             if (streak := hold.streak) and not handler.done():  # the limit is that of its present job

@@ -20,6 +20,7 @@ from .._client.batching import CALL_MAX_ITEMS
 from .._client.calls import Calls
 from .._client.sender import Unsettled
 from .._client.settings import Rules
+from .._connection.waiting import spawn
 from .._errors import LEASE_GONE, TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
 from .._numbers import LEASE_MAX_MS, Millis, count, millis
 from .._process.fork import exit_child
@@ -58,7 +59,7 @@ _SLOW_MAX = 1_024
 _STOP_GRACE_S = 3.0
 #: The same for a cancelled worker: enough for a node that is there.
 _CANCEL_GRACE_S = 0.5
-#: How long the last poll stays open. Records that are on their way when it is cancelled wait for their leases' end.
+#: How long the last poll stays open, so that records on their way go back before the client is closed.
 _LAST_POLL_S = 0.2
 #: Acks and nacks share one timer, since a timer for each would show in the time of every record.
 _TICK_S = 0.25
@@ -133,7 +134,7 @@ class Worker:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
         self._stop, self._floor, self._patient = stop, self.client._floor, self.client._patient()
         self._keepers = {topic: Keeper(self._patient, topic, self.visibility_ms) for topic in self._topics}
-        keeping = [asyncio.create_task(keeper.run()) for keeper in self._keepers.values()]
+        keeping = [spawn(keeper.run()) for keeper in self._keepers.values()]
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._freed = asyncio.Event()
         #: Each job gets a copy of it, also one that is started by the job before.
@@ -141,8 +142,8 @@ class Worker:
         self._polls = Polls(
             self.client, self.schedule, self.visibility_ms, self._start, self._may_poll, self._freed.set, self._rules
         )
-        fetching = asyncio.create_task(self._fetch())
-        asked = asyncio.create_task(stop.wait())
+        fetching = spawn(self._fetch())
+        asked = spawn(stop.wait())
         ends: list[asyncio.Future[Any]] = [fetching, asked, self._stopping]
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -254,7 +255,7 @@ class Worker:
     def _start(self, topic: str, delivery: Delivery, has_slot: bool = True) -> asyncio.Task[None]:
         delivery.topic, may_run = topic, has_slot and self._floor.taken is None
         job = self._handle(delivery, self._keepers[topic].hold(delivery), may_run)
-        task = self._context.run(asyncio.create_task, job)
+        task = self._context.run(spawn, job)
         self._running[task] = delivery
         self._floor.add(task)
         if may_run and delivery.alone:
@@ -504,7 +505,7 @@ class Worker:
                 self._rules[topic] = await self.client._rules(topic)
 
         if topic not in self._lookups or self._lookups[topic].done():
-            self._lookups[topic] = asyncio.create_task(ask())
+            self._lookups[topic] = spawn(ask())
         await asyncio.wait([self._lookups[topic]], timeout=_LOOKUP_S)
 
     async def _ack(self, delivery: Delivery, poll: Begun | None) -> Unsettled:
