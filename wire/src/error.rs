@@ -46,6 +46,10 @@ pub mod denied {
 /// was started, so the client may send those to another node. An `Abort` has no other field that libraries pass on.
 pub const GOODBYE: &str = "narad:goodbye";
 
+/// The reason in the `Abort` with which a closing client says that it has read none of the answers
+/// which it has not confirmed. Their deliveries then do not count.
+pub(crate) const UNREAD: &str = "narad:unread";
+
 /// The name of an error code, as the Cap'n Proto schema spells it.
 pub fn code_name(code: ErrorCode) -> &'static str {
     match code {

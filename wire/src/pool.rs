@@ -4,20 +4,22 @@
 //! attempt starts a bounded exponential backoff with jitter, during which callers get the last error at once. A closed
 //! connection is never handed out.
 
+mod connection;
 mod roster;
 mod slots;
 
+pub use connection::PoolOptions;
 pub(crate) use roster::KnownNodes;
-pub use slots::{NodePool, PoolOptions};
+pub use slots::NodePool;
 
 use crate::convert::check;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::rpc::Endpoint;
 use crate::runtime::{DefaultRuntime, Runtime, within};
+use connection::PooledConnection;
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
-use slots::PooledConnection;
 use std::rc::Rc;
 
 /// A node's connections to its peers. There is one pool per executor, which clones share.

@@ -45,9 +45,11 @@ pub use self::{
 };
 
 use crate::error::WireError;
-use crate::runtime::{Runtime, within};
+use crate::runtime::{AnyRuntime, Runtime, within};
 use crate::tls::Stream;
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use std::rc::Rc;
 use std::time::Duration;
 #[cfg(feature = "glommio")]
 use {
@@ -86,66 +88,65 @@ pub async fn connect_endpoint<R: Runtime>(
     deadline: Duration,
     endpoint: Endpoint,
 ) -> Result<Link, WireError> {
-    Ok(connect_and_identify_node(
-        runtime,
-        addr,
-        deadline,
-        endpoint,
-        None,
-        MessageLoopKind::Own,
-    )
-    .await?
-    .0)
+    let runtime = AnyRuntime::new(Rc::new(runtime.clone()));
+    let kind = MessageLoopKind::Own;
+    let (link, _) =
+        connect_and_identify_node(&runtime, addr, deadline, endpoint, None, kind).await?;
+    Ok(link)
 }
 
 /// As [`connect_endpoint`], and also returns the principal of the node's certificate.
 /// A failed handshake is [`WireError::Disconnected`].
-pub(crate) async fn connect_and_identify_node<R: Runtime>(
-    runtime: &R,
-    addr: &str,
+pub(crate) fn connect_and_identify_node<'a>(
+    runtime: &'a AnyRuntime,
+    addr: &'a str,
     deadline: Duration,
     endpoint: Endpoint,
-    tls: Option<&crate::tls::Tls>,
+    tls: Option<&'a crate::tls::Tls>,
     message_loop: MessageLoopKind,
-) -> Result<(Link, Option<narad_core::access::Principal>), WireError> {
-    let failed = |message: String| WireError::Connect {
-        addr: addr.to_owned(),
-        message,
-        retry_after_ms: 0,
-    };
-    let attempt = within(runtime, deadline, async {
-        let connected = async {
-            let mut stream = runtime.connect(addr, deadline).await?;
-            endpoint.write_preamble(&mut stream).await?;
-            Ok::<_, std::io::Error>(stream)
+) -> LocalBoxFuture<'a, Result<(Link, Option<narad_core::access::Principal>), WireError>> {
+    Box::pin(async move {
+        let failed = |message: String| WireError::Connect {
+            addr: addr.to_owned(),
+            message,
+            retry_after_ms: 0,
         };
-        let stream = connected.await.map_err(|error| failed(error.to_string()))?;
-        match tls {
-            None => Ok(Stream::Clear(stream)),
-            Some(tls) => Stream::dial(tls, stream)
-                .await
-                .map_err(|error| WireError::Disconnected {
-                    message: error.to_string(),
-                }),
-        }
-    });
-    let stream = attempt.await.map_err(|error| match error {
-        WireError::Timeout { after_ms } => failed(format!("no answer within {after_ms} ms")),
-        other => other,
-    })?;
-    let peer = stream.peer();
-    let (link, driver) = match message_loop {
-        MessageLoopKind::Own => {
-            let (link, driver) = Link::over(runtime.clone(), stream);
-            (link, driver.boxed_local())
-        }
-        MessageLoopKind::Library => {
-            let (link, driver) = Link::over_library(runtime.clone(), stream);
-            (link, driver.boxed_local())
-        }
-    };
-    runtime.spawn(driver);
-    Ok((link, peer))
+        let attempt = within(runtime, deadline, async {
+            let connected = async {
+                let mut stream = runtime.connect(addr, deadline).await?;
+                endpoint.write_preamble(&mut stream).await?;
+                Ok::<_, std::io::Error>(stream)
+            };
+            let stream = connected.await.map_err(|error| failed(error.to_string()))?;
+            match tls {
+                None => Ok(Stream::Clear(stream)),
+                Some(tls) => {
+                    Stream::dial(tls, stream)
+                        .await
+                        .map_err(|error| WireError::Disconnected {
+                            message: error.to_string(),
+                        })
+                }
+            }
+        });
+        let stream = attempt.await.map_err(|error| match error {
+            WireError::Timeout { after_ms } => failed(format!("no answer within {after_ms} ms")),
+            other => other,
+        })?;
+        let peer = stream.peer();
+        let (link, driver) = match message_loop {
+            MessageLoopKind::Own => {
+                let (link, driver) = Link::over(runtime.clone(), stream);
+                (link, driver.boxed_local())
+            }
+            MessageLoopKind::Library => {
+                let (link, driver) = Link::over_library(runtime.clone(), stream);
+                (link, driver.boxed_local())
+            }
+        };
+        runtime.spawn(driver);
+        Ok((link, peer))
+    })
 }
 
 /// Connects on the glommio executor of this thread. The connection lives until the node goes

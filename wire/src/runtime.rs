@@ -8,12 +8,14 @@ use futures::future::{Either, LocalBoxFuture, select};
 use futures::io::{AsyncRead, AsyncWrite};
 use std::future::Future;
 use std::pin::pin;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "glommio")]
 mod busy_time;
 #[cfg(feature = "glommio")]
 mod cpu_priority;
+mod erased;
 #[cfg(feature = "glommio")]
 mod glommio_runtime;
 #[cfg(feature = "glommio")]
@@ -22,6 +24,7 @@ mod peer_watch;
 mod socket;
 mod tokio_runtime;
 
+pub(crate) use erased::AnyRuntime;
 #[cfg(feature = "glommio")]
 pub(crate) use glommio_runtime::connect_tcp;
 pub use tokio_runtime::Tokio;
@@ -32,7 +35,7 @@ pub use {
         PriorityReduction, SHORT_SLICE_US, request_short_time_slices, set_priority_reduction,
     },
     glommio_runtime::Glommio,
-    narad_hooks::{barrier, counting_hooks, counts, devices, parking, rings, wakers},
+    narad_hooks::{barrier, cold, counting_hooks, counts, devices, parking, rings, wakers},
     socket::Socket,
 };
 
@@ -103,6 +106,19 @@ where
         Either::Left((result, _)) => result.map_err(Into::into),
         Either::Right(((), _)) => Err(WireError::timeout(deadline)),
     }
+}
+
+/// Yields to other ready tasks. A timer would not do, because tokio's takes a millisecond.
+pub(crate) async fn others_first() {
+    let mut yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 // Programs written against earlier releases use these names.

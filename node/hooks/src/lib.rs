@@ -13,10 +13,12 @@
 //! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`). With those arguments it
 //! needs the macro even if it does not use glommio, because the standard library calls `syscall`.
 //!
-//! [`wakers`] is a fix that callers apply themselves, and the crate in `cflags` is one for glommio's build. [`counts`] only measures.
+//! [`wakers`] and [`cold`] are fixes that callers apply themselves, and the crate in `cflags` is
+//! one for glommio's build. [`counts`] only measures.
 
 pub mod barrier;
 pub mod chores;
+pub mod cold;
 pub mod counts;
 pub mod devices;
 pub mod liburing;

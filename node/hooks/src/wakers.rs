@@ -6,10 +6,12 @@
 //! Invariants: every request of a file, a blocking thread or a listener is awaited through this module, unless it has a task of
 //! its own. Timers, locks, and reads and writes of sockets keep one waker, and need nothing.
 
-use futures::StreamExt as _;
+use futures::channel::oneshot;
+use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 
 /// Nearly every request ends within so many polls, and then costs no allocation.
@@ -26,15 +28,36 @@ pub async fn bounded<F: Future>(request: F) -> F::Output {
             false => request.as_mut().poll(cx).map(Some),
         }
     });
-    match direct.await {
-        Some(output) => output,
-        None => (FuturesUnordered::from_iter([request]).next().await).expect("it has one future"),
+    if let Some(output) = direct.await {
+        return output;
     }
+
+    let mut output = None;
+    poll_when_woken(pin!(request.map(|ended| output = Some(ended)))).await;
+    output.expect("the request has ended")
+}
+
+/// Not generic, so that all kinds of requests share its machine code.
+#[inline(never)]
+fn poll_when_woken<'a>(
+    request: Pin<&'a mut (dyn Future<Output = ()> + 'a)>,
+) -> LocalBoxFuture<'a, ()> {
+    Box::pin(FuturesUnordered::from_iter([request]).collect())
 }
 
 /// Runs `work` on the executor's blocking thread.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    bounded(glommio::executor().spawn_blocking(work)).await
+    let (answer, mut answered) = oneshot::channel();
+    run_blocking(Box::new(|| drop(answer.send(work())))).await;
+
+    let output = answered.try_recv().ok().flatten();
+    output.expect("the work has ended")
+}
+
+/// Not generic, as [`poll_when_woken`].
+#[inline(never)]
+fn run_blocking(work: Box<dyn FnOnce() + Send>) -> LocalBoxFuture<'static, ()> {
+    Box::pin(bounded(glommio::executor().spawn_blocking(work)))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use crate::client::{
     ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
 };
 use crate::support::{Node, PATIENCE};
+use futures::task::ArcWake;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use narad_schema::client_capnp::{node, receipt};
 use narad_wire::client::calls::{self, Settle};
@@ -17,6 +18,9 @@ use narad_wire::runtime::{Glommio, Runtime};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
 use std::time::{Duration, Instant};
 
 /// A consume response. Its receipt stays open for as long as the response is kept.
@@ -150,6 +154,61 @@ fn an_answer_that_was_not_received_gives_its_leases_back_and_one_that_was_keeps_
         let acked = client.settle_once("jobs", &leases(&got), Settle::Ack).await;
         for result in acked.unwrap() {
             result.expect("the lease stands");
+        }
+    });
+}
+
+/// Polls a consume once, lets its connection run for so many turns, and drops it. Each turn leaves
+/// the node time to answer. Returns whether the answer had reached the caller's task by then.
+async fn drop_consume_after(client: &Client, turns: u32) -> bool {
+    struct Woken(AtomicBool);
+    impl ArcWake for Woken {
+        fn wake_by_ref(woken: &Arc<Self>) {
+            woken.0.store(true, Ordering::SeqCst);
+        }
+    }
+
+    let woken = Arc::new(Woken(false.into()));
+    let waker = futures::task::waker(woken.clone());
+    let mut call = Box::pin(client.consume_once("jobs", ask(1, 60_000)));
+    let begun = call.as_mut().poll(&mut Context::from_waker(&waker));
+    assert!(begun.is_pending());
+
+    for _ in 0..turns {
+        glommio::executor().yield_task_queue_now().await;
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    woken.0.load(Ordering::SeqCst)
+}
+
+#[test]
+fn a_consume_that_is_dropped_at_any_moment_costs_no_delivery() {
+    let (_cluster, addrs) = one_node("receipts-dropped", &[]);
+    with_client(addrs.clone(), async move |client| {
+        topic(&client, "jobs", 1, patient_topic()).await;
+        for ending in ["stays", "closes", "is dropped"] {
+            for turns in 0.. {
+                fill(&client, "jobs", "job", 1).await;
+
+                // Twice, since a node forgives the first connection that ends without a word.
+                let mut had_arrived = false;
+                let mut kept = Vec::new();
+                for _ in 0..2 {
+                    let other = Client::new(addrs.clone());
+                    other.info().await.unwrap();
+                    had_arrived = drop_consume_after(&other, turns).await;
+                    match ending {
+                        "stays" => kept.push(other),
+                        "closes" => other.close().await,
+                        _ => drop(other),
+                    }
+                }
+                take_over(&client, "jobs", ["job-0".to_owned()].into()).await;
+
+                if had_arrived {
+                    break;
+                }
+            }
         }
     });
 }

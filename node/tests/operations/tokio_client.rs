@@ -7,6 +7,7 @@ use narad_client::{Client, Credentials, ErrorCode, Job, Record};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::Context;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -60,6 +61,33 @@ fn what_comes_for_a_consume_that_was_dropped_is_given_back_uncounted() {
         client.produce(TOPIC, Record::new("a")).await.unwrap();
         assert_eq!(next(&client).await.deliveries, 1);
     });
+}
+
+#[test]
+fn a_consume_that_is_dropped_with_its_answer_unread_gives_that_back() {
+    let (_cluster, addrs) = one_node("tokio-unread", &[]);
+    let client = connect(addrs, 1);
+    on_tokio(async {
+        let (woken, wakes) = std::sync::mpsc::channel();
+        let waker = futures::task::waker(Arc::new(Wakes(woken)));
+        let mut call = Box::pin(client.consume(TOPIC, 1, PATIENCE));
+        let begun = call.as_mut().poll(&mut Context::from_waker(&waker));
+        assert!(begun.is_pending());
+
+        client.produce(TOPIC, Record::new("a")).await.unwrap();
+        wakes.recv_timeout(PATIENCE).expect("the answer comes");
+        drop(call);
+
+        assert_eq!(next(&client).await.deliveries, 1);
+    });
+}
+
+struct Wakes(std::sync::mpsc::Sender<()>);
+
+impl futures::task::ArcWake for Wakes {
+    fn wake_by_ref(wakes: &Arc<Self>) {
+        let _ = wakes.0.send(());
+    }
 }
 
 /// Tasks produce one record after the other until it is `over`. Returns what was stored.

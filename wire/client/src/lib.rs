@@ -2,9 +2,10 @@
 //!
 #![doc = include_str!("../README.md")]
 
+mod consume;
 mod work;
 
-use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::client::calls::Settle;
 use narad_wire::client::{ClientOptions, Producer, ProducerOptions};
 use narad_wire::runtime::Tokio;
 use std::cell::RefCell;
@@ -180,7 +181,7 @@ impl Client {
     }
 
     /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this future is dropped,
-    /// records that still arrive are returned to the queue.
+    /// what it has leased goes back, and that delivery does not count.
     pub async fn consume(
         &self,
         topic: &str,
@@ -198,40 +199,6 @@ impl Client {
         wait: Duration,
     ) -> Result<Vec<Job<FullRecord>>, WireError> {
         self.lease(topic, max_records, wait).await
-    }
-
-    async fn lease<T: From<FullRecord> + Send + 'static>(
-        &self,
-        topic: &str,
-        max_records: u32,
-        wait: Duration,
-    ) -> Result<Vec<Job<T>>, WireError> {
-        let topic = topic.to_owned();
-        let ask = ConsumeRequest {
-            max_records,
-            max_bytes: u32::MAX,
-            wait_ms: millis(wait),
-            visibility_ms: 0,
-            local_only: false,
-        };
-        self.run(move |state, answer| async move {
-            let leased = state.client.consume_once_full(&topic, ask).await;
-            let jobs = leased.map(|all| {
-                all.into_iter()
-                    .map(|one| Job {
-                        record: one.record.into(),
-                        lease: one.lease,
-                        deliveries: one.deliveries,
-                    })
-                    .collect::<Vec<_>>()
-            });
-            if let Err(Ok(unread)) = answer.send(jobs) {
-                let leases: Vec<_> = unread.iter().map(|job| job.lease).collect();
-                // If returning the records fails, they are redelivered when their leases expire.
-                let _ = state.client.return_unread(&topic, &leases).await;
-            }
-        })
-        .await
     }
 
     async fn settle(&self, topic: &str, leases: &[Lease], how: Settle) -> Settled {

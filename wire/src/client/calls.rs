@@ -2,7 +2,8 @@
 //! policy can use them directly.
 //!
 //! Invariants: every call has a deadline and returns owned data; a node's typed error is [`WireError::Fault`].
-//! Dropping a call's future cancels its handler on the node at an unknown point.
+//! Dropping a call's future cancels its handler on the node at an unknown point. What a dropped
+//! consume has leased goes back uncounted.
 
 use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{

@@ -150,7 +150,14 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         let age = state.asked.map(|asked| asked.elapsed());
         let pause = Duration::from_millis(limits::LOCATE_PAUSE_MS);
         let max = Duration::from_millis(limits::LOCATE_MAX_AGE_MS);
-        age.is_none_or(|age| age >= max || (state.stale && age >= pause))
+        age.is_none_or(|age| age >= max || (age >= pause && (state.stale || self.has_dead_owner())))
+    }
+
+    /// Whether an owner has died since the lookup, as the client's refresh of the members tells.
+    pub(super) fn has_dead_owner(&self) -> bool {
+        let nodes = self.client.known_nodes();
+        let placement = self.cached_routing_table();
+        nodes.has_dead_members() && placement.distinct.iter().any(|owner| nodes.is_dead(owner))
     }
 
     /// The partition owners, looked up again if the cache has expired, or is marked stale and was not just refreshed.

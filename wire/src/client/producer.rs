@@ -12,7 +12,7 @@ use super::model::{Produced, Stored};
 use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, others_first};
 use deliver::{PendingRecord, ProduceBatch, send_batch_with_retries};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -216,17 +216,13 @@ impl<R: Runtime> Producer<R> {
         let cost = u32::try_from(cost).expect("clamped to what fits");
         let room = shared.room.clone().acquire_many_owned(cost).await;
         let room = room.expect("the semaphore is never closed");
-        // While no partition owner is known, as for the first record, wait for the lookup.
-        let placement = if shared
-            .locator
-            .cached_routing_table()
-            .distinct_owner_addresses()
-            .is_empty()
-        {
-            shared.locator.get_or_refresh().await.unwrap_or_default()
-        } else {
-            shared.locator.cached_routing_table()
-        };
+        // Wait for a lookup while no owner is known, as for the first record, or a dead one is.
+        let mut placement = shared.locator.cached_routing_table();
+        if placement.distinct_owner_addresses().is_empty() {
+            placement = shared.locator.get_or_refresh().await.unwrap_or_default();
+        } else if shared.locator.has_dead_owner() {
+            placement = shared.locator.get_or_refresh().await.unwrap_or(placement);
+        }
         let key = record.as_ref().routing_key();
         let home = key.and_then(|key| placement.partition_of_key(key));
         let route = |owner: Option<Rc<str>>| Route {
@@ -339,19 +335,6 @@ impl Drop for Countdown<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
-}
-
-/// Yields to other ready tasks. A timer would not do, because tokio's takes a millisecond.
-async fn others_first() {
-    let mut yielded = false;
-    std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// Sends the records that are queued for one destination in batches, until none is left.

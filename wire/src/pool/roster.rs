@@ -13,6 +13,7 @@ struct Member {
     id: String,
     addr: Rc<str>,
     incarnation: u64,
+    is_dead: bool,
 }
 
 /// A bootstrap address that the user configured.
@@ -29,6 +30,8 @@ pub(crate) struct KnownNodes {
     members: Vec<Member>,
     /// Whether `members` is the complete member list, and not only the owners of some topics.
     is_whole: bool,
+    /// Kept apart from `members`, since a producer asks for every record.
+    has_dead_members: bool,
     /// The cluster's id; 0 until a node reports it.
     cluster: u64,
     /// The bootstrap addresses, followed by the discovered ones.
@@ -59,6 +62,20 @@ impl KnownNodes {
         self.given.iter().any(|one| *one.addr == *addr)
     }
 
+    pub(crate) fn has_dead_members(&self) -> bool {
+        self.has_dead_members
+    }
+
+    /// Whether the cluster counts the node at `addr` as dead. A call there may wait out its timeout.
+    pub(crate) fn is_dead(&self, addr: &str) -> bool {
+        let mut there = self
+            .members
+            .iter()
+            .filter(|one| *one.addr == *addr)
+            .peekable();
+        there.peek().is_some() && there.all(|one| one.is_dead)
+    }
+
     /// The server `places` positions after the preferred one, wrapping around.
     pub(crate) fn nth_failover_address(&self, places: usize) -> Option<Rc<str>> {
         let at = (self.current + places).checked_rem(self.servers.len())?;
@@ -83,6 +100,7 @@ impl KnownNodes {
                 id: told.id.clone(),
                 addr: Rc::from(told.addr.as_str()),
                 incarnation: told.incarnation,
+                is_dead: told.status == "dead",
             };
             match self.members.iter().position(|one| one.id == told.id) {
                 Some(at) => self.members[at] = member,
@@ -124,6 +142,8 @@ impl KnownNodes {
     }
 
     fn list_servers(&mut self) {
+        self.has_dead_members = self.members.iter().any(|one| one.is_dead);
+
         let current = self.nth_failover_address(0);
         self.servers = self.given.iter().map(|one| one.addr.clone()).collect();
         for Member { addr, .. } in &self.members {

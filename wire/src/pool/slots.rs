@@ -1,90 +1,22 @@
 //! The connection pool's state for each address: connected, connecting, or backing off after a failure.
 
 use super::KnownNodes;
-use crate::convert::read_node;
+use super::connection::{Dialler, Outcome, PoolOptions, PooledConnection, establish, message_of};
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
-use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
-use crate::runtime::{Runtime, within};
-use crate::tls::{Tls, TlsMode};
+use crate::rpc::MessageLoopKind;
+use crate::runtime::{AnyRuntime, Runtime, others_first, within};
 use crate::view::NodeView;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Shared, join_all};
-use narad_core::access::Principal;
-use narad_core::ids::ClusterId;
 use narad_schema::client_capnp::node;
-use narad_schema::peer_capnp::peer;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-
-/// The connect timeout and reconnect backoff of a connection pool.
-#[derive(Clone, Copy, Debug)]
-pub struct PoolOptions {
-    /// The timeout for connecting, and again for the first request to the node.
-    pub connect_deadline: Duration,
-    /// The reconnect backoff after the first failed connection attempt.
-    pub backoff_min: Duration,
-    /// The maximum reconnect backoff.
-    pub backoff_max: Duration,
-    /// The part of the node to connect to: a shard or the control core. Older nodes are always reached through a
-    /// shard.
-    pub door: Endpoint,
-}
-
-impl Default for PoolOptions {
-    fn default() -> Self {
-        Self {
-            connect_deadline: Duration::from_millis(limits::CONNECT_DEADLINE_MS),
-            backoff_min: Duration::from_millis(limits::BACKOFF_MIN_MS),
-            backoff_max: Duration::from_millis(limits::BACKOFF_MAX_MS),
-            door: Endpoint::default(),
-        }
-    }
-}
-
-/// A pooled connection, with the identity and limits of the node at its other end.
-pub(crate) struct PooledConnection {
-    link: Link,
-    /// The RPC interface for calls to the node: the logged-in session, or without a login the bootstrap capability.
-    node: node::Client,
-    info: Option<NodeView>,
-    /// The node-to-node interface, with the cluster that was named to get it.
-    peer: RefCell<Option<(Option<ClusterId>, peer::Client)>>,
-    since: Instant,
-    /// When its address was last dialled, to see who answers there.
-    dialled: Cell<Instant>,
-}
-
-impl PooledConnection {
-    /// The RPC interface of the connected node.
-    pub(crate) fn node_rpc_client(&self) -> &node::Client {
-        &self.node
-    }
-
-    /// The id, version and limits that the node reported when the connection was made.
-    pub(crate) fn remote_node_info(&self) -> Option<&NodeView> {
-        self.info.as_ref()
-    }
-
-    pub(crate) fn cached_peer_rpc_client(
-        &self,
-        cluster: Option<ClusterId>,
-    ) -> Option<peer::Client> {
-        let (named, peer) = self.peer.borrow().clone()?;
-        (named == cluster).then_some(peer)
-    }
-
-    pub(crate) fn cache_peer_rpc_client(&self, cluster: Option<ClusterId>, peer: peer::Client) {
-        *self.peer.borrow_mut() = Some((cluster, peer));
-    }
-}
-
-type Outcome = Result<Rc<PooledConnection>, WireError>;
 
 enum State {
     Live(Rc<PooledConnection>),
@@ -99,13 +31,9 @@ struct Slot {
     failures: u32,
 }
 
-struct Inner<R: Runtime> {
-    runtime: R,
-    options: PoolOptions,
-    credentials: Credentials,
-    message_loop: Cell<MessageLoopKind>,
-    /// A client's member list, against which each node is checked before the login is sent.
-    roster: Option<Rc<RefCell<KnownNodes>>>,
+/// Has no type parameter, so that what it does is compiled once.
+struct Inner {
+    dialler: Dialler,
     slots: RefCell<HashMap<String, Slot>>,
     hasher: RandomState,
     draws: Cell<u64>,
@@ -114,12 +42,14 @@ struct Inner<R: Runtime> {
 
 /// A pool of connections by address. There is one per executor, which clones share.
 pub struct NodePool<R: Runtime> {
-    inner: Rc<Inner<R>>,
+    runtime: Rc<R>,
+    inner: Rc<Inner>,
 }
 
 impl<R: Runtime> Clone for NodePool<R> {
     fn clone(&self) -> Self {
         Self {
+            runtime: self.runtime.clone(),
             inner: self.inner.clone(),
         }
     }
@@ -153,13 +83,19 @@ impl<R: Runtime> NodePool<R> {
         credentials: Credentials,
         roster: Option<Rc<RefCell<KnownNodes>>>,
     ) -> Self {
+        let runtime = Rc::new(runtime);
+        let dialler = Dialler {
+            runtime: AnyRuntime::new(runtime.clone()),
+            options,
+            credentials,
+            roster,
+            message_loop: Cell::new(MessageLoopKind::Own),
+        };
+
         Self {
+            runtime,
             inner: Rc::new(Inner {
-                runtime,
-                options,
-                credentials,
-                roster,
-                message_loop: Cell::new(MessageLoopKind::Own),
+                dialler,
                 slots: RefCell::default(),
                 hasher: RandomState::new(),
                 draws: Cell::new(0),
@@ -170,18 +106,21 @@ impl<R: Runtime> NodePool<R> {
 
     /// Configures the pool for node-to-node calls, which use capnp-rpc's message loop.
     pub(super) fn for_peer_calls(self) -> Self {
-        self.inner.message_loop.set(MessageLoopKind::Library);
+        self.inner
+            .dialler
+            .message_loop
+            .set(MessageLoopKind::Library);
         self
     }
 
     /// The async runtime on which the pool's connections run.
     pub fn runtime(&self) -> &R {
-        &self.inner.runtime
+        &self.runtime
     }
 
     /// The pool's timeouts and backoff.
     pub fn options(&self) -> &PoolOptions {
-        &self.inner.options
+        &self.inner.dialler.options
     }
 
     /// The client interface of whichever node is at `addr`. Dropping the future leaves the connection attempt running
@@ -233,7 +172,7 @@ impl<R: Runtime> NodePool<R> {
                     let attempt = attempt.shared();
                     slot.state = State::Connecting(attempt.clone());
                     drop(slots);
-                    self.attempt(addr.to_owned(), done);
+                    self.inner.attempt(addr.to_owned(), done);
                     attempt
                 }
             }
@@ -246,49 +185,6 @@ impl<R: Runtime> NodePool<R> {
                 retry_after_ms: 0,
             }),
         }
-    }
-
-    /// Connects in a separate task, so that no caller's cancellation aborts the shared attempt.
-    fn attempt(&self, addr: String, done: oneshot::Sender<Outcome>) {
-        let inner = self.inner.clone();
-        let task = async move {
-            let result = establish(&inner, &addr).await;
-            let outcome = {
-                let mut slots = inner.slots.borrow_mut();
-                match (result, slots.get_mut(&addr)) {
-                    (Ok(conn), slot) => {
-                        if let Some(slot) = slot {
-                            slot.failures = 0;
-                            slot.state = State::Live(conn.clone());
-                        }
-                        Ok(conn)
-                    }
-                    // Every node would refuse this login, so it must not be reported as a transient connect error.
-                    (Err(error), Some(slot)) if error.code() == Some(ErrorCode::Refused) => {
-                        slot.state = State::Idle;
-                        Err(error)
-                    }
-                    (Err(error), Some(slot)) => {
-                        slot.failures = slot.failures.saturating_add(1);
-                        inner.draws.set(inner.draws.get() + 1);
-                        let draw = inner.hasher.hash_one((&addr, inner.draws.get()));
-                        let wait = backoff(&inner.options, slot.failures, draw);
-                        slot.state = State::Waiting {
-                            until: Instant::now() + wait,
-                            message: message_of(&error),
-                        };
-                        Err(WireError::Connect {
-                            addr: addr.clone(),
-                            message: message_of(&error),
-                            retry_after_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
-                        })
-                    }
-                    (Err(error), None) => Err(error),
-                }
-            };
-            let _ = done.send(outcome);
-        };
-        self.inner.runtime.spawn(task.boxed_local());
     }
 
     /// Discards a connection that a caller found broken, so that the next caller reconnects. A very new connection
@@ -313,26 +209,7 @@ impl<R: Runtime> NodePool<R> {
     /// Dials `addr` again beside `conn`, whose node a caller did not expect: a host name may lead
     /// to another machine by now. The new connection is used only if another process answers.
     pub(super) fn look_for_another_process(&self, addr: &str, conn: &Rc<PooledConnection>) {
-        if conn.dialled.get().elapsed() < self.inner.options.backoff_max {
-            return;
-        }
-        conn.dialled.set(Instant::now());
-
-        let inner = self.inner.clone();
-        let addr = addr.to_owned();
-        let known = conn.clone();
-        let task = async move {
-            let Ok(found) = establish(&inner, &addr).await else {
-                return;
-            };
-            if found.info != known.info
-                && let Some(slot) = inner.slots.borrow_mut().get_mut(&addr)
-                && matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, &known))
-            {
-                slot.state = State::Live(found);
-            }
-        };
-        self.inner.runtime.spawn(task.boxed_local());
+        self.inner.look_for_another_process(addr, conn);
     }
 
     /// Ends every connection to an address that `keep` does not name.
@@ -366,7 +243,7 @@ impl<R: Runtime> NodePool<R> {
             within(
                 self.runtime(),
                 grace,
-                conn.node.info_request().send().promise,
+                conn.node_rpc_client().info_request().send().promise,
             )
         };
         join_all(self.connections().into_iter().map(ask)).map(drop)
@@ -382,6 +259,9 @@ impl<R: Runtime> NodePool<R> {
             .for_each(|conn| conn.link.stop_sending());
         confirmed.await;
         self.retain(|_| false);
+
+        // The connections write their last messages, before a program that ends now can cut them off.
+        others_first().await;
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -394,6 +274,74 @@ impl<R: Runtime> NodePool<R> {
             return Err(fault.hint("make a new client").into());
         }
         Ok(())
+    }
+}
+
+impl Inner {
+    /// Connects in a separate task, so that no caller's cancellation aborts the shared attempt.
+    fn attempt(self: &Rc<Self>, addr: String, done: oneshot::Sender<Outcome>) {
+        let inner = self.clone();
+        let task = async move {
+            let result = establish(&inner.dialler, &addr).await;
+            let outcome = {
+                let mut slots = inner.slots.borrow_mut();
+                match (result, slots.get_mut(&addr)) {
+                    (Ok(conn), slot) => {
+                        if let Some(slot) = slot {
+                            slot.failures = 0;
+                            slot.state = State::Live(conn.clone());
+                        }
+                        Ok(conn)
+                    }
+                    // Every node would refuse this login, so it must not be reported as a transient connect error.
+                    (Err(error), Some(slot)) if error.code() == Some(ErrorCode::Refused) => {
+                        slot.state = State::Idle;
+                        Err(error)
+                    }
+                    (Err(error), Some(slot)) => {
+                        slot.failures = slot.failures.saturating_add(1);
+                        inner.draws.set(inner.draws.get() + 1);
+                        let draw = inner.hasher.hash_one((&addr, inner.draws.get()));
+                        let wait = backoff(&inner.dialler.options, slot.failures, draw);
+                        slot.state = State::Waiting {
+                            until: Instant::now() + wait,
+                            message: message_of(&error),
+                        };
+                        Err(WireError::Connect {
+                            addr: addr.clone(),
+                            message: message_of(&error),
+                            retry_after_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+                        })
+                    }
+                    (Err(error), None) => Err(error),
+                }
+            };
+            let _ = done.send(outcome);
+        };
+        self.dialler.runtime.spawn(task.boxed_local());
+    }
+
+    fn look_for_another_process(self: &Rc<Self>, addr: &str, conn: &Rc<PooledConnection>) {
+        if conn.dialled.get().elapsed() < self.dialler.options.backoff_max {
+            return;
+        }
+        conn.dialled.set(Instant::now());
+
+        let inner = self.clone();
+        let addr = addr.to_owned();
+        let known = conn.clone();
+        let task = async move {
+            let Ok(found) = establish(&inner.dialler, &addr).await else {
+                return;
+            };
+            if found.remote_node_info() != known.remote_node_info()
+                && let Some(slot) = inner.slots.borrow_mut().get_mut(&addr)
+                && matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, &known))
+            {
+                slot.state = State::Live(found);
+            }
+        };
+        self.dialler.runtime.spawn(task.boxed_local());
     }
 }
 
@@ -420,124 +368,6 @@ fn make_room(slots: &mut HashMap<String, Slot>) {
             None => return,
         }
     }
-}
-
-fn message_of(error: &WireError) -> String {
-    match error {
-        WireError::Connect { message, .. } | WireError::Disconnected { message } => message.clone(),
-        other => other.to_string(),
-    }
-}
-
-/// Connects and asks the node who it is, so that a port that accepts but does not answer counts as
-/// a failed attempt.
-async fn establish<R: Runtime>(pool: &Inner<R>, addr: &str) -> Outcome {
-    let endpoint = pool.options.door;
-    if let Some(tls) = &pool.credentials.tls {
-        match establish_at(pool, addr, endpoint, Some(tls)).await {
-            Err(error @ (WireError::Disconnected { .. } | WireError::Protocol { .. }))
-                if tls.mode == TlsMode::Optional =>
-            {
-                tracing::info!(
-                    addr,
-                    why = message_of(&error),
-                    "TLS is refused; trying clear text"
-                )
-            }
-            outcome => return outcome,
-        }
-    }
-    match establish_at(pool, addr, endpoint, None).await {
-        // A node of an older release treats the endpoint preamble as a malformed message, and disconnects.
-        Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
-            if endpoint != Endpoint::Shard =>
-        {
-            establish_at(pool, addr, Endpoint::Shard, None).await
-        }
-        outcome => outcome,
-    }
-}
-
-async fn login<R: Runtime>(
-    pool: &Inner<R>,
-    node: &node::Client,
-    encrypted: bool,
-) -> Result<node::Client, WireError> {
-    // Never send the password or token over a connection that fell back from TLS to clear text.
-    let login = pool
-        .credentials
-        .login
-        .as_ref()
-        .filter(|_| encrypted || pool.credentials.tls.is_none());
-    let Some((user, secret)) = login else {
-        return Ok(node.clone());
-    };
-    let mut request = node.login_request();
-    request.get().set_user(user);
-    request.get().set_secret(&secret.0);
-    // A login can be slow: the node may ask the Raft leader about a new user, and hashes one password at a time.
-    let deadline = Duration::from_millis(limits::CLIENT_DEADLINE_MS);
-    call_on(&pool.runtime, deadline, request.send(), |answer| {
-        crate::convert::check(answer.has_error(), answer.get_error())?;
-        Ok(answer.get_session()?)
-    })
-    .await
-}
-
-async fn establish_at<R: Runtime>(
-    pool: &Inner<R>,
-    addr: &str,
-    endpoint: Endpoint,
-    tls: Option<&Tls>,
-) -> Outcome {
-    let (runtime, deadline) = (&pool.runtime, pool.options.connect_deadline);
-    let (link, certified) = connect_and_identify_node(
-        runtime,
-        addr,
-        deadline,
-        endpoint,
-        tls,
-        pool.message_loop.get(),
-    )
-    .await?;
-    let asked = within(runtime, deadline, link.node().info_request().send().promise);
-    let (info, cluster) = match asked.await {
-        Ok(response) => {
-            let results = response.get()?;
-            (Some(read_node(results.get_info()?)?), results.get_cluster())
-        }
-        Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
-        Err(error) => return Err(error),
-    };
-    if let Some(holder) = certified
-        && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)
-    {
-        return Err(WireError::Connect {
-            addr: addr.to_owned(),
-            message: format!("wrong name: it shows the certificate of {holder}"),
-            retry_after_ms: 0,
-        });
-    }
-    if let (Some(roster), Some(info)) = (&pool.roster, &info)
-        && !roster.borrow_mut().verify_membership(addr, info, cluster)
-    {
-        return Err(WireError::Connect {
-            addr: addr.to_owned(),
-            message: format!(
-                "node {} answers there, and is no known member of this cluster",
-                info.id
-            ),
-            retry_after_ms: 0,
-        });
-    }
-    Ok(Rc::new(PooledConnection {
-        node: login(pool, link.node(), tls.is_some()).await?,
-        link,
-        info,
-        peer: RefCell::new(None),
-        since: Instant::now(),
-        dialled: Cell::new(Instant::now()),
-    }))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 mod capability;
 mod questions;
+mod unread;
 
 use super::connection_state::ConnectionState;
 use super::incoming::{MessageReader, reader_options};
@@ -13,7 +14,9 @@ use super::outgoing::CoalescingWriter;
 use capnp::Error;
 use capnp::capability::FromClientHook;
 use capnp_rpc::rpc_twoparty_capnp::Side;
-use futures::{AsyncRead, AsyncWrite};
+use futures::future::LocalBoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{AsyncRead, AsyncWrite, StreamExt};
 use narad_schema::client_capnp::node;
 use questions::OutstandingCalls;
 use std::cell::RefCell;
@@ -27,6 +30,8 @@ use std::task::{Context, Poll, ready};
 pub(super) struct ClientMessageLoop<S> {
     incoming: MessageReader<CoalescingWriter<S>>,
     questions: Rc<RefCell<OutstandingCalls>>,
+    /// The cancelled consume calls whose records may still have to go back.
+    give_backs: FuturesUnordered<LocalBoxFuture<'static, ()>>,
 }
 
 fn closed_here() -> Error {
@@ -42,6 +47,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
                 reader_options(Side::Client),
             ),
             questions: Rc::new(RefCell::new(OutstandingCalls::new(line))),
+            give_backs: FuturesUnordered::new(),
         };
         let node = node::Client::new(capability::request_bootstrap_capability(&caller.questions));
         (caller, node)
@@ -49,9 +55,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
 
     /// Closes the connection: fails the calls in flight, and flushes the queued messages.
     pub(super) async fn close(mut self) {
-        self.questions
-            .borrow_mut()
-            .send_abort_message(closed_here());
+        // The usual Abort confirms all answers, also those that nobody has read.
+        self.adopt_give_backs();
+        match self.give_backs.is_empty() {
+            true => self
+                .questions
+                .borrow_mut()
+                .send_abort_message(closed_here()),
+            false => self.questions.borrow_mut().send_unread_message(),
+        }
+
+        self.questions.borrow_mut().fail_all(closed_here());
         let _ = poll_fn(|cx| self.poll_flush(cx)).await;
     }
 
@@ -61,12 +75,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
 
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {
         let _ = self.poll_flush(cx)?;
-        while let Some(message) = ready!(self.incoming.poll_next(cx))? {
+
+        while let Poll::Ready(message) = self.incoming.poll_next(cx) {
+            let Some(message) = message? else {
+                return Poll::Ready(Ok(()));
+            };
             self.questions
                 .borrow_mut()
                 .handle_incoming_message(message)?;
         }
-        Poll::Ready(Ok(()))
+
+        self.adopt_give_backs();
+        while !self.give_backs.is_empty() && self.give_backs.poll_next_unpin(cx).is_ready() {}
+        Poll::Pending
+    }
+}
+
+impl<S> ClientMessageLoop<S> {
+    fn adopt_give_backs(&mut self) {
+        let new = self.questions.borrow_mut().take_give_backs();
+        self.give_backs.extend(new);
     }
 }
 
@@ -83,6 +111,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for ClientMessageLoop<S> {
 
 impl<S> Drop for ClientMessageLoop<S> {
     fn drop(&mut self) {
+        // The table and its give-backs would keep each other alive.
+        self.adopt_give_backs();
+
         let mut questions = self.questions.borrow_mut();
         questions.fail_all(closed_here());
         questions.discard_unsent();

@@ -29,6 +29,7 @@ pub enum Retire {
 #[derive(Debug, Default)]
 struct ConnectionShared {
     ended: Cell<bool>,
+    left_unread: Cell<bool>,
     /// Bytes written to the connection.
     written: Cell<u64>,
     /// The value that `written` will have once all sent messages are written.
@@ -67,6 +68,15 @@ impl ConnectionState {
     /// Whether the connection has ended.
     pub fn has_ended(&self) -> bool {
         self.0.ended.get()
+    }
+
+    /// Whether the client has said at its end that it read none of its unconfirmed answers.
+    pub fn was_left_unread(&self) -> bool {
+        self.0.left_unread.get()
+    }
+
+    pub(super) fn mark_left_unread(&self) {
+        self.0.left_unread.set(true);
     }
 
     /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them waits for the calls before it,

@@ -14,6 +14,7 @@ use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{
     Connection, FlowController, IncomingMessage, OutgoingMessage, RpcSystem, VatNetwork, twoparty,
 };
+use futures::future::LocalBoxFuture;
 use futures::io::{AsyncRead, AsyncReadExt, AsyncWrite, Empty, ReadHalf};
 use narad_schema::client_capnp::node;
 use std::cell::RefCell;
@@ -140,23 +141,33 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let network = CapnpRpcTransport::new(stream, Side::Server, line);
-    let system = RpcSystem::new(Box::new(network), Some(bootstrap.client));
-    let disconnector = system.get_disconnector();
-    let mut system = CatchCapnpRpcPanic::new(system);
-    let _disconnect = DisconnectGuard(CatchCapnpRpcPanic::new(disconnector));
-    // The RPC library panics on some impossible messages, which would take the whole executor down.
-    // `CatchCapnpRpcPanic` confines the damage to this peer's connection.
-    match (&mut system).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),
-        Ok(Err(error)) => Err(error.into()),
-        Err(_) => {
-            tracing::error!("a connection was ended because serving it panicked");
-            Err(WireError::Protocol {
-                message: "serving the connection panicked".into(),
-            })
+    serve_network(Box::new(network), bootstrap).await
+}
+
+/// Not generic, since all of capnp-rpc is compiled wherever an `RpcSystem` is made.
+fn serve_network(
+    network: Box<dyn VatNetwork<Side>>,
+    bootstrap: node::Client,
+) -> LocalBoxFuture<'static, Result<(), WireError>> {
+    Box::pin(async move {
+        let system = RpcSystem::new(network, Some(bootstrap.client));
+        let disconnector = system.get_disconnector();
+        let mut system = CatchCapnpRpcPanic::new(system);
+        let _disconnect = DisconnectGuard(CatchCapnpRpcPanic::new(disconnector));
+        // The RPC library panics on some impossible messages, which would take the whole executor down.
+        // `CatchCapnpRpcPanic` confines the damage to this peer's connection.
+        match (&mut system).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),
+            Ok(Err(error)) => Err(error.into()),
+            Err(_) => {
+                tracing::error!("a connection was ended because serving it panicked");
+                Err(WireError::Protocol {
+                    message: "serving the connection panicked".into(),
+                })
+            }
         }
-    }
+    })
 }
 
 #[cfg(test)]

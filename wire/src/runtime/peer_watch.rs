@@ -4,7 +4,7 @@
 //! receive window. So the timeout is lifted, and a task reads from `TCP_INFO` whether the peer's kernel still answers.
 
 use crate::limits::{TCP_BACKOFF_MAX_MS, TCP_USER_TIMEOUT_MS};
-use futures::future::{AbortHandle, abortable};
+use futures::future::{AbortHandle, FutureExt, abortable};
 use nix::libc;
 use socket2::SockRef;
 use std::io;
@@ -29,7 +29,7 @@ impl PeerWatch {
         let socket = unsafe { BorrowedFd::borrow_raw(socket) };
         SockRef::from(&socket).set_tcp_user_timeout(None)?;
         let (task, handle) = abortable(watch(socket));
-        glommio::spawn_local(task).detach();
+        narad_hooks::cold::spawn(task.map(drop)).detach();
         Ok(Self(handle))
     }
 }

@@ -120,6 +120,37 @@ fn an_idle_client_learns_the_members_and_outlives_its_only_address() {
 }
 
 #[test]
+fn an_idle_client_leaves_its_dead_node_and_sends_nothing_to_that_owner() {
+    run(async {
+        let cluster = Cluster::start(2, 2);
+        let client = client(&cluster, &[0]);
+        let producer = client.producer(TOPIC, fast());
+        let spreader = client.round_robin_producer(TOPIC);
+        let produce = async || {
+            for partition in [0, 1].map(PartitionIndex) {
+                let stored = producer.send(Record::new(value(0)), Some(partition)).await;
+                stored.unwrap().await.unwrap();
+
+                let whole_turn = Record::new(vec![0; 1 << 20]);
+                spreader.produce_once(&[whole_turn.into()]).await.unwrap();
+            }
+        };
+        produce().await;
+
+        cluster.mood(0, Mood::Stall);
+        cluster.dead.set(Some(0));
+        let before = cluster.calls(0, "produce");
+        until("a second look at the members", || {
+            cluster.calls(1, "members") > 1
+        })
+        .await;
+
+        produce().await;
+        assert_eq!(cluster.calls(0, "produce"), before);
+    });
+}
+
+#[test]
 fn a_definite_refusal_of_an_order_is_final_and_a_passing_one_is_not() {
     run(async {
         let cluster = Cluster::start(2, 2);

@@ -69,6 +69,8 @@ pub struct Cluster {
     pub addrs: RefCell<Vec<String>>,
     pub partitions: RefCell<Vec<Partition>>,
     pub moods: RefCell<Vec<Mood>>,
+    /// The node that the others count as dead.
+    pub dead: Cell<Option<usize>>,
     pub nonces: Cell<u64>,
     /// What leases are timed by: it stands still unless a test sets it.
     pub clock: Cell<Duration>,

@@ -6,8 +6,8 @@
 //! records holds their owner's receipt until its own caller has the answer, so the records also
 //! come back if the relaying node dies.
 //!
-//! One case is not covered. A caller that cancels while the answer is in flight releases the
-//! receipt just like a caller that has read it, so those leases run until they expire.
+//! One case is the caller's. If it cancels while the answer is in flight, and releases the receipt
+//! with that, it looks like a caller that has read it. Narad's clients give such records back.
 
 use crate::Shard;
 use crate::consumers::owners;
@@ -88,7 +88,7 @@ impl LeaseGuard {
     }
 
     /// Releases the leases at their partitions' current owners, since a partition may have moved.
-    fn give_back(&mut self, how: Settle) {
+    pub(super) fn give_back(&mut self, how: Settle) {
         if self.leases.is_empty() {
             return;
         }

@@ -193,7 +193,9 @@ impl receipt::Server for Receipt {}
 impl Drop for Receipt {
     fn drop(&mut self) {
         let (receipts, guard) = (&self.receipts, self.guard.get_mut());
-        if receipts.connection.has_ended() {
+        if receipts.connection.was_left_unread() {
+            guard.give_back(Settle::Undeliver);
+        } else if receipts.connection.has_ended() {
             guard.abandon();
         }
         guard.retain(|_| false);

@@ -1,6 +1,6 @@
 //! A consumer's polling tasks, one per partition owner, and the task that starts and stops them.
 //!
-//! Invariants: a poll in flight is never cancelled, because its response may carry leases. At most one batch per node
+//! Invariants: a poll in flight runs to its end. At most one batch per node
 //! is prefetched. If even one record per node would exceed the prefetch limit, nodes are polled in turn, and only
 //! while the application waits. Records that the application will not take are returned.
 

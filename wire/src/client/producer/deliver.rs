@@ -191,14 +191,23 @@ async fn relocate<R: Runtime>(
         .then(|| first.clone())
 }
 
-/// The next node in round-robin order from the client's preferred node, skipping the one that has just `failed`.
+/// The next node in round-robin order from the client's preferred node. It skips the one that has
+/// just `failed` and the dead ones, if there is another.
 fn any_node<R: Runtime>(
     client: &Client<R>,
     turns: &mut RangeFrom<usize>,
     failed: Option<&Rc<str>>,
 ) -> Option<Rc<str>> {
-    let mut next = || client.known_nodes().nth_failover_address(turns.next()?);
-    next().filter(|addr| Some(addr) != failed).or_else(next)
+    let nodes = client.known_nodes();
+    let mut next = || nodes.nth_failover_address(turns.next()?);
+
+    for _ in 0..nodes.addresses().len() {
+        let addr = next()?;
+        if Some(&addr) != failed && !nodes.is_dead(&addr) {
+            return Some(addr);
+        }
+    }
+    next()
 }
 
 async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize) {

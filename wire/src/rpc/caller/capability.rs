@@ -1,6 +1,7 @@
 //! Implements the capability, request and response hooks through which generated Cap'n Proto code calls a node.
 
 use super::questions::{OutstandingCall, OutstandingCalls};
+use super::unread::{Consume, UnreadGuard, consumed_topic};
 use crate::limits::MESSAGE_FIRST_WORDS;
 use crate::rpc::messages::{
     self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
@@ -44,7 +45,7 @@ enum Address {
 
 /// A handle on a remote object (capability) in the results of an RPC call.
 #[derive(Clone)]
-struct Capability(Rc<(Rc<OutstandingCall>, Address)>);
+pub(super) struct Capability(Rc<(Rc<OutstandingCall>, Address)>);
 
 impl Capability {
     fn hook(question: &Rc<OutstandingCall>, address: Address) -> Box<dyn ClientHook> {
@@ -97,7 +98,7 @@ impl ClientHook for Capability {
             self.write_target(call.reborrow().init_target());
             call.init_params();
         });
-        let target = self.0.0.clone();
+        let target = self.clone();
         capability::Request::new(Box::new(Request { built, target }))
     }
 
@@ -159,7 +160,7 @@ impl PipelineHook for Pipeline {
 struct Request {
     built: MessageBuilder,
     /// Keeps the target capability alive, so that its Finish message is sent after this call.
-    target: Rc<OutstandingCall>,
+    target: Capability,
 }
 
 fn call_of(request: &mut MessageBuilder) -> call::Builder<'_> {
@@ -181,14 +182,26 @@ impl RequestHook for Request {
 
     fn send(self: Box<Self>) -> RemotePromise<any_pointer::Owned> {
         let Self { mut built, target } = *self;
-        let question = OutstandingCall::start(&target.table, |id| {
+        let table = &target.0.0.table;
+        let topic = consumed_topic(call_of(&mut built).into_reader());
+        let topic = topic.map(|name| table.borrow_mut().shared_topic_name(name));
+
+        let question = OutstandingCall::start(table, |id| {
             call_of(&mut built).set_question_id(id);
             built
         });
+        let unread = UnreadGuard(topic.map(|topic| Consume {
+            question: question.clone(),
+            node: target,
+            topic,
+        }));
+
         RemotePromise {
             pipeline: any_pointer::Pipeline::new(Box::new(Pipeline(question.clone()))),
             promise: Promise::from_future(async move {
                 let message = poll_fn(|cx| question.poll_response(cx)).await?;
+                unread.disarm();
+
                 let response = Response::new(message, question)?;
                 Ok(capability::Response::new(Box::new(response)))
             }),
@@ -204,7 +217,7 @@ impl RequestHook for Request {
     }
 }
 
-struct Response {
+pub(super) struct Response {
     message: ReceivedMessage,
     caps: CapabilityTable,
 }
@@ -241,7 +254,7 @@ fn first_export(message: &ReceivedMessage) -> Option<u32> {
 }
 
 impl Response {
-    fn new(message: ReceivedMessage, question: Rc<OutstandingCall>) -> Result<Self> {
+    pub(super) fn new(message: ReceivedMessage, question: Rc<OutstandingCall>) -> Result<Self> {
         let table = results_of(&message)?.get_cap_table()?;
         if table.len() > CAPABILITIES_MAX {
             return Err(protocol_violation_error(
@@ -251,6 +264,12 @@ impl Response {
         let hook = |id| Capability::hook(&question, Address::Export(id));
         let caps = table.iter().map(|one| export_of(one).map(hook)).collect();
         Ok(Self { message, caps })
+    }
+
+    /// The ids of the capabilities in the answer.
+    pub(super) fn exports(&self) -> Result<impl Iterator<Item = u32>> {
+        let table = results_of(&self.message)?.get_cap_table()?;
+        Ok(table.iter().filter_map(export_of))
     }
 }
 

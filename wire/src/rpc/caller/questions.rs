@@ -3,17 +3,19 @@
 //! Invariants: an id is used again only after its Return has come and its [`OutstandingCall`] is dropped. The capabilities of an
 //! answer hold its question, so one Finish releases them all and no import table is needed.
 
+use crate::error::UNREAD;
 use crate::rpc::connection_state::ConnectionState;
 use crate::rpc::messages::{self, MessageBuilder, ReceivedMessage, protocol_violation_error};
 use crate::rpc::outbox::OutgoingMessageQueue;
 use capnp::{Error, Result};
 use capnp_rpc::rpc_capnp::message;
 use futures::AsyncWrite;
-use std::cell::RefCell;
+use futures::future::LocalBoxFuture;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// The size of a Finish message in words: the root pointer, the message union and the Finish struct.
+/// The size of a Finish or Release message in words: the root pointer, the union and the struct.
 const FINISH_WORDS: u32 = 4;
 
 enum Slot {
@@ -28,6 +30,12 @@ enum Slot {
     },
 }
 
+impl Slot {
+    fn needs_finish(&self) -> bool {
+        !matches!(self, Self::Returned { needs_finish, .. } if !needs_finish)
+    }
+}
+
 pub(super) struct OutstandingCalls {
     slots: Vec<Slot>,
     free: Vec<u32>,
@@ -35,6 +43,10 @@ pub(super) struct OutstandingCalls {
     writer: Option<Waker>,
     ended: Option<Error>,
     line: ConnectionState,
+    /// The work on cancelled consume calls that the message loop has not taken yet.
+    give_backs: Vec<LocalBoxFuture<'static, ()>>,
+    /// The topic of the latest consume call. The next one is likely to share it.
+    topic: Rc<str>,
 }
 
 impl OutstandingCalls {
@@ -46,7 +58,38 @@ impl OutstandingCalls {
             writer: None,
             ended: None,
             line,
+            give_backs: Vec::new(),
+            topic: Rc::default(),
         }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.is_some()
+    }
+
+    pub(super) fn shared_topic_name(&mut self, name: &str) -> Rc<str> {
+        if *self.topic != *name {
+            self.topic = name.into();
+        }
+        self.topic.clone()
+    }
+
+    pub(super) fn add_give_back(&mut self, work: LocalBoxFuture<'static, ()>) {
+        self.give_backs.push(work);
+        self.writer.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// They use this table, so it must not be borrowed while they run or are dropped.
+    pub(super) fn take_give_backs(&mut self) -> Vec<LocalBoxFuture<'static, ()>> {
+        std::mem::take(&mut self.give_backs)
+    }
+
+    fn send_finish(&mut self, id: u32, releases: bool) {
+        self.send(messages::build_rpc_message(FINISH_WORDS, |root| {
+            let mut finish = root.init_finish();
+            finish.set_question_id(id);
+            finish.set_release_result_caps(releases);
+        }));
     }
 
     fn send(&mut self, message: MessageBuilder) {
@@ -99,7 +142,12 @@ impl OutstandingCalls {
     /// Sends an Abort message, which tells the node that the client closes the connection cleanly.
     pub(super) fn send_abort_message(&mut self, reason: Error) {
         self.send(messages::build_abort_message(&reason));
-        self.fail_all(reason);
+    }
+
+    /// Closes without confirming anything, so it is sent even after the client has stopped sending.
+    pub(super) fn send_unread_message(&mut self) {
+        let reason = Error::failed(UNREAD.into());
+        self.outbox.push(messages::build_abort_message(&reason));
     }
 
     /// Fails the waiting calls and all later ones. Answers that have come can still be read.
@@ -121,6 +169,7 @@ impl OutstandingCalls {
 pub(super) struct OutstandingCall {
     pub(super) table: Rc<RefCell<OutstandingCalls>>,
     pub(super) id: u32,
+    is_finished: Cell<bool>,
 }
 
 impl OutstandingCall {
@@ -137,7 +186,29 @@ impl OutstandingCall {
         questions.slots[id as usize] = Slot::Asked(None);
         questions.send(with_id(id));
         let table = table.clone();
-        Rc::new(Self { table, id })
+        Rc::new(Self {
+            table,
+            id,
+            is_finished: Cell::new(false),
+        })
+    }
+
+    /// Cancels the call, but still takes its Return. Each capability in that needs a [`Self::release`].
+    pub(super) fn finish_without_releasing(&self) {
+        let mut questions = self.table.borrow_mut();
+        if questions.slots[self.id as usize].needs_finish() {
+            questions.send_finish(self.id, false);
+        }
+        self.is_finished.set(true);
+    }
+
+    pub(super) fn release(&self, export: u32) {
+        let message = messages::build_rpc_message(FINISH_WORDS, |root| {
+            let mut release = root.init_release();
+            release.set_id(export);
+            release.set_reference_count(1);
+        });
+        self.table.borrow_mut().send(message);
     }
 
     pub(super) fn poll_response(&self, cx: &Context<'_>) -> Poll<Result<ReceivedMessage>> {
@@ -162,12 +233,8 @@ impl Drop for OutstandingCall {
         if matches!(slot, Slot::Returned { .. }) || questions.ended.is_some() {
             questions.free(self.id);
         }
-        if !matches!(slot, Slot::Returned { needs_finish, .. } if !needs_finish) {
-            questions.send(messages::build_rpc_message(FINISH_WORDS, |root| {
-                let mut finish = root.init_finish();
-                finish.set_question_id(self.id);
-                finish.set_release_result_caps(true);
-            }));
+        if slot.needs_finish() && !self.is_finished.get() {
+            questions.send_finish(self.id, true);
         }
     }
 }

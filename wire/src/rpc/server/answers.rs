@@ -14,6 +14,7 @@ use super::handler::{
     ReceivedRpcCall, RpcResponseBuilder, RunningRpcCall, WokenCalls, results_payload_builder,
     return_message_builder,
 };
+use crate::error::UNREAD;
 use crate::limits::{ANSWER_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
 use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard, Retire};
 use crate::rpc::messages::{
@@ -170,7 +171,12 @@ impl ServerCallTable {
                     .release(release.get_id(), release.get_reference_count())?;
             }
             Ok(message::Abort(reason)) => {
-                let kind = messages::read_exception(reason?).kind;
+                let Error { kind, extra } = messages::read_exception(reason?);
+                if extra.ends_with(UNREAD) {
+                    self.line.mark_left_unread();
+                    return Err(Error::disconnected("the peer has closed".into()));
+                }
+
                 // This type is an orderly close, so release the client's receipts while the connection still counts as
                 // open. Any other reports an error, such as an answer that the client could not read.
                 if kind == ErrorKind::Disconnected {

@@ -60,10 +60,11 @@ impl TestNode {
     }
 
     fn member(cluster: &Cluster, index: usize) -> MemberView {
+        let is_dead = cluster.dead.get() == Some(index);
         MemberView {
             id: format!("n{index}"),
             addr: cluster.addr(index),
-            status: "alive".into(),
+            status: if is_dead { "dead" } else { "alive" }.into(),
             role: if index == 0 { "leader" } else { "voter" }.into(),
             ..MemberView::default()
         }
@@ -373,6 +374,7 @@ impl node::Server for TestNode {
         let count = cluster.addrs.borrow().len();
         let mut out = r.get();
         out.set_leader("n0");
+        out.set_local(true);
         out.set_term(3);
         let mut nodes = out.init_members(u32::try_from(count).unwrap());
         for index in 0..count {

@@ -2,7 +2,7 @@
 //!
 //! A worker with one topic has one poll in flight. A worker with several first probes them in order, with polls that
 //! do not wait. If all are empty, it long-polls each for one record and takes the first that arrives. The other polls
-//! run to their end, since cancelling one could strand a lease; their records are returned without counting a
+//! run to their end, and their records are returned without counting a
 //! delivery.
 
 use super::topics::TopicPollScheduler;

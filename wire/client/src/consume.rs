@@ -1,0 +1,109 @@
+//! Leases records on the client's thread, and passes them to the caller.
+//!
+//! Invariants: records that the caller does not take go back uncounted, whenever it drops its future.
+
+use crate::{Call, Client, FullRecord, Job, Lease, WireError, millis};
+use narad_wire::client::Delivery;
+use narad_wire::client::calls::ConsumeRequest;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Records on their way between the threads. They are given back if this is dropped with them.
+struct InTransit {
+    topic: String,
+    jobs: Vec<Job<FullRecord>>,
+    calls: mpsc::UnboundedSender<Call>,
+}
+
+impl InTransit {
+    fn take_leases(&mut self) -> Vec<Lease> {
+        self.jobs.drain(..).map(|job| job.lease).collect()
+    }
+}
+
+impl Drop for InTransit {
+    fn drop(&mut self) {
+        if self.jobs.is_empty() {
+            return;
+        }
+
+        let topic = std::mem::take(&mut self.topic);
+        let leases = self.take_leases();
+        let _ = self.calls.send(Box::new(move |state| {
+            tokio::task::spawn_local(async move {
+                // If this fails, the records come again when their leases expire.
+                let _ = state.client.return_unread(&topic, &leases).await;
+            });
+        }));
+    }
+}
+
+fn job_of(delivery: Delivery<FullRecord>) -> Job<FullRecord> {
+    Job {
+        record: delivery.record,
+        lease: delivery.lease,
+        deliveries: delivery.deliveries,
+    }
+}
+
+impl Client {
+    pub(crate) async fn lease<T: From<FullRecord>>(
+        &self,
+        topic: &str,
+        max_records: u32,
+        wait: Duration,
+    ) -> Result<Vec<Job<T>>, WireError> {
+        let ask = ConsumeRequest {
+            max_records,
+            max_bytes: u32::MAX,
+            wait_ms: millis(wait),
+            visibility_ms: 0,
+            local_only: false,
+        };
+        let mut arrived = self.lease_on_thread(topic.to_owned(), ask).await?;
+
+        let jobs = arrived.jobs.drain(..).map(|job| Job {
+            record: job.record.into(),
+            lease: job.lease,
+            deliveries: job.deliveries,
+        });
+        Ok(jobs.collect())
+    }
+
+    async fn lease_on_thread(
+        &self,
+        topic: String,
+        ask: ConsumeRequest,
+    ) -> Result<InTransit, WireError> {
+        let calls = self.calls.clone();
+        self.run(move |state, mut answer| async move {
+            // The call is dropped with its caller, which cancels it and gives back what it has leased.
+            let leased = {
+                let mut leasing = pin!(state.client.consume_once_full(&topic, ask));
+                let unless_dropped = poll_fn(|cx| match answer.poll_closed(cx) {
+                    Poll::Ready(()) => Poll::Ready(None),
+                    Poll::Pending => leasing.as_mut().poll(cx).map(Some),
+                });
+                unless_dropped.await
+            };
+            let Some(leased) = leased else {
+                return;
+            };
+
+            let in_transit = leased.map(|deliveries| InTransit {
+                topic,
+                jobs: deliveries.into_iter().map(job_of).collect(),
+                calls,
+            });
+            // At once, since a close may already be waiting in the queue of calls.
+            if let Err(Ok(mut unread)) = answer.send(in_transit) {
+                let leases = unread.take_leases();
+                let _ = state.client.return_unread(&unread.topic, &leases).await;
+            }
+        })
+        .await
+    }
+}

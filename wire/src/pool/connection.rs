@@ -1,0 +1,211 @@
+//! One connection of a pool, and how it is made: the dial, the check of who answers, and the login.
+
+use super::KnownNodes;
+use crate::convert::read_node;
+use crate::credentials::Credentials;
+use crate::error::{ErrorCode, WireError};
+use crate::limits;
+use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
+use crate::runtime::{AnyRuntime, within};
+use crate::tls::{Tls, TlsMode};
+use crate::view::NodeView;
+use narad_core::access::Principal;
+use narad_core::ids::ClusterId;
+use narad_schema::client_capnp::node;
+use narad_schema::peer_capnp::peer;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// The connect timeout and reconnect backoff of a connection pool.
+#[derive(Clone, Copy, Debug)]
+pub struct PoolOptions {
+    /// The timeout for connecting, and again for the first request to the node.
+    pub connect_deadline: Duration,
+    /// The reconnect backoff after the first failed connection attempt.
+    pub backoff_min: Duration,
+    /// The maximum reconnect backoff.
+    pub backoff_max: Duration,
+    /// The part of the node to connect to: a shard or the control core. Older nodes are always reached through a
+    /// shard.
+    pub door: Endpoint,
+}
+
+impl Default for PoolOptions {
+    fn default() -> Self {
+        Self {
+            connect_deadline: Duration::from_millis(limits::CONNECT_DEADLINE_MS),
+            backoff_min: Duration::from_millis(limits::BACKOFF_MIN_MS),
+            backoff_max: Duration::from_millis(limits::BACKOFF_MAX_MS),
+            door: Endpoint::default(),
+        }
+    }
+}
+
+/// A pooled connection, with the identity and limits of the node at its other end.
+pub(crate) struct PooledConnection {
+    pub(super) link: Link,
+    /// The RPC interface for calls to the node: the logged-in session, or without a login the bootstrap capability.
+    node: node::Client,
+    info: Option<NodeView>,
+    /// The node-to-node interface, with the cluster that was named to get it.
+    peer: RefCell<Option<(Option<ClusterId>, peer::Client)>>,
+    pub(super) since: Instant,
+    /// When its address was last dialled, to see who answers there.
+    pub(super) dialled: Cell<Instant>,
+}
+
+impl PooledConnection {
+    /// The RPC interface of the connected node.
+    pub(crate) fn node_rpc_client(&self) -> &node::Client {
+        &self.node
+    }
+
+    /// The id, version and limits that the node reported when the connection was made.
+    pub(crate) fn remote_node_info(&self) -> Option<&NodeView> {
+        self.info.as_ref()
+    }
+
+    pub(crate) fn cached_peer_rpc_client(
+        &self,
+        cluster: Option<ClusterId>,
+    ) -> Option<peer::Client> {
+        let (named, peer) = self.peer.borrow().clone()?;
+        (named == cluster).then_some(peer)
+    }
+
+    pub(crate) fn cache_peer_rpc_client(&self, cluster: Option<ClusterId>, peer: peer::Client) {
+        *self.peer.borrow_mut() = Some((cluster, peer));
+    }
+}
+
+pub(super) type Outcome = Result<Rc<PooledConnection>, WireError>;
+
+/// What all connections of a pool are made with.
+pub(super) struct Dialler {
+    pub(super) runtime: AnyRuntime,
+    pub(super) options: PoolOptions,
+    pub(super) credentials: Credentials,
+    pub(super) message_loop: Cell<MessageLoopKind>,
+    /// A client's member list, against which each node is checked before the login is sent.
+    pub(super) roster: Option<Rc<RefCell<KnownNodes>>>,
+}
+
+pub(super) fn message_of(error: &WireError) -> String {
+    match error {
+        WireError::Connect { message, .. } | WireError::Disconnected { message } => message.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// Connects and asks the node who it is, so that a port that accepts but does not answer counts as
+/// a failed attempt.
+pub(super) async fn establish(dialler: &Dialler, addr: &str) -> Outcome {
+    let endpoint = dialler.options.door;
+    if let Some(tls) = &dialler.credentials.tls {
+        match establish_at(dialler, addr, endpoint, Some(tls)).await {
+            Err(error @ (WireError::Disconnected { .. } | WireError::Protocol { .. }))
+                if tls.mode == TlsMode::Optional =>
+            {
+                tracing::info!(
+                    addr,
+                    why = message_of(&error),
+                    "TLS is refused; trying clear text"
+                )
+            }
+            outcome => return outcome,
+        }
+    }
+    match establish_at(dialler, addr, endpoint, None).await {
+        // A node of an older release treats the endpoint preamble as a malformed message, and disconnects.
+        Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
+            if endpoint != Endpoint::Shard =>
+        {
+            establish_at(dialler, addr, Endpoint::Shard, None).await
+        }
+        outcome => outcome,
+    }
+}
+
+async fn login(
+    dialler: &Dialler,
+    node: &node::Client,
+    encrypted: bool,
+) -> Result<node::Client, WireError> {
+    // Never send the password or token over a connection that fell back from TLS to clear text.
+    let login = dialler
+        .credentials
+        .login
+        .as_ref()
+        .filter(|_| encrypted || dialler.credentials.tls.is_none());
+    let Some((user, secret)) = login else {
+        return Ok(node.clone());
+    };
+    let mut request = node.login_request();
+    request.get().set_user(user);
+    request.get().set_secret(&secret.0);
+    // A login can be slow: the node may ask the Raft leader about a new user, and hashes one password at a time.
+    let deadline = Duration::from_millis(limits::CLIENT_DEADLINE_MS);
+    call_on(&dialler.runtime, deadline, request.send(), |answer| {
+        crate::convert::check(answer.has_error(), answer.get_error())?;
+        Ok(answer.get_session()?)
+    })
+    .await
+}
+
+async fn establish_at(
+    dialler: &Dialler,
+    addr: &str,
+    endpoint: Endpoint,
+    tls: Option<&Tls>,
+) -> Outcome {
+    let runtime = &dialler.runtime;
+    let deadline = dialler.options.connect_deadline;
+    let (link, certified) = connect_and_identify_node(
+        runtime,
+        addr,
+        deadline,
+        endpoint,
+        tls,
+        dialler.message_loop.get(),
+    )
+    .await?;
+    let asked = within(runtime, deadline, link.node().info_request().send().promise);
+    let (info, cluster) = match asked.await {
+        Ok(response) => {
+            let results = response.get()?;
+            (Some(read_node(results.get_info()?)?), results.get_cluster())
+        }
+        Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
+        Err(error) => return Err(error),
+    };
+    if let Some(holder) = certified
+        && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)
+    {
+        return Err(WireError::Connect {
+            addr: addr.to_owned(),
+            message: format!("wrong name: it shows the certificate of {holder}"),
+            retry_after_ms: 0,
+        });
+    }
+    if let (Some(roster), Some(info)) = (&dialler.roster, &info)
+        && !roster.borrow_mut().verify_membership(addr, info, cluster)
+    {
+        return Err(WireError::Connect {
+            addr: addr.to_owned(),
+            message: format!(
+                "node {} answers there, and is no known member of this cluster",
+                info.id
+            ),
+            retry_after_ms: 0,
+        });
+    }
+    Ok(Rc::new(PooledConnection {
+        node: login(dialler, link.node(), tls.is_some()).await?,
+        link,
+        info,
+        peer: RefCell::new(None),
+        since: Instant::now(),
+        dialled: Cell::new(Instant::now()),
+    }))
+}
