@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Cargo compiles this workspace's crates through this script (.cargo/config.toml), for settings of debug builds that a
 # profile cannot express. Release builds pass unchanged. Dash would drop Cargo's variables that have a hyphen.
-[[ " $* " == *" opt-level="[12]" "* ]] || exec "$@"
+[[ " $* " == *" opt-level="[12z]" "* ]] || exec "$@"
+[[ " $* " == *" debug-assertions=on "* || " $* " == *" overflow-checks=on "* ]] || exec "$@"
 units=4
 case "$CARGO_PKG_NAME: $* " in
 # These tests explore millions of states.

@@ -9,9 +9,8 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
-pub mod cli;
-pub mod salvage;
-pub mod serve;
+// It is a dependency only for its features.
+use rustix as _;
 
 // These modules keep the paths under which earlier releases exported them.
 pub use narad_base::{
@@ -19,5 +18,6 @@ pub use narad_base::{
 };
 pub use narad_control as control;
 pub use narad_mover as mover;
+pub use narad_program::{cli, salvage, serve};
 pub use narad_shard as shard;
 pub use narad_text::{time_parsing, units, user_input};

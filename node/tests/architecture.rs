@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, and what of this workspace it may depend on, without the prefix `narad-`.
-const ARROWS: [(&str, &str); 21] = [
+const ARROWS: [(&str, &str); 22] = [
     ("node/launch", ""),
     ("storage/tests", ""),
     ("node/hooks", ""),
@@ -34,19 +34,21 @@ const ARROWS: [(&str, &str); 21] = [
         "shard control base text core schema sqs storage wire",
     ),
     (
-        "node",
+        "node/program",
         "api cli shard control mover base text core raft storage wire",
     ),
+    ("node", "program shard control mover base text storage wire"),
 ];
 
 /// The crates that only the program uses, and the program itself.
-const PROGRAM: [&str; 8] = [
+const PROGRAM: [&str; 9] = [
     "node",
     "node/api",
     "node/base",
     "node/cli",
     "node/control",
     "node/mover",
+    "node/program",
     "node/shard",
     "node/text",
 ];

@@ -12,6 +12,7 @@ use crate::fault::{self, Op};
 use crate::files::OpenFileGuard;
 use crate::format::slots::SlotFormat;
 use crate::limits::{IO_CHUNK_BYTES, POOLED_BUFFERS, POOLED_MIN_BYTES};
+use futures::future::LocalBoxFuture;
 use futures::future::join_all;
 use glommio::GlommioError;
 use glommio::io::{DmaBuffer, DmaFile, ReadResult};
@@ -60,37 +61,39 @@ const SUBMIT_WAIT: Duration = Duration::from_micros(1);
 ///
 /// # Errors
 /// When no file can be written in `dir`, or the disk's blocks are too large.
-pub async fn prepare_executor(dir: &Path) -> Result<()> {
-    let path = dir.join(format!(
-        ".probe-{}-{}",
-        std::process::id(),
-        glommio::executor().id()
-    ));
-    let file = path.clone();
-    blocking("make directory", dir, {
-        let dir = dir.to_path_buf();
-        move || fs::create_dir_all(dir)
+pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let path = dir.join(format!(
+            ".probe-{}-{}",
+            std::process::id(),
+            glommio::executor().id()
+        ));
+        let file = path.clone();
+        blocking("make directory", dir, {
+            let dir = dir.to_path_buf();
+            move || fs::create_dir_all(dir)
+        })
+        .await?;
+        let written = blocking("write", &path, move || {
+            let mut out = fs::File::create(file)?;
+            out.write_all(&[0x5a; 4096])?;
+            out.sync_all()
+        })
+        .await;
+        match written {
+            // A node must start on a full disk, so that retention can make room. With the link hooks the runtime never
+            // polls, so the probe is not needed.
+            Err(error) if error.is_full() => return remove_file(&path).await,
+            written => written?,
+        }
+        let probe = DmaFile::open(&path)
+            .await
+            .map_err(|e| StorageError::io("open", &path, system_error(e)))?;
+        let block = crate::block_bytes(&probe);
+        let _ = probe.close().await;
+        remove_file(&path).await?;
+        block.map(drop).map_err(|e| StorageError::io("use", dir, e))
     })
-    .await?;
-    let written = blocking("write", &path, move || {
-        let mut out = fs::File::create(file)?;
-        out.write_all(&[0x5a; 4096])?;
-        out.sync_all()
-    })
-    .await;
-    match written {
-        // A node must start on a full disk, so that retention can make room. With the link hooks the runtime never
-        // polls, so the probe is not needed.
-        Err(error) if error.is_full() => return remove_file(&path).await,
-        written => written?,
-    }
-    let probe = DmaFile::open(&path)
-        .await
-        .map_err(|e| StorageError::io("open", &path, system_error(e)))?;
-    let block = crate::block_bytes(&probe);
-    let _ = probe.close().await;
-    remove_file(&path).await?;
-    block.map(drop).map_err(|e| StorageError::io("use", dir, e))
 }
 
 /// Keeps the system's error number, which the runtime's own conversion loses.
@@ -145,25 +148,27 @@ impl DiskFile {
         Self::open_with(path, true, true).await
     }
 
-    async fn open_with(path: &Path, create: bool, dsync: bool) -> Result<Rc<Self>> {
-        let fail = |e| StorageError::io("open", path, e);
-        fault::before(&Op::Open { path, create }).map_err(fail)?;
-        let file = bounded(open_direct(path, create, dsync))
-            .await
-            .map_err(fail)?;
-        fault::after(&Op::Open { path, create });
-        let block_bytes = crate::block_bytes(&file).map_err(fail)?;
-        let path = path.to_path_buf();
-        Ok(Rc::new(Self {
-            block_bytes,
-            sector_bytes: OnceCell::new(),
-            file,
-            dsync,
-            dsync_file: RefCell::default(),
-            flusher: OnceCell::new(),
-            path,
-            _open_guard: OpenFileGuard::new(),
-        }))
+    fn open_with(path: &Path, create: bool, dsync: bool) -> LocalBoxFuture<'_, Result<Rc<Self>>> {
+        Box::pin(async move {
+            let fail = |e| StorageError::io("open", path, e);
+            fault::before(&Op::Open { path, create }).map_err(fail)?;
+            let file = bounded(open_direct(path, create, dsync))
+                .await
+                .map_err(fail)?;
+            fault::after(&Op::Open { path, create });
+            let block_bytes = crate::block_bytes(&file).map_err(fail)?;
+            let path = path.to_path_buf();
+            Ok(Rc::new(Self {
+                block_bytes,
+                sector_bytes: OnceCell::new(),
+                file,
+                dsync,
+                dsync_file: RefCell::default(),
+                flusher: OnceCell::new(),
+                path,
+                _open_guard: OpenFileGuard::new(),
+            }))
+        })
     }
 
     /// The O_DSYNC handle; `None` if opening it fails.
@@ -359,33 +364,37 @@ impl DiskFile {
     }
 
     /// Reserves space from the start up to `len`; the file becomes at least that long.
-    pub(crate) async fn allocate(&self, len: u64) -> Result<()> {
-        let op = Op::Allocate {
-            path: &self.path,
-            len,
-        };
-        let fail = |e| StorageError::io("reserve space for", &self.path, e);
-        fault::before(&op).map_err(fail)?;
-        bounded(self.file.pre_allocate(len, false))
-            .await
-            .map_err(|e| fail(system_error(e)))?;
-        fault::after(&op);
-        Ok(())
+    pub(crate) fn allocate(&self, len: u64) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let op = Op::Allocate {
+                path: &self.path,
+                len,
+            };
+            let fail = |e| StorageError::io("reserve space for", &self.path, e);
+            fault::before(&op).map_err(fail)?;
+            bounded(self.file.pre_allocate(len, false))
+                .await
+                .map_err(|e| fail(system_error(e)))?;
+            fault::after(&op);
+            Ok(())
+        })
     }
 
     /// Shortens or extends the file to `len`.
-    pub(crate) async fn truncate(&self, len: u64) -> Result<()> {
-        let op = Op::Truncate {
-            path: &self.path,
-            len,
-        };
-        let fail = |e| StorageError::io("truncate", &self.path, e);
-        fault::before(&op).map_err(fail)?;
-        bounded(self.file.truncate(len))
-            .await
-            .map_err(|e| fail(system_error(e)))?;
-        fault::after(&op);
-        Ok(())
+    pub(crate) fn truncate(&self, len: u64) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let op = Op::Truncate {
+                path: &self.path,
+                len,
+            };
+            let fail = |e| StorageError::io("truncate", &self.path, e);
+            fault::before(&op).map_err(fail)?;
+            bounded(self.file.truncate(len))
+                .await
+                .map_err(|e| fail(system_error(e)))?;
+            fault::after(&op);
+            Ok(())
+        })
     }
 
     /// Asks the descriptor. glommio would look up the name under which it opened the file, which is gone by now.

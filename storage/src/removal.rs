@@ -15,6 +15,7 @@ use crate::limits::{
     REMOVE_LOW_PRIORITY_PAUSE_MAX, REMOVE_LOW_PRIORITY_STEP_BYTES, REMOVE_LOW_PRIORITY_STEPS,
     REMOVE_PAUSE_FACTOR, REMOVE_PAUSE_MAX, REMOVE_STEP_BYTES,
 };
+use futures::future::LocalBoxFuture;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -200,32 +201,34 @@ impl Tombstone {
 }
 
 /// Removes a directory tree. A power cut may bring the tree back, so `path` must be a place that a restart cleans.
-pub(crate) async fn remove_tree(path: &Path) -> Result<()> {
-    let op = Op::Remove { path };
-    fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
-    let dir = path.to_path_buf();
-    let files = blocking("list", path, move || {
-        let names = crate::disk::list_dir_blocking(&dir)?.into_iter();
-        let sized = |file| Some((fs::symlink_metadata(&file).ok()?.len(), file));
-        Ok(names
-            .map(|name| dir.join(name))
-            .filter_map(sized)
-            .collect::<Vec<_>>())
-    })
-    .await?;
-    // A small copy is removed in one step, so thousands of them need not queue.
-    let mut lock = None;
-    if files.iter().map(|(len, _)| len).sum::<u64>() > REMOVE_STEP_BYTES {
-        lock = Some(RemovalLock::acquire().await);
-        for (_, file) in files {
-            shrink(&file, true).await?;
+pub(crate) fn remove_tree(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let op = Op::Remove { path };
+        fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
+        let dir = path.to_path_buf();
+        let files = blocking("list", path, move || {
+            let names = crate::disk::list_dir_blocking(&dir)?.into_iter();
+            let sized = |file| Some((fs::symlink_metadata(&file).ok()?.len(), file));
+            Ok(names
+                .map(|name| dir.join(name))
+                .filter_map(sized)
+                .collect::<Vec<_>>())
+        })
+        .await?;
+        // A small copy is removed in one step, so thousands of them need not queue.
+        let mut lock = None;
+        if files.iter().map(|(len, _)| len).sum::<u64>() > REMOVE_STEP_BYTES {
+            lock = Some(RemovalLock::acquire().await);
+            for (_, file) in files {
+                shrink(&file, true).await?;
+            }
         }
-    }
-    let dir = path.to_path_buf();
-    blocking("remove", path, move || fs::remove_dir_all(&dir)).await?;
-    drop(lock);
-    fault::after(&op);
-    Ok(())
+        let dir = path.to_path_buf();
+        blocking("remove", path, move || fs::remove_dir_all(&dir)).await?;
+        drop(lock);
+        fault::after(&op);
+        Ok(())
+    })
 }
 
 #[cfg(test)]

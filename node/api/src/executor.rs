@@ -11,6 +11,7 @@ use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
 use narad_shard::consumers::ConsumeRouter;
 use narad_shard::{ShardError, lifecycle};
+use narad_wire::runtime::cold;
 use std::os::fd::{FromRawFd, IntoRawFd};
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -67,7 +68,7 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
     let _http = http.map(|listener| {
         // SAFETY: the descriptor is a listening socket, and its owner gives it up here.
         let listener = unsafe { TcpListener::from_raw_fd(listener.into_raw_fd()) };
-        glommio::spawn_local(http::accept_http_connections(
+        cold::spawn(http::accept_http_connections(
             ctx.clone(),
             opening.shared(),
             listener,
@@ -83,10 +84,10 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
     let router = ConsumeRouter::new(shard.clone());
     let frontend = Frontend { router, hosts };
     let _ = opened.send(frontend.clone());
-    let redrives = (index.0 == 0)
-        .then(|| glommio::spawn_local(redrive::run_active_redrives(frontend.clone())));
-    let hosting = glommio::spawn_local(relocation::host_connections(frontend.clone(), arrivals));
-    let rpc = glommio::spawn_local(rpc::accept_rpc_connections(frontend, listener));
+    let redrives =
+        (index.0 == 0).then(|| cold::spawn(redrive::run_active_redrives(frontend.clone())));
+    let hosting = cold::spawn(relocation::host_connections(frontend.clone(), arrivals));
+    let rpc = cold::spawn(rpc::accept_rpc_connections(frontend, listener));
     lifecycle::run_shard(shard.clone(), requests).await;
     drop((redrives, hosting));
     rpc.cancel().await;

@@ -10,12 +10,27 @@ use std::panic::AssertUnwindSafe;
 
 /// Runs `work` in a detached task, which cancelling the caller does not interrupt.
 pub fn spawn(what: &'static str, work: impl Future<Output = ()> + 'static) {
+    spawn_boxed(what, Box::pin(work));
+}
+
+/// Not generic, so that all kinds of work share the machine code of their task.
+#[inline(never)]
+fn spawn_boxed(what: &'static str, work: LocalBoxFuture<'static, ()>) {
+    spawn_unboxed(what, work);
+}
+
+/// As [`spawn`], for the path of a record: it saves an allocation, and is compiled for each caller.
+pub fn spawn_unboxed(what: &'static str, work: impl Future<Output = ()> + 'static) {
     glommio::spawn_local(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
         if let Err(panic) = ended {
-            tracing::error!(what, reason = %text(&*panic), "a task panicked; this is a bug");
+            log_panic(what, &*panic);
         }
     }))
     .detach();
+}
+
+fn log_panic(what: &str, panic: &(dyn std::any::Any + Send)) {
+    tracing::error!(what, reason = %text(panic), "a task panicked; this is a bug");
 }
 
 /// Runs `work` in a detached task and waits for it; `None` when it panicked.

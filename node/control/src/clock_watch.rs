@@ -13,6 +13,7 @@ use narad_core::retention::{
     BootTime, ClockVerdict, SavedClockState, check_clock_against_members,
     trusted_boot_time_at_start,
 };
+use narad_wire::runtime::cold;
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ struct Saved {
 
 /// Spawns the task that monitors the wall clock until the process exits.
 pub(super) fn spawn_clock_jump_monitor(core: Rc<ControlCore>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_ok() {
             watch(&core).await;
         }
@@ -157,11 +158,7 @@ async fn ask_others(core: &ControlCore, own: BootTime) -> ClockVerdict {
         let (id, time) = fetch_id_and_clock(&core.peers, &member.addr).await.ok()?;
         (id == member.id).then_some(BootTime::from_clocks(time?, mono_ms()))
     });
-    let told: Vec<BootTime> = futures::future::join_all(asked)
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
+    let told: Vec<BootTime> = cold::join_all(asked).await.into_iter().flatten().collect();
     let awaited = state.members.values().filter(|one| !one.has_address());
     check_clock_against_members(own, &told, state.members.len(), awaited.count())
 }

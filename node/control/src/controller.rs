@@ -5,7 +5,7 @@
 //! the metadata that the last plan did not expect, and a tick catches what was missed.
 
 use crate::ControlCore;
-use futures::future::{Either, join_all, select};
+use futures::future::{Either, select};
 use narad_base::limits;
 use narad_core::ids::ClusterId;
 use narad_core::meta::{Command, MetaState, Reply};
@@ -13,6 +13,7 @@ use narad_core::planner::{
     self, ConcurrentMoveLimits, PendingMoveQueue, PlannedMove, RebalancePlan,
 };
 use narad_core::reclaim::partition_log_was_created;
+use narad_wire::runtime::cold;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass starts at once.
 pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
-    let _quotas = glommio::spawn_local(watch_quotas(core.clone()));
+    let _quotas = cold::spawn(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
     let leads = || core.leads() && core.raft.term() == term;
@@ -190,7 +191,7 @@ async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
             );
             usize::from(done.is_ok())
         });
-    join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
+    cold::join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
 }
 
 /// Proposes a metadata command to Raft. The returned error is only for logging.

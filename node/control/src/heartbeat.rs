@@ -16,6 +16,7 @@ use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
 use narad_core::moves::MoveWriteLease;
 use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::runtime::cold;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -40,7 +41,7 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     for shard in 0..core.ctx.shards.len() {
         follow_shard(core.clone(), shard, summaries.clone(), urgent.clone());
     }
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT_MAX));
         // Heartbeats are useless until this process has registered.
@@ -52,7 +53,7 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
             }
             if let Ok(permit) = in_flight.clone().try_acquire_owned() {
                 let (core, lease, summaries) = (core.clone(), lease.clone(), summaries.clone());
-                glommio::spawn_local(async move {
+                cold::spawn(async move {
                     beat_once(&core, &lease, &summaries).await;
                     drop(permit);
                 })
@@ -69,7 +70,7 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
 
 /// Feeds the applied index to the move lease, after the metadata was published to the shards.
 fn follow_applied(core: Rc<ControlCore>, lease: Lease) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let mut watch = core.raft.watch();
         loop {
             apply_to(&core, &lease);
@@ -91,7 +92,7 @@ fn apply_to(core: &ControlCore, lease: &Lease) {
 
 /// Keeps the latest summary of one shard; a shard that does not answer keeps its last one.
 fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgent: Rc<Notify>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let mut is_urgent = false;
         loop {

@@ -15,6 +15,7 @@ use narad_core::liveness::{
 };
 use narad_core::meta::{Command, MetaState};
 use narad_core::planner::{DiskCondition, RebalancePlan, RemainingDataReport, ReportedDiskUsage};
+use narad_wire::runtime::cold;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -366,12 +367,11 @@ impl ControlCore {
                 ),
                 LivenessEffect::StartRound { round } => {
                     let core = self.clone();
-                    glommio::spawn_local(async move { core.run_round(round).await }).detach();
+                    cold::spawn(async move { core.run_round(round).await }).detach();
                 }
                 LivenessEffect::Propose { node, command } => {
                     let core = self.clone();
-                    glommio::spawn_local(async move { core.propose_life(node, command).await })
-                        .detach();
+                    cold::spawn(async move { core.propose_life(node, command).await }).detach();
                 }
             }
         }

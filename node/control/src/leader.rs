@@ -10,6 +10,7 @@ use narad_core::liveness::LivenessInput;
 use narad_core::meta::{MemberStatus, MetaState, NodePartitions};
 use narad_raft::{RaftRole, RaftStatus};
 use narad_wire::bulk::BulkServer;
+use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use std::time::Duration;
 pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     follow_metadata(core.clone());
     tick(core.clone(), bulk);
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let mut watch = core.raft.watch();
         let mut leading = None;
         loop {
@@ -67,13 +68,13 @@ fn begin(core: &Rc<ControlCore>, term: u64) {
         term: RaftTerm(term),
     });
     let core = core.clone();
-    glommio::spawn_local(async move { controller::run_reconcile_loop(&core, term).await }).detach();
+    cold::spawn(async move { controller::run_reconcile_loop(&core, term).await }).detach();
 }
 
 /// Periodically ticks the liveness state machine and updates the metric of bytes sent for moves.
 fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     let every = Duration::from_millis((core.ctx.config.timings.heartbeat_ms / 2).max(10));
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let mut stop = core.ctx.stop.clone();
         let label = DirectionLabel {
             direction: MoveDirection::Out,
@@ -108,7 +109,7 @@ fn show(core: &ControlCore, status: &RaftStatus) {
 
 /// Keeps the metric gauges that derive from the cluster metadata up to date.
 fn follow_metadata(core: Rc<ControlCore>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let mut meta = core.ctx.meta.clone();
         let mut share = NodePartitions::default();
         loop {

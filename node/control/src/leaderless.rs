@@ -3,11 +3,11 @@
 //! Invariants: no voter is asked while a leader answers heartbeats; asking changes nothing.
 
 use crate::{ControlCore, other_leader};
-use futures::future::join_all;
 use narad_base::clock::mono_ms;
 use narad_core::ids::NodeId;
 use narad_core::quorum::majority_of;
 use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 /// Reports the voters whenever no leader has renewed this node's lease for `dead_after_ms`.
 pub(super) fn spawn_leaderless_report(core: Rc<ControlCore>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let timings = &core.ctx.config.timings;
         let started = mono_ms();
         loop {
@@ -45,7 +45,7 @@ impl ControlCore {
         });
 
         // A node that never was a member, or that a living leader refuses, says so as it registers.
-        let seen: Option<Vec<String>> = join_all(asked).await.into_iter().collect();
+        let seen: Option<Vec<String>> = cold::join_all(asked).await.into_iter().collect();
         let Some(seen) = seen.filter(|seen| !seen.is_empty()) else {
             return;
         };

@@ -9,6 +9,7 @@ use narad_core::ids::NodeId;
 use narad_schema::peer_capnp::peer;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;
+use narad_wire::runtime::cold;
 use narad_wire::{convert, rpc};
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use std::time::Duration;
 /// Asks the nodes at `addrs` for a leader that a majority confirms. Returns a sentence for the operator if there is one.
 pub async fn probe_for_leader(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
     let asked = addrs.iter().map(|addr| follow(peers, addr));
-    let answers = futures::future::join_all(asked).await;
+    let answers = cold::join_all(asked).await;
     answers.into_iter().flatten().next()
 }
 
@@ -70,7 +71,7 @@ impl ControlCore {
 /// Keeps probing for another leader while this node is the sole voter of a restored cluster. The original cluster may
 /// have been unreachable at the start, or two nodes were restored with `--first`.
 pub(super) fn spawn_split_brain_probe(core: Rc<ControlCore>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_err() {
             return;
         }

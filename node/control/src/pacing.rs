@@ -8,6 +8,7 @@ use narad_core::throttle::{
     AdaptiveCopyThrottle, CopyThrottleLimits, THROTTLE_WINDOW_MS, ThrottleWindowStats,
 };
 use narad_wire::bulk::BulkServer;
+use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +22,7 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Spawns the task that updates the copy throttle until the node stops.
 pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         let mut stop = core.ctx.stop.clone();
         let mut meta = core.ctx.meta.clone();
         let mut windows = Windows::new();

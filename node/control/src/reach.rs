@@ -3,12 +3,12 @@
 //! Invariants: no address is probed while all members respond; only responses from nodes of this cluster are trusted.
 
 use crate::ControlCore;
-use futures::future::join_all;
 use narad_base::limits;
 use narad_base::messages::{JoinRequest, PeerIdentity};
 use narad_core::ids::NodeId;
 use narad_core::meta::MetaState;
 use narad_core::peer_addresses::{FallbackAddresses, accepts_raft_sender};
+use narad_wire::runtime::cold;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -55,7 +55,7 @@ impl PeerAddresses {
 
 /// Searches for the addresses of unreachable members, for as long as the process runs.
 pub(super) fn spawn_peer_address_search(core: Rc<ControlCore>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         loop {
             core.reach.wanted.notified().await;
             core.search().await;
@@ -81,7 +81,7 @@ impl ControlCore {
                 addr,
             ))
         });
-        let answers = join_all(asked).await;
+        let answers = cold::join_all(asked).await;
         let mut detours = self.reach.detours.borrow_mut();
         for (id, registered) in self.reach.missed.take() {
             let answering = answers.iter().flatten().filter(|(who, _)| *who == id);

@@ -13,13 +13,14 @@ use narad_base::messages::JoinRequest;
 use narad_core::ids::RaftIndex;
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::runtime::cold;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// Keeps this process registered for as long as it runs.
 pub(super) fn spawn_registration_loop(core: Rc<ControlCore>) {
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         if let Err(error) = keep_registered(&core).await {
             core.fail(error);
         }

@@ -10,6 +10,7 @@ use narad_core::ids::NodeId;
 use narad_core::restore::PeerContact;
 use narad_raft::{RaftMessageKind, TransferError};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::cold;
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub(super) fn spawn_control_request_dispatcher(
 ) {
     let raft_calls = Arc::new(Semaphore::new(limits::RAFT_MESSAGES_IN_FLIGHT_MAX));
     let calls = Arc::new(Semaphore::new(limits::CONCURRENT_CONTROL_REQUESTS_MAX));
-    glommio::spawn_local(async move {
+    cold::spawn(async move {
         while let Some(request) = requests.recv().await {
             let bound = match &request {
                 ControlPlaneRequest::Raft { .. }
@@ -46,7 +47,7 @@ pub(super) fn spawn_control_request_dispatcher(
                 continue;
             };
             let core = core.clone();
-            glommio::spawn_local(async move {
+            cold::spawn(async move {
                 answer(&core, request).await;
                 drop(permit);
             })

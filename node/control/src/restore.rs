@@ -23,6 +23,7 @@ use narad_raft::store::StoreError;
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
+use narad_wire::runtime::cold;
 use narad_wire::{convert, rpc};
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -217,7 +218,7 @@ async fn be_taken_out(
             .iter()
             .filter(|addr| **addr != ctx.config.addr)
             .map(|addr| ask(peers, addr, ctx.disk));
-        for answer in futures::future::join_all(asked).await {
+        for answer in cold::join_all(asked).await {
             match answer.map_err(WireError::into_fault) {
                 Ok(leader) => return Ok(leader),
                 Err(fault) if fault.detail == refused::REASON_NODE_FORGOTTEN => {

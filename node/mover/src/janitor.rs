@@ -11,6 +11,7 @@ use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, Topic
 use narad_core::meta::MetaState;
 use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};
 use narad_storage::layout;
+use narad_wire::runtime::cold;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -18,7 +19,7 @@ use std::time::{Duration, SystemTime};
 impl PartitionMover {
     /// Starts a background task that deletes the staging directories that no partition move needs.
     pub(super) fn delete_unused_staging(self: Rc<Self>) {
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             if let Err(why) = self.sweep_now().await {
                 tracing::debug!(why, "left-over staging is looked at again later");
             }

@@ -8,6 +8,7 @@ use futures::future::poll_fn;
 use narad_base::context::NodeContext;
 use narad_base::messages::MoveStepRequest;
 use narad_core::ids::CopyId;
+use narad_wire::runtime::cold;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::task::Poll;
@@ -33,7 +34,7 @@ impl LeaseUpdates {
             bulk_token,
             answer,
         };
-        let update = glommio::spawn_local(async move {
+        let update = cold::spawn(async move {
             // The request fails only when the node is stopping.
             let shard = ctx.shard_for_partition(copy.key);
             let _ = shard.send_and_await_reply(request).await;

@@ -46,6 +46,7 @@ use narad_core::moves::{CatchUpLimits, InstalledCopyAtStartup};
 use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
+use narad_wire::runtime::cold;
 use priority::MoverThreadPriority;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -139,7 +140,7 @@ impl UnstartedMover {
             ctx,
         });
         let shared = mover.clone();
-        let _forwarding = glommio::spawn_local(async move {
+        let _forwarding = cold::spawn(async move {
             shared
                 .watchers
                 .forward_relevant_changes(shared.ctx.meta.clone())
@@ -305,7 +306,7 @@ impl PartitionMover {
 
     fn begin(self: &Rc<Self>, worker: InboundMoveMachine) {
         let (key, mover) = (worker.partition_key(), self.clone());
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             task::run_inbound_move(mover.clone(), worker).await;
             mover.watchers.unwatch_partition(key);
             mover.inbound.remove_ended_move(key);

@@ -21,6 +21,7 @@ use narad_core::moves::tail::BufferedLogTail;
 use narad_core::moves::target::InboundMoveInput;
 use narad_storage::{StageBuf, StageError};
 use narad_wire::bulk::BulkError;
+use narad_wire::runtime::cold;
 use narad_wire::runtime::thread_busy_time;
 use std::time::{Duration, Instant};
 
@@ -219,7 +220,7 @@ impl Receiver<'_> {
         }
         *renewed = Instant::now();
         let source = source.clone();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             if let Err(error) = source.renew_freeze(handoff_id).await {
                 tracing::debug!(key = %source.key, ?error, "freeze not renewed");
             }

@@ -14,6 +14,7 @@ use super::store::{self, LogStore, StoreError};
 use super::types::{Proposal, RaftNodeId, RaftPeer, TypeConfig};
 use futures::future::LocalBoxFuture;
 use narad_core::quorum::RequestNumber;
+use narad_hooks::cold;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
@@ -276,7 +277,7 @@ impl RaftNode {
     /// Keeps `book` at the newest membership, committed or not, until Raft ends.
     fn follow_addresses(&self, book: AddressBook) {
         let mut metrics = self.inner.raft.server_metrics();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             let mut known = None;
             loop {
                 let members = metrics.borrow_and_update().membership_config.clone();

@@ -148,7 +148,7 @@ impl AsyncRuntime for GlommioRuntime {
                 })
         };
         JoinHandle {
-            inner: glommio::spawn_local(guarded).detach(),
+            inner: glommio::spawn_local(guarded.boxed_local()).detach(),
         }
     }
 

@@ -28,6 +28,7 @@ pub use log::LogStore;
 pub use snapshot::SnapshotFile;
 
 use super::limits::MAX_NODE_ID_BYTES;
+use futures::future::LocalBoxFuture;
 use std::path::{Path, PathBuf};
 
 /// Everything that was found in a Raft directory, ready for use.
@@ -41,16 +42,18 @@ pub struct Opened {
 /// Opens (creating it where needed) the Raft directory of node `node_id`.
 ///
 /// Recovery runs on the executor's blocking thread. Errors say what is wrong with which file and what to do.
-pub async fn open(dir: &Path, node_id: &str) -> Result<Opened, StoreError> {
-    if node_id.is_empty() || node_id.len() > MAX_NODE_ID_BYTES {
-        return Err(StoreError::BadNodeId {
-            bytes: node_id.len(),
-        });
-    }
-    let (path, id): (PathBuf, String) = (dir.to_owned(), node_id.to_owned());
-    let found = narad_hooks::wakers::blocking(move || recover::recover(&path, &id)).await?;
-    let closing = files::Closing::default();
-    let snapshot = SnapshotFile::new(dir, found.snapshot.clone(), closing.clone());
-    let log = LogStore::new(dir, found, closing).await?;
-    Ok(Opened { log, snapshot })
+pub fn open<'a>(dir: &'a Path, node_id: &'a str) -> LocalBoxFuture<'a, Result<Opened, StoreError>> {
+    Box::pin(async move {
+        if node_id.is_empty() || node_id.len() > MAX_NODE_ID_BYTES {
+            return Err(StoreError::BadNodeId {
+                bytes: node_id.len(),
+            });
+        }
+        let (path, id): (PathBuf, String) = (dir.to_owned(), node_id.to_owned());
+        let found = narad_hooks::wakers::blocking(move || recover::recover(&path, &id)).await?;
+        let closing = files::Closing::default();
+        let snapshot = SnapshotFile::new(dir, found.snapshot.clone(), closing.clone());
+        let log = LogStore::new(dir, found, closing).await?;
+        Ok(Opened { log, snapshot })
+    })
 }

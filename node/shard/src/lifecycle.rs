@@ -11,12 +11,14 @@ use crate::produce::wals::IngressWalDispatchers;
 use crate::requests;
 use crate::upkeep::{idle_logs, reconcile, retention, scrub, timers, trim};
 use crate::{Shard, ShardError};
+use futures::future::LocalBoxFuture;
 use futures::stream::{self, StreamExt};
 use narad_base::context::NodeContext;
 use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
 use narad_storage::Options;
 use narad_wire::rpc::Endpoint;
+use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,12 +39,17 @@ fn options(ctx: &NodeContext) -> Options {
 }
 
 /// Opens a shard's ingress WALs.
-pub async fn open_shard(ctx: Arc<NodeContext>, index: ShardIndex) -> Result<Rc<Shard>, ShardError> {
-    narad_storage::prepare_executor(&ctx.config.data_dir).await?;
-    let options = options(&ctx);
-    let pool = ctx.new_peer_pool(Endpoint::Shard);
-    let dispatchers = IngressWalDispatchers::open(&ctx, index).await?;
-    Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
+pub fn open_shard(
+    ctx: Arc<NodeContext>,
+    index: ShardIndex,
+) -> LocalBoxFuture<'static, Result<Rc<Shard>, ShardError>> {
+    Box::pin(async move {
+        narad_storage::prepare_executor(&ctx.config.data_dir).await?;
+        let options = options(&ctx);
+        let pool = ctx.new_peer_pool(Endpoint::Shard);
+        let dispatchers = IngressWalDispatchers::open(&ctx, index).await?;
+        Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
+    })
 }
 
 /// Answers requests and runs the background tasks until the node stops.
@@ -57,19 +64,19 @@ pub fn run_shard(
 async fn run_until_stopped(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
     // Cancelling a lease table's save would lose the changes being written, so the saving task runs until the
     // executor ends.
-    glommio::spawn_local(saving::run_lease_save_loop(shard.clone())).detach();
+    cold::spawn(saving::run_lease_save_loop(shard.clone())).detach();
     let background = [
-        glommio::spawn_local(reconcile::run_partition_reconcile_loop(shard.clone())),
-        glommio::spawn_local(deadlines::run_lease_expiry_loop(shard.clone())),
-        glommio::spawn_local(timers::run_move_source_timers(shard.clone())),
-        glommio::spawn_local(retention::run_retention_loop(shard.clone())),
-        glommio::spawn_local(trim::run_delete_acked_loop(shard.clone())),
-        glommio::spawn_local(crate::upkeep::compaction::run_compaction_loop(
+        cold::spawn(reconcile::run_partition_reconcile_loop(shard.clone())),
+        cold::spawn(deadlines::run_lease_expiry_loop(shard.clone())),
+        cold::spawn(timers::run_move_source_timers(shard.clone())),
+        cold::spawn(retention::run_retention_loop(shard.clone())),
+        cold::spawn(trim::run_delete_acked_loop(shard.clone())),
+        cold::spawn(crate::upkeep::compaction::run_compaction_loop(
             shard.clone(),
         )),
-        glommio::spawn_local(idle_logs::release_idle_log_resources(shard.clone())),
-        glommio::spawn_local(idle_logs::limit_open_files(shard.clone())),
-        glommio::spawn_local(scrub::run_segment_scrub_loop(shard.clone())),
+        cold::spawn(idle_logs::release_idle_log_resources(shard.clone())),
+        cold::spawn(idle_logs::limit_open_files(shard.clone())),
+        cold::spawn(scrub::run_segment_scrub_loop(shard.clone())),
     ];
     shard.dispatchers.start(&shard);
     requests::run_shard_request_loop(shard.clone(), requests).await;
@@ -79,20 +86,22 @@ async fn run_until_stopped(shard: Rc<Shard>, requests: mpsc::Receiver<ShardReque
 }
 
 /// Closes the logs and WALs, after running appends have finished.
-pub async fn close_shard(shard: &Rc<Shard>) {
-    let closing = async {
-        stream::iter(shard.all_open_partitions())
-            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, async |partition| {
-                let slot = shard.get_or_create_slot(partition.key());
-                shard.close_partition(&slot, partition.copy).await;
-            })
-            .await;
-        shard.dispatchers.close().await;
-        Ok::<(), glommio::GlommioError<()>>(())
-    };
-    let grace = Duration::from_millis(SHARD_SHUTDOWN_TIMEOUT_MS);
-    if glommio::timer::timeout(grace, closing).await.is_err() {
-        tracing::warn!(shard = %shard.index, "not everything closed in time; it is recovered at the next start");
-    }
-    tracing::info!(shard = %shard.index, "shard stopped");
+pub fn close_shard(shard: &Rc<Shard>) -> LocalBoxFuture<'_, ()> {
+    Box::pin(async move {
+        let closing = async {
+            stream::iter(shard.all_open_partitions())
+                .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, async |partition| {
+                    let slot = shard.get_or_create_slot(partition.key());
+                    shard.close_partition(&slot, partition.copy).await;
+                })
+                .await;
+            shard.dispatchers.close().await;
+            Ok::<(), glommio::GlommioError<()>>(())
+        };
+        let grace = Duration::from_millis(SHARD_SHUTDOWN_TIMEOUT_MS);
+        if glommio::timer::timeout(grace, closing).await.is_err() {
+            tracing::warn!(shard = %shard.index, "not everything closed in time; it is recovered at the next start");
+        }
+        tracing::info!(shard = %shard.index, "shard stopped");
+    })
 }

@@ -17,7 +17,7 @@ pub(super) fn start_batcher(
 ) -> ExecutorRequestSender<ShardRequest> {
     let (handle, mut queue) = ExecutorRequestSender::channel(SHARD_CHANNEL_CAPACITY);
     // The first request wakes this task, which runs after the tasks that are ready by then.
-    narad_base::task::spawn("sending to a shard", async move {
+    narad_base::task::spawn_unboxed("sending to a shard", async move {
         let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY)));
         while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
             ctx.metrics.work.messages.inc_by(1);

@@ -20,6 +20,7 @@ use narad_core::reclaim::{
 };
 use narad_storage::{Log, layout};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -273,7 +274,7 @@ impl Shard {
     /// The write is not awaited: after a crash the applied metadata shows again that the copy is ours.
     fn clear_install_mark(&self, log: &Log) {
         let log = log.clone();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             if let Err(error) = log.clear_install_mark().await {
                 tracing::warn!(copy = %log.copy(), %error, "the install mark stays until the next open");
             }

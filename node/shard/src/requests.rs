@@ -8,6 +8,7 @@ use crate::{Shard, deliver, moves, produce, upkeep};
 use futures::future::select;
 use narad_base::messages::{MoveStepRequest, ShardAdminRequest, ShardRequest};
 use narad_base::task;
+use narad_wire::runtime::cold;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
@@ -21,7 +22,7 @@ pub(crate) async fn run_shard_request_loop(
 ) {
     let mut stop = shard.ctx.stop.clone();
     // Serve in a separate task, so that each request does not poll the stop signal that all shards share.
-    let serving = glommio::spawn_local(serve_all(shard, requests));
+    let serving = cold::spawn(serve_all(shard, requests));
     select(serving, pin!(stop.wait_for(|stop| *stop))).await;
 }
 
@@ -56,7 +57,7 @@ fn start<F: Future<Output = ()>>(
     permit: Option<OwnedSemaphorePermit>,
     work: impl FnOnce() -> F + 'static,
 ) {
-    task::spawn("a shard request", async move {
+    task::spawn_unboxed("a shard request", async move {
         let _permit = permit;
         work().await;
     });

@@ -6,6 +6,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod build;
 mod help;
 mod input;
 mod manual;

@@ -6,6 +6,7 @@ use super::blocking;
 use super::names::change_names;
 use crate::error::StorageError;
 use crate::fault::{self, Op};
+use futures::future::LocalBoxFuture;
 use std::cell::Cell;
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,37 +19,41 @@ thread_local! {
 }
 
 /// Replaces a small file atomically and durably: write a temporary file, sync, rename, sync the directory.
-pub(crate) async fn replace_file(path: &Path, bytes: Vec<u8>) -> Result<()> {
-    let op = Op::Replace {
-        path,
-        bytes: &bytes,
-    };
-    fault::before(&op).map_err(|e| StorageError::io("replace", path, e))?;
-    let target = path.to_path_buf();
-    let content = bytes.clone();
-    let number = TEMP_FILE_NUMBER.with(|t| {
-        t.set(t.get() + 1);
-        t.get()
-    });
-    blocking("replace", path, move || {
-        let temporary = target.with_extension(format!("{number}.tmp"));
-        let mut file = fs::File::create(&temporary)?;
-        file.write_all(&content)
-            .and_then(|()| file.sync_all())
-            .and_then(|()| fs::rename(&temporary, &target))
-            // Each attempt has its own name, so failed attempts would pile up.
-            .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-        sync_parent(&target)
+pub(crate) fn replace_file(path: &Path, bytes: Vec<u8>) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let op = Op::Replace {
+            path,
+            bytes: &bytes,
+        };
+        fault::before(&op).map_err(|e| StorageError::io("replace", path, e))?;
+        let target = path.to_path_buf();
+        let content = bytes.clone();
+        let number = TEMP_FILE_NUMBER.with(|t| {
+            t.set(t.get() + 1);
+            t.get()
+        });
+        blocking("replace", path, move || {
+            let temporary = target.with_extension(format!("{number}.tmp"));
+            let mut file = fs::File::create(&temporary)?;
+            file.write_all(&content)
+                .and_then(|()| file.sync_all())
+                .and_then(|()| fs::rename(&temporary, &target))
+                // Each attempt has its own name, so failed attempts would pile up.
+                .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+            sync_parent(&target)
+        })
+        .await?;
+        fault::after(&op);
+        Ok(())
     })
-    .await?;
-    fault::after(&op);
-    Ok(())
 }
 
 /// A whole small file, or `None` when there is none.
-pub(crate) async fn read_small(path: &Path, limit: usize) -> Result<Option<Vec<u8>>> {
-    let file = path.to_path_buf();
-    blocking("read", path, move || read_small_blocking(&file, limit)).await
+pub(crate) fn read_small(path: &Path, limit: usize) -> LocalBoxFuture<'_, Result<Option<Vec<u8>>>> {
+    Box::pin(async move {
+        let file = path.to_path_buf();
+        blocking("read", path, move || read_small_blocking(&file, limit)).await
+    })
 }
 
 pub(crate) fn read_small_blocking(path: &Path, limit: usize) -> io::Result<Option<Vec<u8>>> {
@@ -75,28 +80,32 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 /// Makes entries of a directory durable.
-pub(crate) async fn sync_dir(path: &Path) -> Result<()> {
-    let op = Op::SyncDir { path };
-    fault::before(&op).map_err(|e| StorageError::io("sync directory", path, e))?;
-    let dir = path.to_path_buf();
-    blocking("sync directory", path, move || {
-        fs::File::open(dir)?.sync_all()
+pub(crate) fn sync_dir(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let op = Op::SyncDir { path };
+        fault::before(&op).map_err(|e| StorageError::io("sync directory", path, e))?;
+        let dir = path.to_path_buf();
+        blocking("sync directory", path, move || {
+            fs::File::open(dir)?.sync_all()
+        })
+        .await?;
+        fault::after(&op);
+        Ok(())
     })
-    .await?;
-    fault::after(&op);
-    Ok(())
 }
 
 /// Makes a directory and its parents, durably.
-pub(crate) async fn create_dir(path: &Path) -> Result<()> {
-    fault::before(&Op::CreateDir { path })
-        .map_err(|e| StorageError::io("make directory", path, e))?;
-    let dir = path.to_path_buf();
-    change_names(move |dirs| create_dir_blocking(&dir, dirs))
-        .await
-        .map_err(|e| StorageError::io("make directory", path, e))?;
-    fault::after(&Op::CreateDir { path });
-    Ok(())
+pub(crate) fn create_dir(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        fault::before(&Op::CreateDir { path })
+            .map_err(|e| StorageError::io("make directory", path, e))?;
+        let dir = path.to_path_buf();
+        change_names(move |dirs| create_dir_blocking(&dir, dirs))
+            .await
+            .map_err(|e| StorageError::io("make directory", path, e))?;
+        fault::after(&Op::CreateDir { path });
+        Ok(())
+    })
 }
 
 fn create_dir_blocking(dir: &Path, changed: &mut Vec<PathBuf>) -> io::Result<()> {
@@ -115,8 +124,8 @@ fn create_dir_blocking(dir: &Path, changed: &mut Vec<PathBuf>) -> io::Result<()>
 }
 
 /// Renames a file or directory and makes that durable on both sides.
-pub(crate) async fn rename(from: &Path, to: &Path) -> Result<()> {
-    rename_if(from, to, || Ok(None::<()>)).await.map(|_| ())
+pub(crate) fn rename<'a>(from: &'a Path, to: &'a Path) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move { rename_if(from, to, || Ok(None::<()>)).await.map(|_| ()) })
 }
 
 /// As [`rename`], unless `find_conflict` returns a conflict. The check runs directly before the rename, on the same
@@ -151,23 +160,27 @@ pub(crate) async fn rename_if<T: Send + 'static>(
 }
 
 /// Removes a file, if it is there. The directory is not synced.
-pub(crate) async fn remove_file(path: &Path) -> Result<()> {
-    let op = Op::Remove { path };
-    fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
-    let file = path.to_path_buf();
-    blocking("remove", path, move || match fs::remove_file(file) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
+pub(crate) fn remove_file(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let op = Op::Remove { path };
+        fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
+        let file = path.to_path_buf();
+        blocking("remove", path, move || match fs::remove_file(file) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            _ => Ok(()),
+        })
+        .await?;
+        fault::after(&op);
+        Ok(())
     })
-    .await?;
-    fault::after(&op);
-    Ok(())
 }
 
 /// The sorted names in a directory; empty if the directory does not exist.
-pub(crate) async fn list_dir(path: &Path) -> Result<Vec<String>> {
-    let dir = path.to_path_buf();
-    blocking("list", path, move || list_dir_blocking(&dir)).await
+pub(crate) fn list_dir(path: &Path) -> LocalBoxFuture<'_, Result<Vec<String>>> {
+    Box::pin(async move {
+        let dir = path.to_path_buf();
+        blocking("list", path, move || list_dir_blocking(&dir)).await
+    })
 }
 
 pub(crate) fn list_dir_blocking(dir: &Path) -> io::Result<Vec<String>> {
@@ -186,18 +199,22 @@ pub(crate) fn list_dir_blocking(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-pub(crate) async fn exists(path: &Path) -> Result<bool> {
-    let file = path.to_path_buf();
-    blocking("look at", path, move || file.try_exists()).await
+pub(crate) fn exists(path: &Path) -> LocalBoxFuture<'_, Result<bool>> {
+    Box::pin(async move {
+        let file = path.to_path_buf();
+        blocking("look at", path, move || file.try_exists()).await
+    })
 }
 
 /// Bytes that may still be written to the disk of `path`.
-pub(crate) async fn available_bytes(path: &Path) -> Result<u64> {
-    let dir = path.to_path_buf();
-    let bytes = blocking("look at free space of", path, move || {
-        let s = nix::sys::statvfs::statvfs(&dir).map_err(io::Error::from)?;
-        Ok(s.blocks_available() as u64 * s.fragment_size() as u64)
+pub(crate) fn available_bytes(path: &Path) -> LocalBoxFuture<'_, Result<u64>> {
+    Box::pin(async move {
+        let dir = path.to_path_buf();
+        let bytes = blocking("look at free space of", path, move || {
+            let s = nix::sys::statvfs::statvfs(&dir).map_err(io::Error::from)?;
+            Ok(s.blocks_available() as u64 * s.fragment_size() as u64)
+        })
+        .await?;
+        Ok(fault::available(bytes))
     })
-    .await?;
-    Ok(fault::available(bytes))
 }

@@ -12,6 +12,7 @@ use crate::limits::{GATHER_DEPTH, GATHER_PIECES_MAX, GATHER_SHUTDOWN_POLLS};
 use futures::channel::oneshot;
 use glommio::io::{BufferedFile, DmaBuffer};
 use io_uring::{IoUring, opcode, types};
+use narad_hooks::cold;
 use nix::libc::iovec;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::cell::{Cell, RefCell};
@@ -104,7 +105,7 @@ impl GatherRing {
         let events = std::os::fd::OwnedFd::from(events).into_raw_fd();
         // SAFETY: the descriptor is open and has no other owner; the ring keeps its own reference.
         let events = unsafe { BufferedFile::from_raw_fd(events) };
-        glommio::spawn_local(reap(Rc::downgrade(&gather), events)).detach();
+        cold::spawn(reap(Rc::downgrade(&gather), events)).detach();
         Ok(gather)
     }
 

@@ -6,6 +6,7 @@
 //! caller waits for its change, which bounds the queue.
 
 use futures::channel::oneshot;
+use narad_hooks::cold;
 use narad_hooks::wakers;
 use nix::errno::Errno;
 use std::cell::RefCell;
@@ -39,7 +40,7 @@ pub async fn change_names<T: Send + 'static>(
     let has_task = WAITING.with_borrow(|all| all.contains_key(&executor));
     WAITING.with_borrow_mut(|all| all.entry(executor).or_default().push(change));
     if !has_task {
-        glommio::spawn_local(run(executor)).detach();
+        cold::spawn(run(executor)).detach();
     }
     answered.await.unwrap_or(Err(Errno::EINTR.into()))
 }

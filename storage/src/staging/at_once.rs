@@ -10,8 +10,9 @@ use crate::error::{StageError, StorageError};
 use crate::format::acked::{self, Acked};
 use crate::format::meta::{self, Meta};
 use crate::limits::IO_CHUNK_BYTES;
-use futures::future::{join, join_all, join3};
+use futures::future::{join, join3};
 use narad_core::moves::tail::HANDOFF_TAIL_MAX_BYTES;
+use narad_hooks::cold;
 use std::rc::Rc;
 
 /// Bytes for a position at which the file was written and synced before the freeze.
@@ -82,9 +83,9 @@ impl Staging {
         // A footer lies behind the blocks of the tail, so it need not wait for them.
         let footers = self.segments.iter_mut().map(StagedSegment::complete);
         let (tail, footers, small) = join3(
-            join_all(&mut self.pending),
-            join_all(footers),
-            join_all(small),
+            cold::join_all(&mut self.pending),
+            cold::join_all(footers),
+            cold::join_all(small),
         )
         .await;
         self.written += self.pending.drain(..).count() as u64;

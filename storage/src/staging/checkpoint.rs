@@ -8,7 +8,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::progress::{Progress, SegmentProgress};
 use crate::layout;
-use futures::future::join_all;
+use narad_hooks::cold;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -105,7 +105,7 @@ impl Checkpoint {
         let result = Rc::new(RefCell::new(None));
         let (files, sync_dir) = (std::mem::take(&mut self.files), self.dir);
         let (progress, task_result) = (std::mem::take(&mut self.progress), result.clone());
-        let task = glommio::spawn_local(async move {
+        let task = cold::spawn(async move {
             let done = make_durable(&dir, &files, sync_dir, progress).await;
             task_result.replace(Some(done));
         });
@@ -119,7 +119,7 @@ async fn make_durable(
     sync_dir: bool,
     progress: Vec<u8>,
 ) -> Result<(), StorageError> {
-    let synced = join_all(files.iter().map(|file| file.sync())).await;
+    let synced = cold::join_all(files.iter().map(|file| file.sync())).await;
     synced.into_iter().collect::<Result<(), _>>()?;
     if sync_dir {
         disk::sync_dir(dir).await?;

@@ -20,9 +20,10 @@ use crate::limits::ACKED_SLOT_BYTES;
 use crate::store::age::JUST_STORED;
 use crate::store::installed::InstalledCopy;
 use crate::store::queued::raise_mark;
-use futures::future::{join, join_all};
+use futures::future::join;
 use narad_core::ids::{CopyId, Offset};
 use narad_core::manifest::{InstallMark, Manifest, SegmentState};
+use narad_hooks::cold;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -132,9 +133,10 @@ impl Staging {
             }
         };
         let data = async {
-            let footers = join_all(self.segments.iter_mut().map(StagedSegment::complete)).await;
+            let footers =
+                cold::join_all(self.segments.iter_mut().map(StagedSegment::complete)).await;
             footers.into_iter().collect::<Result<(), _>>()?;
-            let synced = join_all(self.segments.iter_mut().map(StagedSegment::sync)).await;
+            let synced = cold::join_all(self.segments.iter_mut().map(StagedSegment::sync)).await;
             synced.into_iter().collect()
         };
         // All writes end before a failure is returned, because the caller may then reopen the files.

@@ -16,6 +16,7 @@ use crate::limits::{
     PAGE_BYTES, SMALL_FILL_BYTES,
 };
 use glommio::io::DmaBuffer;
+use narad_hooks::cold;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -135,7 +136,7 @@ impl Store {
             return;
         };
         let (store, file) = (self.clone(), file.clone());
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             let zeros = match to - from {
                 FILL_BYTES => WHOLE_FILL.with(Rc::clone),
                 SMALL_FILL_BYTES => SMALL_FILL.with(Rc::clone),

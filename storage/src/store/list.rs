@@ -10,6 +10,7 @@ use crate::error::StorageError;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::layout::LIST_FILE;
 use crate::limits::CHECKPOINT_BYTES;
+use narad_hooks::cold;
 use std::mem::{replace, take};
 use std::rc::Rc;
 
@@ -87,7 +88,7 @@ impl Store {
             }
         }
         let store = self.clone();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             while store.state.borrow_mut().list_writer.next_write() {
                 store.write_footers().await;
                 if let Err(error) = store.persist_list().await {

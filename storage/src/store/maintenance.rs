@@ -9,6 +9,7 @@ use crate::error::StorageError;
 use crate::format::segment::file_name;
 use crate::limits::PAGE_BYTES;
 use crate::removal::{self, Tombstone};
+use futures::future::LocalBoxFuture;
 use glommio::sync::Permit;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;
@@ -122,28 +123,31 @@ impl Store {
     }
 
     /// Stops appends, waits for those in flight, and saves the list and the meta file.
-    pub(crate) async fn close(self: &Rc<Self>) -> Result<(), StorageError> {
-        let failed = {
-            let mut state = self.state.borrow_mut();
-            let failed = state.closed.clone();
-            state.closed.get_or_insert_with(|| "closed".into());
-            failed
-        };
-        self.quiesce().await;
-        if failed.is_some() {
-            return Ok(());
-        }
-        // Trim first: it may free the space that the list and the meta file need.
-        self.trim().await?;
-        if !self.state.borrow().segments.is_empty() {
-            self.persist_list().await?;
-        }
-        if self.state.borrow().meta.durable().0 > 0 || self.state.borrow().meta.generation() > 0 {
-            self.persist_meta().await?;
-            *self.meta_file.borrow_mut() = None;
-        }
-        self.waiters.wake_all();
-        Ok(())
+    pub(crate) fn close(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async move {
+            let failed = {
+                let mut state = self.state.borrow_mut();
+                let failed = state.closed.clone();
+                state.closed.get_or_insert_with(|| "closed".into());
+                failed
+            };
+            self.quiesce().await;
+            if failed.is_some() {
+                return Ok(());
+            }
+            // Trim first: it may free the space that the list and the meta file need.
+            self.trim().await?;
+            if !self.state.borrow().segments.is_empty() {
+                self.persist_list().await?;
+            }
+            if self.state.borrow().meta.durable().0 > 0 || self.state.borrow().meta.generation() > 0
+            {
+                self.persist_meta().await?;
+                *self.meta_file.borrow_mut() = None;
+            }
+            self.waiters.wake_all();
+            Ok(())
+        })
     }
 
     /// Closes without saving or trimming.
@@ -301,25 +305,27 @@ impl Store {
     }
 
     /// Deletes one sealed segment at any position, for a WAL segment whose entries are all done.
-    pub(crate) async fn remove_sealed(
+    pub(crate) fn remove_sealed(
         self: &Rc<Self>,
         id: SegmentId,
         start: Offset,
-    ) -> Result<(), StorageError> {
-        {
-            let mut state = self.state.borrow_mut();
-            assert!(
-                state.active_segment().is_none_or(|active| active.id != id),
-                "active segment removed"
-            );
-            state.meta.raise_start(start);
-        }
-        // Save the durable end, so that offsets are not reused even if no segment remains.
-        self.persist_meta().await?;
-        let gone = self.detach(&[id]);
-        self.until_list_written().await;
-        self.persist_list().await?;
-        remove_tombstones(self.unlink_segments(gone).await?).await
+    ) -> LocalBoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async move {
+            {
+                let mut state = self.state.borrow_mut();
+                assert!(
+                    state.active_segment().is_none_or(|active| active.id != id),
+                    "active segment removed"
+                );
+                state.meta.raise_start(start);
+            }
+            // Save the durable end, so that offsets are not reused even if no segment remains.
+            self.persist_meta().await?;
+            let gone = self.detach(&[id]);
+            self.until_list_written().await;
+            self.persist_list().await?;
+            remove_tombstones(self.unlink_segments(gone).await?).await
+        })
     }
 
     /// As [`Self::remove_sealed`], but moves the file to `dir`. Returns its path, or `None` if another task is removing
@@ -345,9 +351,13 @@ impl Store {
 /// A segment dropped from the state, and its file handle, which a reader may still hold.
 pub(super) type DetachedSegment = (SegmentId, Option<Weak<DiskFile>>);
 
-pub(super) async fn remove_tombstones(tombstones: Vec<Tombstone>) -> Result<(), StorageError> {
-    for tombstone in tombstones {
-        tombstone.remove().await?;
-    }
-    Ok(())
+pub(super) fn remove_tombstones(
+    tombstones: Vec<Tombstone>,
+) -> LocalBoxFuture<'static, Result<(), StorageError>> {
+    Box::pin(async move {
+        for tombstone in tombstones {
+            tombstone.remove().await?;
+        }
+        Ok(())
+    })
 }

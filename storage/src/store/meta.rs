@@ -9,6 +9,7 @@ use crate::error::StorageError;
 use crate::format::meta::{FORMAT, Meta};
 use crate::layout::META_FILE;
 use crate::limits::META_SLOT_BYTES;
+use futures::future::LocalBoxFuture;
 use narad_core::fanout::Cursor;
 use narad_core::ids::Offset;
 use narad_core::manifest::InstallMark;
@@ -170,35 +171,37 @@ impl Store {
 
     /// Makes frontier, cursors, start, fence, install mark and durable end durable. A failure leaves the
     /// old slot intact, and the call may be repeated.
-    pub(crate) async fn persist_meta(&self) -> Result<(), StorageError> {
-        let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
-            unreachable!("the meta lock is never closed");
-        };
-        let file = self.open_meta_file().await?;
-        let meta = {
+    pub(crate) fn persist_meta(&self) -> LocalBoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async move {
+            let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
+                unreachable!("the meta lock is never closed");
+            };
+            let file = self.open_meta_file().await?;
+            let meta = {
+                let mut state = self.state.borrow_mut();
+                state.meta.is_dirty = false;
+                Meta {
+                    owner: self.owner,
+                    epoch: self.epoch,
+                    generation: state.meta.generation + 1,
+                    start: state.meta.start,
+                    hwm: state.hwm(),
+                    durable_end: state.meta.durable,
+                    frontier: state.meta.frontier,
+                    fence: state.meta.fence,
+                    install: state.meta.install,
+                    cursors: state.meta.cursors.clone(),
+                    has_journal: state.journal.is_some(),
+                }
+            };
+            let result = file.write_slot(&FORMAT, &meta.encode()).await;
             let mut state = self.state.borrow_mut();
-            state.meta.is_dirty = false;
-            Meta {
-                owner: self.owner,
-                epoch: self.epoch,
-                generation: state.meta.generation + 1,
-                start: state.meta.start,
-                hwm: state.hwm(),
-                durable_end: state.meta.durable,
-                frontier: state.meta.frontier,
-                fence: state.meta.fence,
-                install: state.meta.install,
-                cursors: state.meta.cursors.clone(),
-                has_journal: state.journal.is_some(),
+            match result {
+                Ok(()) => state.meta.generation = meta.generation,
+                Err(_) => state.meta.is_dirty = true,
             }
-        };
-        let result = file.write_slot(&FORMAT, &meta.encode()).await;
-        let mut state = self.state.borrow_mut();
-        match result {
-            Ok(()) => state.meta.generation = meta.generation,
-            Err(_) => state.meta.is_dirty = true,
-        }
-        result
+            result
+        })
     }
 
     /// Durably removes the install mark, and returns whether there was one. It stays if the write fails.

@@ -20,6 +20,7 @@ use crate::layout::proof::read_meta_blocking;
 use crate::layout::{ACKED_FILE, DAMAGED, LIST_FILE, META_FILE};
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES};
 use crate::options::Options;
+use futures::future::LocalBoxFuture;
 use narad_core::ids::{Epoch, Offset, WallMs};
 use narad_core::manifest::SegmentId;
 use std::collections::BTreeMap;
@@ -105,71 +106,73 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
 
 impl Store {
     /// Opens and recovers the log in `dir`. With `known`, the directory is not read.
-    pub(crate) async fn open(
-        dir: &Path,
+    pub(crate) fn open<'a>(
+        dir: &'a Path,
         owner: Owner,
         epoch: Epoch,
-        options: &Options,
+        options: &'a Options,
         known: Option<InstalledCopy>,
-    ) -> Result<(Rc<Self>, RecoveryReport), StorageError> {
-        let path = dir.to_path_buf();
-        let found = match known {
-            Some(known) => known.into(),
-            None => disk::blocking("look into", dir, move || Ok(read_dir(&path))).await??,
-        };
-        let mut recovery = Recovery {
-            dir,
-            owner,
-            report: RecoveryReport::default(),
-            marks: Marks::new(),
-            segments: Vec::new(),
-            active: false,
-            allocated: 0,
-        };
-        let meta = recovery.meta(found.meta.as_deref(), !found.segments.is_empty())?;
-        let list = recovery.list(found.list.as_deref(), !found.segments.is_empty())?;
-        for name in &found.unknown_files {
+    ) -> LocalBoxFuture<'a, Result<(Rc<Self>, RecoveryReport), StorageError>> {
+        Box::pin(async move {
+            let path = dir.to_path_buf();
+            let found = match known {
+                Some(known) => known.into(),
+                None => disk::blocking("look into", dir, move || Ok(read_dir(&path))).await??,
+            };
+            let mut recovery = Recovery {
+                dir,
+                owner,
+                report: RecoveryReport::default(),
+                marks: Marks::new(),
+                segments: Vec::new(),
+                active: false,
+                allocated: 0,
+            };
+            let meta = recovery.meta(found.meta.as_deref(), !found.segments.is_empty())?;
+            let list = recovery.list(found.list.as_deref(), !found.segments.is_empty())?;
+            for name in &found.unknown_files {
+                recovery
+                    .report
+                    .note(format!("{name}: unknown file, left alone"));
+            }
+            let stored = super::age::listed(list.as_ref(), &found.written);
             recovery
-                .report
-                .note(format!("{name}: unknown file, left alone"));
-        }
-        let stored = super::age::listed(list.as_ref(), &found.written);
-        recovery
-            .segments(&found.segments, list, meta.as_ref(), epoch)
-            .await?;
-        recovery.check_order();
-        let mut report = recovery.report;
-        report.segments = recovery.segments.len();
-        let mut state = State::empty(options.cache_bytes);
-        let newest = meta.as_ref();
-        let first_base = recovery.segments.first().map_or(Offset(0), |s| s.id.base);
-        let last_end = recovery.segments.last().map_or(Offset(0), |s| s.totals.end);
-        state.meta = MetaState::recovered(newest, first_base, last_end);
-        let durable = state.meta.durable();
-        if durable > last_end && !recovery.segments.is_empty() && durable > state.meta.start() {
-            report.note(format!(
-                "records {last_end} up to {durable} are missing at the end"
-            ));
-        }
-        state.durable_marks = recovery.marks;
-        state.restart_queue();
-        let last_len = recovery.segments.last().map_or(0, |s| s.totals.len);
-        state.list_writer.count_from(last_len);
-        state.segments = recovery.segments;
-        state.stored = stored;
-        state.active = recovery.active;
-        state.preallocation.restart(recovery.allocated);
-        let relist = report.scanned_segments > 0;
-        let store = Self::new(dir, owner, epoch, options, state);
-        let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
-        store.restore_acked(acked).await?;
-        let named = newest.is_some_and(|meta| meta.has_journal);
-        store
-            .recover_journal(named, found.journal, &mut report)
-            .await?;
-        if relist {
-            store.schedule_list_write();
-        }
-        Ok((store, report))
+                .segments(&found.segments, list, meta.as_ref(), epoch)
+                .await?;
+            recovery.check_order();
+            let mut report = recovery.report;
+            report.segments = recovery.segments.len();
+            let mut state = State::empty(options.cache_bytes);
+            let newest = meta.as_ref();
+            let first_base = recovery.segments.first().map_or(Offset(0), |s| s.id.base);
+            let last_end = recovery.segments.last().map_or(Offset(0), |s| s.totals.end);
+            state.meta = MetaState::recovered(newest, first_base, last_end);
+            let durable = state.meta.durable();
+            if durable > last_end && !recovery.segments.is_empty() && durable > state.meta.start() {
+                report.note(format!(
+                    "records {last_end} up to {durable} are missing at the end"
+                ));
+            }
+            state.durable_marks = recovery.marks;
+            state.restart_queue();
+            let last_len = recovery.segments.last().map_or(0, |s| s.totals.len);
+            state.list_writer.count_from(last_len);
+            state.segments = recovery.segments;
+            state.stored = stored;
+            state.active = recovery.active;
+            state.preallocation.restart(recovery.allocated);
+            let relist = report.scanned_segments > 0;
+            let store = Self::new(dir, owner, epoch, options, state);
+            let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
+            store.restore_acked(acked).await?;
+            let named = newest.is_some_and(|meta| meta.has_journal);
+            store
+                .recover_journal(named, found.journal, &mut report)
+                .await?;
+            if relist {
+                store.schedule_list_write();
+            }
+            Ok((store, report))
+        })
     }
 }

@@ -8,39 +8,42 @@ use crate::format::segment::SegmentIdent;
 use crate::limits::{FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, PAGE_BYTES};
 use crate::scan::{FrameScanner, ScanError, ScanEvent};
 use futures::StreamExt as _;
+use futures::future::LocalBoxFuture;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
 /// Scans the bytes `from.len..upto` of a file; also returns the bytes read. Unwritten preallocated space is fed as
 /// zeros without a read.
-pub(crate) async fn scan_file(
-    file: &Rc<DiskFile>,
+pub(crate) fn scan_file<'a>(
+    file: &'a Rc<DiskFile>,
     ident: SegmentIdent,
     from: Totals,
     upto: u64,
-    sink: &mut dyn FnMut(ScanEvent),
-) -> Result<(FrameScanner, u64), StorageError> {
-    let mut scanner = FrameScanner::resume(ident, from);
-    let fail = |e| scan_error(file.path(), ident, &e);
-    let upto = upto.min(file.len()?);
-    let written = extents::written(file.path(), from.len, upto).await?;
-    let mut reads = futures::stream::iter(read_requests(&written))
-        .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
-        .buffered(IO_DEPTH);
-    let mut total = 0;
-    while let Some(read) = reads.next().await {
-        let (pos, bytes) = read?;
-        total += bytes.len() as u64;
-        feed_zeros(&mut scanner, pos, sink).map_err(fail)?;
-        let skip = scanner.fed().saturating_sub(pos) as usize;
-        let end = upto.saturating_sub(pos).min(bytes.len() as u64) as usize;
-        if skip < end {
-            scanner.feed(&bytes[skip..end], sink).map_err(fail)?;
+    sink: &'a mut dyn FnMut(ScanEvent),
+) -> LocalBoxFuture<'a, Result<(FrameScanner, u64), StorageError>> {
+    Box::pin(async move {
+        let mut scanner = FrameScanner::resume(ident, from);
+        let fail = |e| scan_error(file.path(), ident, &e);
+        let upto = upto.min(file.len()?);
+        let written = extents::written(file.path(), from.len, upto).await?;
+        let mut reads = futures::stream::iter(read_requests(&written))
+            .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
+            .buffered(IO_DEPTH);
+        let mut total = 0;
+        while let Some(read) = reads.next().await {
+            let (pos, bytes) = read?;
+            total += bytes.len() as u64;
+            feed_zeros(&mut scanner, pos, sink).map_err(fail)?;
+            let skip = scanner.fed().saturating_sub(pos) as usize;
+            let end = upto.saturating_sub(pos).min(bytes.len() as u64) as usize;
+            if skip < end {
+                scanner.feed(&bytes[skip..end], sink).map_err(fail)?;
+            }
         }
-    }
-    feed_zeros(&mut scanner, upto, sink).map_err(fail)?;
-    Ok((scanner, total))
+        feed_zeros(&mut scanner, upto, sink).map_err(fail)?;
+        Ok((scanner, total))
+    })
 }
 
 /// Aligned read requests of bounded length that cover `parts` in order.

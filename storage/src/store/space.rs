@@ -11,6 +11,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::{StorageError, is_full};
 use crate::limits::{FIRST_EXTENT_BYTES, IDLE_EXTENT_BYTES, PAGE_BYTES, SPACE_SHARE};
 use crate::options::Options;
+use narad_hooks::cold;
 use std::rc::Rc;
 
 /// The space that is reserved in the active segment's file.
@@ -148,7 +149,7 @@ impl Store {
             return;
         };
         let (store, file) = (self.clone(), file.clone());
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             let plenty = store
                 .usable_bytes()
                 .await

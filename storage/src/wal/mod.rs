@@ -27,6 +27,7 @@ use crate::store::{LogStats, Segment, Store};
 use entry::{ROUTE_BYTES, identity};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
 use narad_core::manifest::SegmentId;
+use narad_hooks::cold;
 use ranges::RangeSet;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -307,7 +308,7 @@ impl Wal {
             if !std::mem::replace(&mut done.cleaning, true) {
                 drop(done);
                 let wal = self.clone();
-                glommio::spawn_local(async move {
+                cold::spawn(async move {
                     if let Err(error) = wal.clean().await {
                         tracing::warn!(%error, "WAL not cleaned up");
                     }

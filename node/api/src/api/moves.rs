@@ -3,7 +3,6 @@
 //! Invariants: a move is shown even when its target cannot be asked, from the metadata alone; an operator's move names
 //! the state it was decided on, so that it cannot undo what happened since.
 
-use futures::future::join_all;
 use narad_base::context::NodeContext;
 use narad_base::faults;
 use narad_base::faults::refusal;
@@ -17,6 +16,7 @@ use narad_shard::limits::PEER_STATS_TIMEOUT_MS;
 use narad_shard::peers;
 use narad_wire::client::{FullMovesView, MoveView};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::cold;
 use std::collections::HashSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
             .unwrap_or_default()
     });
     let mut all = FullMovesView::default();
-    for view in join_all(asked).await {
+    for view in cold::join_all(asked).await {
         all.moves.extend(view.moves);
         all.finished.extend(view.finished);
     }

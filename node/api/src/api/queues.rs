@@ -5,7 +5,6 @@
 
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
-use futures::future::join_all;
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_with_timeout, resolve_topic};
 use narad_base::messages::commands::{
@@ -22,6 +21,7 @@ use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONC
 use narad_shard::upkeep::commands;
 use narad_shard::{peers, sleep_ms};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::runtime::cold;
 use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
 use serde_json::json;
 use std::cell::{Cell, RefCell};
@@ -163,7 +163,7 @@ impl Api {
             (node, outcome)
         });
         let mut all = QueueCommandOutcome::default();
-        for (node, outcome) in join_all(asked).await {
+        for (node, outcome) in cold::join_all(asked).await {
             match outcome {
                 Ok(QueueCommandOutcome {
                     records: left @ 1..,

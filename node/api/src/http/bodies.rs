@@ -38,7 +38,11 @@ pub(super) trait ResponseBody {
 }
 
 pub(super) fn openapi_content<T: JsonSchema>(media: &str, schemas: &mut SchemaGenerator) -> Value {
-    json!({ media: { "schema": schemas.subschema_for::<T>() } })
+    content_with_schema(media, schemas.subschema_for::<T>())
+}
+
+fn content_with_schema(media: &str, schema: schemars::Schema) -> Value {
+    json!({ media: { "schema": schema } })
 }
 
 /// The query string of a route without parameters.

@@ -32,6 +32,12 @@ pub(super) struct HttpCall<'a> {
     pub(super) ignored: IgnoredNames,
 }
 
+/// A request's parameters and body, before they have the types of its handler.
+pub(super) struct Input {
+    parameters: serde_json::Value,
+    body: Bytes,
+}
+
 impl HttpCall<'_> {
     pub(super) async fn caller_api_session(&self) -> Result<Rc<Api>, WireFault> {
         self.connection
@@ -39,18 +45,29 @@ impl HttpCall<'_> {
             .await
     }
 
-    /// Reads the query and body that a handler takes, and runs it. No handler is reached in another way.
+    /// Runs a handler on the query and body that it takes. No handler is reached in another way.
     pub(super) async fn run<Q: DeserializeOwned, B: RequestBody, R: ResponseBody>(
         &self,
-        body: Incoming,
+        input: Input,
         takes: &'static RouteInputs,
         handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
     ) -> HandlerResult<Reply> {
+        let query = takes.parse_parameters(input.parameters)?;
+        let body = B::read(input.body, &takes.body)?;
+        Ok(handler(self, query, body).await?.into_reply())
+    }
+
+    /// Reads what a route takes. Apart from [`Self::run`], which is compiled for each route.
+    pub(super) async fn read_input(
+        &self,
+        body: Incoming,
+        takes: &RouteInputs,
+    ) -> HandlerResult<(Input, MemoryReservation)> {
         let is_small = body
             .size_hint()
             .upper()
             .is_some_and(|bytes| bytes <= limits::PARAMETER_BODY_MAX_BYTES as u64);
-        let (body, parameters, _charge) = match B::MAX_BYTES {
+        let (body, parameters, charge) = match takes.body_max_bytes {
             Some(max_bytes) => {
                 let (body, charge) = self.read(body, max_bytes).await?;
                 (body, Bytes::new(), charge)
@@ -66,16 +83,16 @@ impl HttpCall<'_> {
                 MemoryReservation::default(),
             ),
         };
+
         self.body_unread.set(false);
         self.connection.set_client_timeout(None);
         if !body.is_empty() || !parameters.is_empty() {
             refuse_compressed_body(&self.head.headers)?;
         }
+
         let query = self.head.uri.query().unwrap_or_default();
-        let query = takes.parse_parameters(query, &parameters, &self.ignored)?;
-        Ok(handler(self, query, B::read(body, &takes.body)?)
-            .await?
-            .into_reply())
+        let parameters = takes.gather_parameters(query, &parameters, &self.ignored)?;
+        Ok((Input { parameters, body }, charge))
     }
 
     /// Reads the request body, once the caller is authorised for the route and the memory budget has room.

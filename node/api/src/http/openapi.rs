@@ -20,12 +20,17 @@ pub(super) fn operation<Q: JsonSchema, B: RequestBody, R: ResponseBody>(
     schemas: &mut SchemaGenerator,
     _handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
 ) -> Value {
-    let body = B::MAX_BYTES.map(|max_bytes| json!({ "required": true, "description": format!("At most {max_bytes} bytes"), "content": B::content(schemas) }));
+    let body = B::MAX_BYTES.map(|max_bytes| request_body(max_bytes, B::content(schemas)));
     assemble(
         Q::json_schema(schemas).to_value(),
         body,
         R::responses(schemas),
     )
+}
+
+fn request_body(max_bytes: usize, content: Value) -> Value {
+    let description = format!("At most {max_bytes} bytes");
+    json!({ "required": true, "description": description, "content": content })
 }
 
 fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> Value {

@@ -24,6 +24,8 @@ use std::time::Duration;
 pub(super) struct RouteInputs {
     pub(super) query: AcceptedFieldNames,
     pub(super) body: AcceptedFieldNames,
+    /// The size limit of the body; `None` if the route takes only parameters.
+    pub(super) body_max_bytes: Option<usize>,
     parameters: Vec<Parameter>,
     /// Whether the query denies unknown fields, because an ignored one could have narrowed what the route does.
     is_strict: bool,
@@ -127,10 +129,16 @@ impl RouteInputs {
         elsewhere: ListKnownOptionsFn,
     ) -> Self {
         let schema = schemars::schema_for!(Q).to_value();
-        let (mut query, mut body) = (
-            AcceptedFieldNames::from_json_schema(&schema, &[], elsewhere),
-            B::names(elsewhere),
-        );
+        Self::new(&schema, B::names(elsewhere), B::MAX_BYTES, elsewhere)
+    }
+
+    fn new(
+        schema: &Value,
+        mut body: AcceptedFieldNames,
+        body_max_bytes: Option<usize>,
+        elsewhere: ListKnownOptionsFn,
+    ) -> Self {
+        let mut query = AcceptedFieldNames::from_json_schema(schema, &[], elsewhere);
         if query.denies_unknown() {
             body.deny_unknown();
         }
@@ -140,6 +148,7 @@ impl RouteInputs {
         Self {
             query,
             body,
+            body_max_bytes,
             parameters: properties.map(Parameter::new).collect(),
             is_strict: schema["additionalProperties"] == false,
         }
@@ -150,13 +159,14 @@ impl RouteInputs {
         self.query.accepts("reason")
     }
 
-    /// Parses the parameters from the query and `body`. `body` is empty if the route has a body type of its own.
-    pub(super) fn parse_parameters<Q: DeserializeOwned>(
+    /// Collects the parameters from the query and `body`, which is empty if the route has a body
+    /// type of its own.
+    pub(super) fn gather_parameters(
         &self,
         query: &str,
         body: &[u8],
         ignored: &IgnoredNames,
-    ) -> Result<Q, InputError> {
+    ) -> Result<Value, InputError> {
         let mut all = self
             .gather(decode_url_pairs(query), ignored)
             .map_err(|why| why.with_location("the query"))?;
@@ -183,10 +193,20 @@ impl RouteInputs {
                 "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
             ));
         }
-        serde_json::from_value(all.into()).map_err(|why| {
-            let hint = format!("the parameters are {}", self.query.comma_separated());
-            InputError::new(why.to_string(), hint).with_location("the query")
-        })
+        Ok(all.into())
+    }
+
+    /// Gives the gathered parameters the type that the route's handler takes.
+    pub(super) fn parse_parameters<Q: DeserializeOwned>(
+        &self,
+        all: Value,
+    ) -> Result<Q, InputError> {
+        serde_json::from_value(all).map_err(|why| self.wrong_parameters(&why))
+    }
+
+    fn wrong_parameters(&self, why: &serde_json::Error) -> InputError {
+        let hint = format!("the parameters are {}", self.query.comma_separated());
+        InputError::new(why.to_string(), hint).with_location("the query")
     }
 
     /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.

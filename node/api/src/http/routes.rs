@@ -1,7 +1,7 @@
 //! Which handler answers which request, and the checks that come before it.
 
 use super::bodies::{Json, NoQuery, RequestBody};
-use super::call::{HttpCall, is_cross_origin, joined_header_values};
+use super::call::{HttpCall, Input, is_cross_origin, joined_header_values};
 use super::connection::HttpConnection;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
 use super::query::RouteInputs;
@@ -28,7 +28,7 @@ struct Route {
     takes: fn() -> &'static RouteInputs,
     run: for<'a> fn(
         &'a HttpCall<'a>,
-        Incoming,
+        Input,
         &'static RouteInputs,
     ) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
 }
@@ -45,7 +45,7 @@ macro_rules! routes {
                 static TAKES: LazyLock<RouteInputs> = LazyLock::new(|| takes($handler));
                 &TAKES
             },
-            run: |call, body, takes| Box::pin(call.run(body, takes, $handler)),
+            run: |call, input, takes| Box::pin(call.run(input, takes, $handler)),
         }),*]
     };
 }
@@ -223,10 +223,13 @@ pub(super) async fn route_http_request(
             &head,
             route.map_or(head.method.is_safe(), Route::is_safe),
         )?;
-        match route {
-            Some(route) => (route.run)(&call, body, (route.takes)()).await,
-            None => Ok(no_route(path)),
-        }
+        let Some(route) = route else {
+            return Ok(no_route(path));
+        };
+
+        let takes = (route.takes)();
+        let (input, _charge) = call.read_input(body, takes).await?;
+        (route.run)(&call, input, takes).await
     };
     let mut reply = answered.await.unwrap_or_else(Problem::into_http_response);
     let template = route.map_or("", |route| route.path);

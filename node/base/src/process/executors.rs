@@ -8,10 +8,10 @@
 
 use super::cpus;
 use super::memlock::MemlockBudget;
+use futures::future::LocalBoxFuture;
 use glommio::{
     CpuSet, ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement, PoolPlacement,
 };
-use std::future::Future;
 use std::time::Duration;
 
 /// How long tasks may run before the executor looks at its timers. A completion in the latency ring preempts them
@@ -30,21 +30,22 @@ pub enum ExecutorWorkload {
     Copies,
 }
 
+/// Makes what an executor runs, on its thread. That ends with the text of its error, if it fails.
+///
+/// It is boxed so that the executor's loop is compiled here, for speed, whoever starts it.
+pub type ExecutorMain = Box<dyn FnOnce() -> LocalBoxFuture<'static, Option<String>> + Send>;
+
 /// Starts an executor on a thread of its own, on `cpu` or unpinned.
 ///
 /// # Errors
 /// glommio's error; a ring that cannot be made shows when the executor is joined.
-pub fn spawn_executor_thread<F, T>(
+pub fn spawn_executor_thread(
     name: &str,
     cpu: Option<usize>,
     work: ExecutorWorkload,
     memory: MemlockBudget,
-    run: impl FnOnce() -> F + Send + 'static,
-) -> Result<ExecutorJoinHandle<T>, GlommioError<()>>
-where
-    F: Future<Output = T> + 'static,
-    T: Send + 'static,
-{
+    run: ExecutorMain,
+) -> Result<ExecutorJoinHandle<Option<String>>, GlommioError<()>> {
     let allowed = cpus::allowed_by_affinity();
     let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
     let helpers = match cpu {

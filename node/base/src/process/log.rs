@@ -39,8 +39,11 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
 }
 
 /// The module paths that filters and log lines have, each with the path in its crate. The first match counts.
-const TARGETS: [(&str, &str); 7] = [
+const TARGETS: [(&str, &str); 10] = [
     ("narad::serve::shard", "narad_api::executor"),
+    ("narad::serve", "narad_program::serve"),
+    ("narad::cli", "narad_program::cli"),
+    ("narad::salvage", "narad_program::salvage"),
     ("narad::consumers", "narad_shard::consumers"),
     ("narad::shard", "narad_shard"),
     ("narad::control", "narad_control"),
@@ -154,6 +157,10 @@ mod tests {
             (
                 "12:00 INFO narad_api::http::server: x",
                 "12:00 INFO narad::http::server: x",
+            ),
+            (
+                "12:00 INFO narad_program::serve: x",
+                "12:00 INFO narad::serve: x",
             ),
             (
                 "12:00 INFO audit: narad_shard",

@@ -14,6 +14,7 @@ use super::segments::Segments;
 use super::slots::SlotFile;
 use crate::limits::MAX_ENTRY_BYTES;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
+use narad_hooks::cold;
 use narad_hooks::wakers::bounded;
 use openraft::storage::IOFlushed;
 use std::cell::RefCell;
@@ -209,7 +210,7 @@ impl LogStore {
             return;
         }
         let log = self.clone();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             loop {
                 // The failure is in every batch's confirmation already.
                 let outcome = log.flush().await;
@@ -464,7 +465,7 @@ impl LogStore {
             }
         }
         let log = self.clone();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             // A failure has stopped the log, which the next call says.
             let _ = log.write_mark().await;
             log.memory.borrow_mut().marking = false;

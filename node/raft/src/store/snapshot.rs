@@ -7,6 +7,7 @@ use super::error::StoreError;
 use super::files::{Closing, sync_dir, wait_for_room, write_all};
 use crate::limits::MAX_SNAPSHOT_BYTES;
 use crate::types::{Snapshot, SnapshotMeta};
+use futures::future::LocalBoxFuture;
 use glommio::io::OpenOptions;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -174,44 +175,50 @@ impl SnapshotFile {
     }
 
     /// Makes a snapshot durable, unless one that covers as much is there already. On an error the old one stays.
-    pub async fn save(&self, meta: &SnapshotMeta, data: &[u8]) -> Result<(), StoreError> {
-        let (path, unfinished) = (self.dir.join("snapshot"), self.dir.join("snapshot.tmp"));
-        let bytes = data.len() as u64;
-        if bytes > MAX_SNAPSHOT_BYTES {
-            return Err(StoreError::TooLarge {
-                path,
-                what: "a snapshot",
-                bytes,
-                max: MAX_SNAPSHOT_BYTES,
-            });
-        }
-        let _alone = self.busy.lock().await;
-        if self
-            .current
-            .borrow()
-            .as_ref()
-            .is_some_and(|current| current.last_log_id >= meta.last_log_id)
-        {
-            return Ok(());
-        }
-        let json = serde_json::to_vec(meta).expect("plain data serialises");
-        let header = Header {
-            meta_len: json.len() as u32,
-            meta_crc: crc32c::crc32c(&json),
-            data_len: bytes,
-            data_crc: crc32c::crc32c(data),
-        };
-        let head = [&header.encode()[..], &json].concat();
-        wait_for_room(&self.closing, async || {
-            write_file(&unfinished, &head, data).await
+    pub fn save<'a>(
+        &'a self,
+        meta: &'a SnapshotMeta,
+        data: &'a [u8],
+    ) -> LocalBoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let (path, unfinished) = (self.dir.join("snapshot"), self.dir.join("snapshot.tmp"));
+            let bytes = data.len() as u64;
+            if bytes > MAX_SNAPSHOT_BYTES {
+                return Err(StoreError::TooLarge {
+                    path,
+                    what: "a snapshot",
+                    bytes,
+                    max: MAX_SNAPSHOT_BYTES,
+                });
+            }
+            let _alone = self.busy.lock().await;
+            if self
+                .current
+                .borrow()
+                .as_ref()
+                .is_some_and(|current| current.last_log_id >= meta.last_log_id)
+            {
+                return Ok(());
+            }
+            let json = serde_json::to_vec(meta).expect("plain data serialises");
+            let header = Header {
+                meta_len: json.len() as u32,
+                meta_crc: crc32c::crc32c(&json),
+                data_len: bytes,
+                data_crc: crc32c::crc32c(data),
+            };
+            let head = [&header.encode()[..], &json].concat();
+            wait_for_room(&self.closing, async || {
+                write_file(&unfinished, &head, data).await
+            })
+            .await?;
+            glommio::io::rename(&unfinished, &path)
+                .await
+                .map_err(StoreError::io(&path, "rename"))?;
+            sync_dir(&self.dir).await?;
+            *self.current.borrow_mut() = Some(meta.clone());
+            Ok(())
         })
-        .await?;
-        glommio::io::rename(&unfinished, &path)
-            .await
-            .map_err(StoreError::io(&path, "rename"))?;
-        sync_dir(&self.dir).await?;
-        *self.current.borrow_mut() = Some(meta.clone());
-        Ok(())
     }
 
     /// Reads and checks the snapshot on disk.

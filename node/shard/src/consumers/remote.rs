@@ -104,7 +104,7 @@ impl ConsumeRouter {
         let deadline = began + Duration::from_millis(u64::from(wait_ms));
         let (poll, completer) = self.polls.register_poll(key(&member, spec), deadline);
         let (shard, spec) = (self.shard.clone(), *spec);
-        task::spawn("a poll of another node", async move {
+        task::spawn_unboxed("a poll of another node", async move {
             let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
             let Some(topic) = shard.applied_metadata().topics.get(&spec.topic).cloned() else {
                 return;

@@ -25,7 +25,7 @@ impl Partition {
         drop(table);
         if is_needed && self.delivery.begin_reading_ahead() {
             let work = Self::read_until_ready(Rc::downgrade(self));
-            task::spawn("reading ahead of consumers", work);
+            task::spawn_unboxed("reading ahead of consumers", work);
         }
     }
 

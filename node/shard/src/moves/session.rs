@@ -15,6 +15,7 @@ use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::{MoveSourceEffect, MoveSourceInput, SourceRefusal, Steer};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -195,7 +196,7 @@ impl Partition {
         self.publish_freeze(true);
         let partition = self.clone();
         let began = Instant::now();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             partition.wait_for_appends().await;
             partition.source.record_settle_time(began.elapsed());
             partition.apply_latest_metadata();
@@ -234,7 +235,7 @@ impl Partition {
         let ctx = self.ctx.clone();
         let key = self.key();
         let reconcile_queue = self.signals.reconcile_queue.clone();
-        glommio::spawn_local(async move {
+        cold::spawn(async move {
             match ctx
                 .propose_metadata_command(Command::CancelHandoff { key, handoff_id })
                 .await

@@ -57,13 +57,13 @@ pub async fn validate_and_store_records(
             request.records.into_vec(),
             checks,
         );
-        task::spawn("an ordered produce", work);
+        task::spawn_unboxed("an ordered produce", work);
     } else if let Some(step) = steps(shard, id).add_call(
         checks.filter_valid_records(call, request.records),
         request.scatters,
     ) {
         let shard = shard.clone();
-        task::spawn("a step of produces", async move {
+        task::spawn_unboxed("a step of produces", async move {
             place(&shard, id, step.await, &[]);
         });
     }
@@ -158,14 +158,14 @@ fn place(
             for_wal = relay::relay_dedup_records(shard, call, for_wal);
         }
         if !for_wal.is_empty() {
-            task::spawn(
+            task::spawn_unboxed(
                 "accepting records",
                 ingress::write_to_wal_or_forward(shard.clone(), call.clone(), for_wal),
             );
         }
     }
     for frame in frames.finish() {
-        task::spawn(
+        task::spawn_unboxed(
             "an append",
             push(shard.clone(), topic, frame, closed.to_vec()),
         );

@@ -57,7 +57,7 @@ pub(super) fn relay_dedup_records(
             partition,
         };
         match group.iter().any(has_id) && shard.prompt_owner(key).is_some() {
-            true => task::spawn("a relay", relay(shard.clone(), call.clone(), key, group)),
+            true => task::spawn_unboxed("a relay", relay(shard.clone(), call.clone(), key, group)),
             false => left.extend(group),
         }
     }

@@ -11,6 +11,7 @@ use narad_base::context::NodeContext;
 use narad_core::defaults::WAL_DISK_MAX_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
+use narad_wire::runtime::cold;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -114,7 +115,7 @@ impl IngressWalDispatchers {
             self.all[at].borrow_mut().start(shard);
             let shard = shard.clone();
             let supervisor =
-                glommio::spawn_local(async move { shard.dispatchers.supervise(at, &shard).await });
+                cold::spawn(async move { shard.dispatchers.supervise(at, &shard).await });
             self.all[at].borrow_mut().supervisor = Some(supervisor);
         }
     }
@@ -282,8 +283,8 @@ impl RunningDispatcher {
     fn start(&mut self, shard: &Rc<Shard>) {
         let dispatcher = &self.dispatcher;
         self.tasks = vec![
-            glommio::spawn_local(dispatcher.clone().run(shard.clone())),
-            glommio::spawn_local(dispatcher.clone().run_checkpoints()),
+            cold::spawn(dispatcher.clone().run(shard.clone())),
+            cold::spawn(dispatcher.clone().run_checkpoints()),
         ];
     }
 }

@@ -7,7 +7,6 @@
 use crate::Shard;
 use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
 use crate::partition::Partition;
-use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
@@ -20,6 +19,7 @@ use narad_base::messages::commands::{
 use narad_core::ids::{Epoch, MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::cold;
 use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -45,7 +45,7 @@ pub async fn run_on_all_shards(
         shard.send_and_await_reply(|answer| ShardAdminRequest::Command { order, answer })
     });
     let mut all = QueueCommandOutcome::default();
-    for outcome in join_all(asked).await {
+    for outcome in cold::join_all(asked).await {
         all.merge(outcome??);
     }
     Ok(all)

@@ -6,7 +6,6 @@
 use crate::Shard;
 use crate::limits::PEER_STATS_TIMEOUT_MS;
 use crate::peers;
-use futures::future::join_all;
 use narad_base::context::NodeContext;
 use narad_base::messages::{PartitionStat, ShardAdminRequest};
 use narad_core::fanout::Lag;
@@ -14,6 +13,7 @@ use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, Topic
 use narad_core::meta::{MetaState, Topic};
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::convert::settings_to_view;
+use narad_wire::runtime::cold;
 use narad_wire::view::{ChildView, FullTopicView, PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl Shard {
                     }
                     _ => Vec::new(),
                 });
-        let stats = join_all(asked)
+        let stats = cold::join_all(asked)
             .await
             .into_iter()
             .flatten()
@@ -235,7 +235,7 @@ pub async fn local_partition_stats(
             answer,
         })
     });
-    join_all(asked)
+    cold::join_all(asked)
         .await
         .into_iter()
         .filter_map(Result::ok)

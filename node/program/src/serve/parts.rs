@@ -16,7 +16,7 @@ use narad_base::messages::{
 use narad_base::metrics::Metrics;
 use narad_base::pace::SharedCopyThrottleState;
 use narad_base::process::cpus::CpuAssignments;
-use narad_base::process::executors::{self, ExecutorWorkload};
+use narad_base::process::executors::{self, ExecutorMain, ExecutorWorkload};
 use narad_base::process::memlock::MemlockBudget;
 use narad_base::process::notify;
 use narad_base::security::TlsAndLoginState;
@@ -402,11 +402,10 @@ where
         ExecutorRole::Mover(_) => ExecutorWorkload::Copies,
         ExecutorRole::Control | ExecutorRole::Shard(_) => ExecutorWorkload::Calls,
     };
-    let handle = executors::spawn_executor_thread(name, cpu, work, memory, move || async move {
-        let ended = run().await;
-        ended.err().map(|error| error.to_string())
-    })
-    .map_err(|error| system(error.to_string()))?;
+    let main: ExecutorMain =
+        Box::new(move || Box::pin(async move { run().await.err().map(|error| error.to_string()) }));
+    let handle = executors::spawn_executor_thread(name, cpu, work, memory, main)
+        .map_err(|error| system(error.to_string()))?;
     let events = events.clone();
     // Only joining the thread reveals whether the executor could be created.
     std::thread::Builder::new()
