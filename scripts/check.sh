@@ -3,6 +3,7 @@
 # Checks a change in a few minutes once target/ is warm: formatting, clippy, and the quick tests. With arguments, the
 # tests whose names contain one of them run instead of the quick ones.
 set -Eeuo pipefail
+export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-1}"
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 [[ "${1:-}" != -* ]] || no_arguments "$@"
 cd "$ROOT"

@@ -12,6 +12,8 @@ TARGET_DIR="${CARGO_TARGET_DIR:-$ROOT/target}"
 SCRIPT_NAME="$(basename "$0")"
 RUST_NEEDED=1.95
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
+# It slows a whole build down, and scripts that differed in it would compile everything twice.
+export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 say() { printf '%s: %s\n' "$SCRIPT_NAME" "$*" >&2; }
 
@@ -143,14 +145,24 @@ built_program() {
   readlink -f "$file"
 }
 
+# build_debug [TARGET...]: builds them as the tests do, so that no crate is compiled twice. The examples
+# turn on the tests' features. Those include failpoints, so this is never for a release.
+build_debug() {
+  ensure_build_tools
+  cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --examples "$@" >&2
+}
+
 # program: prints NARAD, or else builds the program and prints that.
 program() {
   local profile=debug
-  if [[ -z "${NARAD:-}" ]]; then
-    # A tree that has only a release build is spared a second build.
-    [[ -x "$TARGET_DIR/debug/narad" || ! -x "$TARGET_DIR/release/narad" ]] || profile=release
+  # A tree that has only a release build is spared a second build.
+  [[ -x "$TARGET_DIR/debug/narad" || ! -x "$TARGET_DIR/release/narad" ]] || profile=release
+
+  if [[ -z "${NARAD:-}" && "$profile" == debug ]]; then
+    build_debug --bin narad || exit
+  elif [[ -z "${NARAD:-}" ]]; then
     ensure_build_tools
-    cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --bin narad --profile "${profile/debug/dev}" >&2 || exit
+    cargo build --manifest-path "$ROOT/Cargo.toml" --locked --release -p narad >&2 || exit
   fi
   NARAD="${NARAD:-$TARGET_DIR/$profile/narad}" built_program
 }
@@ -171,9 +183,9 @@ install_python_packages() {
     die "the Python packages could not be installed" "can uv reach its package index? UV_DEFAULT_INDEX names another"
 }
 
-# python_environment DIR REQUIREMENTS: made again only when Python or the file has changed.
+# python_environment DIR REQUIREMENTS [PYTHON]: made again only when Python or the file has changed.
 python_environment() {
-  local python=python3 venv="$1" wanted
+  local python="${3:-python3}" venv="$1" wanted
   # A module is compiled at its first import and kept, since most of a large package is never imported.
   unset PYTHONDONTWRITEBYTECODE
   if ! new_enough "$python"; then

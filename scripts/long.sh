@@ -8,7 +8,7 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
-export NARAD_LONG=1 CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+export NARAD_LONG=1
 
 step "long tests" scripts/nextest.sh long
 step "clients at full size" side_by_side sqs python examples

@@ -7,8 +7,6 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
-# As scripts/test.sh, whose build is used.
-export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 ensure_build_tools
 [[ -n "${NARAD:-}" ]] || step "program" cargo test --workspace --locked --no-run --quiet

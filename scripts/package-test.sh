@@ -147,6 +147,7 @@ test_tarball() {
   on 'install -d -o 1000 /home/u'
   as_user 'tar -xf /packages/narad-*.tar.gz -C ~ --strip-components 1'
   as_user 'grep -q "^==== glommio " ~/share/doc/narad/NOTICES'
+  nm tarball/home/u/bin/narad | grep -c narad_shard >/dev/null
   as_user 'echo $$ >~/pid; exec narad serve' &
   local node=$!
   eventually as_user 'narad topic create t --partitions 1'

@@ -21,7 +21,8 @@ archive() { tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --numeric-owner --owne
 
 lay_out() {
   mkdir -p tree/{bin,share/{man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
-  strip --remove-section=.comment -o tree/bin/narad "$NARAD"
+  # The symbols stay, so that a backtrace names its functions.
+  strip --strip-debug --remove-section=.comment -o tree/bin/narad "$NARAD"
   env -i tree/bin/narad man tree/share/man/man1 >/dev/null
   tree/bin/narad completions bash >tree/share/bash-completion/completions/narad
   tree/bin/narad completions zsh >tree/share/zsh/site-functions/_narad

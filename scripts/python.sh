@@ -16,6 +16,8 @@ The wheel and the sdist are left in target/python/dist.
   NARAD=FILE          the program to start the nodes with (default: it is built)
   NARAD_CASE_WORKER=FILE
                       the Rust worker for the table of the workers' rules (default: it is built)
+  NARAD_PYTHON=FILE   the interpreter, 3.9 or newer (default: python3)
+  NARAD_TEST_EAGER=1  run the tests on event loops with eager tasks; needs Python 3.12
   NARAD_LONG=1        install the wheel with pip instead of uv
 USAGE
 }
@@ -34,6 +36,11 @@ case "$#:${1:-}" in
 *) wrong_usage "unknown arguments '$*'" ;;
 esac
 
+if [[ -n "${NARAD_PYTHON:-}" ]]; then
+  new_enough "$NARAD_PYTHON" || die "NARAD_PYTHON=$NARAD_PYTHON is no Python 3.9 or newer with pip"
+  NARAD_PYTHON="$(realpath -s "$(command -v "$NARAD_PYTHON")")"
+fi
+
 exec </dev/null
 cd "$ROOT"
 source "$ROOT/scripts/clients-lib.sh"
@@ -44,8 +51,7 @@ TOOLS="$MADE/tools/bin"
 NARAD="$(program)"
 export NARAD
 if [[ -z "${NARAD_CASE_WORKER:-}" && "${JOB[0]}" != bench* ]]; then
-  ensure_build_tools
-  cargo build --locked --workspace --example case_worker
+  build_debug
   NARAD_CASE_WORKER="$(readlink -m "$TARGET_DIR/debug/examples/case_worker")"
   export NARAD_CASE_WORKER
 fi
@@ -54,8 +60,10 @@ export NARAD_CLUSTER="$RUN/cluster"
 cd schema/python
 python_environment "$MADE/tools" requirements-dev.txt
 # Apart from the wheel's environment, where they could hide a dependency that the package does not declare.
-python_environment "$MADE/hosts" requirements-test.txt
-NARAD_TEST_PACKAGES="$("$MADE/hosts/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+HOSTS="$MADE/hosts"
+[[ -z "${NARAD_PYTHON:-}" ]] || HOSTS+="-$("$NARAD_PYTHON" -c 'import platform; print(platform.python_version())')"
+python_environment "$HOSTS" requirements-test.txt "${NARAD_PYTHON:-}"
+NARAD_TEST_PACKAGES="$("$HOSTS/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 export NARAD_TEST_PACKAGES
 
 began "linting"
@@ -71,7 +79,7 @@ tar -xzf "$MADE"/dist/narad-*.tar.gz -C "$RUN"
 (cd "$RUN"/narad-*/ && "$TOOLS/hatchling" build --target wheel --directory "$MADE/dist")
 
 began "installing the wheel"
-"$TOOLS/python" -m venv --without-pip "$RUN/env"
+"$HOSTS/bin/python" -m venv --without-pip "$RUN/env"
 INSTALL=(install_python_packages "$RUN/env")
 [[ "${NARAD_LONG:-}" != 1 ]] || INSTALL=("$TOOLS/pip" --python "$RUN/env" install --quiet --disable-pip-version-check --no-input)
 "${INSTALL[@]}" --constraint ../examples/python/requirements.txt "$MADE"/dist/narad-*.whl

@@ -74,10 +74,12 @@ cd "$ROOT"
 source scripts/clients-lib.sh
 
 began "building ($PROFILE)"
-ensure_build_tools
-BUILD=(--locked -p narad -p narad-bench)
-[[ "$PROFILE" == debug ]] || BUILD+=(--release)
-cargo build "${BUILD[@]}"
+if [[ "$PROFILE" == debug ]]; then
+  build_debug --bin narad --bin narad-bench
+else
+  ensure_build_tools
+  cargo build --release --locked -p narad -p narad-bench
+fi
 if [[ -z "$INPUT" ]]; then
   INPUT="$(find "${CARGO_HOME:-$HOME/.cargo}/registry/src" -mindepth 1 -maxdepth 1 -type d | head -n1)"
   [[ -n "$INPUT" ]] || die "cargo has left no sources here" "name a text file: --input FILE"

@@ -8,8 +8,6 @@ no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
 unset NARAD
-# It slows a whole build down. scripts/check.sh is for small changes.
-export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 step "tests" scripts/nextest.sh default
 step "examples in the documentation" cargo test --workspace --locked --doc

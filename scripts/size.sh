@@ -1,0 +1,32 @@
+#!/usr/bin/env bash
+# usage: [NARAD=PROGRAM] scripts/size.sh [--largest]
+# Fails if the debug program has more machine code than its bound, since the time of every build
+# grows with it. --largest lists the functions with the most code, and how often each is compiled.
+set -Eeuo pipefail
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+
+# A thirtieth above what Rust 1.95 makes for x86-64, without incremental compilation.
+CODE_MAX_KB=99999
+
+[[ "${1:-}" == --largest ]] || no_arguments "$@"
+ensure_packages nm=binutils size=binutils
+NARAD="${NARAD:-$(build_debug --bin narad && echo "$TARGET_DIR/debug/narad")}"
+
+if [[ "${1:-}" == --largest ]]; then
+  printf '%8s %7s  %s\n' kB copies function
+  nm --demangle --print-size --radix=d "$NARAD" | awk '
+    $3 ~ /^[tT]$/ { bytes = $2; $1 = $2 = $3 = ""; sub(/::h[0-9a-f]+.*$/, ""); all[$0] += bytes; copies[$0]++ }
+    END { for (name in all) printf "%8d %7d%s\n", all[name] / 1000, copies[name], substr(name, 2, 120) }' |
+    sort -rn | sed -n 1,60p
+  exit
+fi
+
+if [[ "$(uname -m)" != x86_64 || "$CARGO_INCREMENTAL" != 0 ]]; then
+  say "the bound holds for x86-64 without incremental compilation"
+  exit "$SKIPPED"
+fi
+
+code_kb="$(size -A "$NARAD" | awk '$1 == ".text" { print int($2 / 1000) }')"
+((code_kb <= CODE_MAX_KB)) ||
+  die "the program has $code_kb kB of code, and $CODE_MAX_KB are allowed" "see The build, in node/docs/CONTRIBUTING.md"
+say "the program has $code_kb kB of code, of $CODE_MAX_KB allowed"
