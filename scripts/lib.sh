@@ -145,8 +145,8 @@ built_program() {
   readlink -f "$file"
 }
 
-# build_debug [TARGET...]: builds them as the tests do, so that no crate is compiled twice. The examples
-# turn on the tests' features. Those include failpoints, so this is never for a release.
+# build_debug [TARGET...]: builds them as the tests do, so that no crate is compiled twice. The
+# examples turn on the tests' features. Those include failpoints, so this is never for a release.
 build_debug() {
   ensure_build_tools
   cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --examples "$@" >&2

@@ -84,7 +84,8 @@ class Deadlines(Case):
             self.assertTrue(await self.connect([self.servers[0].replace("127.0.0.1", "localhost")]).info())
 
     async def test_a_caller_gives_up_on_a_thread_that_stands_still(self):
-        # The caller holds a log handler's lock, as inside its `emit`, and the client's thread logs there.
+        # The caller holds a log handler's lock, as inside its `emit`, and the client's thread logs
+        # there.
         handler = logging.Handler()
         handler.emit = id
         logging.getLogger("narad").addHandler(handler)
@@ -166,7 +167,8 @@ class Idle(Case):
         others = [member.addr for member in members if member is not away]
         records = [narad.Record(bytes(1 << 19))] * 2  # an owner's whole turn
 
-        # The first has only that node's address. The second talks to another, and sends it its share.
+        # The first has only that node's address. The second talks to another, and sends it its
+        # share.
         at_it, beside_it = narad.BlockingClient([away.addr]), self.connect(others)
         self.addCleanup(at_it.close)
         for _ in range(3):

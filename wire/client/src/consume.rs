@@ -1,6 +1,7 @@
 //! Leases records on the client's thread, and passes them to the caller.
 //!
-//! Invariants: records that the caller does not take go back uncounted, whenever it drops its future.
+//! Invariants: records that the caller does not take go back uncounted, whenever it drops its
+//! future.
 
 use crate::{Call, Client, FullRecord, Job, Lease, WireError, millis};
 use narad_wire::client::Delivery;
@@ -80,7 +81,8 @@ impl Client {
     ) -> Result<InTransit, WireError> {
         let calls = self.calls.clone();
         self.run(move |state, mut answer| async move {
-            // The call is dropped with its caller, which cancels it and gives back what it has leased.
+            // The call is dropped with its caller, which cancels it and gives back what it has
+            // leased.
             let leased = {
                 let mut leasing = pin!(state.client.consume_once_full(&topic, ask));
                 let unless_dropped = poll_fn(|cx| match answer.poll_closed(cx) {

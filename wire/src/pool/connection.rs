@@ -26,8 +26,8 @@ pub struct PoolOptions {
     pub backoff_min: Duration,
     /// The maximum reconnect backoff.
     pub backoff_max: Duration,
-    /// The part of the node to connect to: a shard or the control core. Older nodes are always reached through a
-    /// shard.
+    /// The part of the node to connect to: a shard or the control core. Older nodes are always
+    /// reached through a shard.
     pub door: Endpoint,
 }
 
@@ -45,7 +45,8 @@ impl Default for PoolOptions {
 /// A pooled connection, with the identity and limits of the node at its other end.
 pub(crate) struct PooledConnection {
     pub(super) link: Link,
-    /// The RPC interface for calls to the node: the logged-in session, or without a login the bootstrap capability.
+    /// The RPC interface for calls to the node: the logged-in session, or without a login the
+    /// bootstrap capability.
     node: node::Client,
     info: Option<NodeView>,
     /// The node-to-node interface, with the cluster that was named to get it.
@@ -117,7 +118,8 @@ pub(super) async fn establish(dialler: &Dialler, addr: &str) -> Outcome {
         }
     }
     match establish_at(dialler, addr, endpoint, None).await {
-        // A node of an older release treats the endpoint preamble as a malformed message, and disconnects.
+        // A node of an older release treats the endpoint preamble as a malformed message, and
+        // disconnects.
         Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
             if endpoint != Endpoint::Shard =>
         {
@@ -144,7 +146,8 @@ async fn login(
     let mut request = node.login_request();
     request.get().set_user(user);
     request.get().set_secret(&secret.0);
-    // A login can be slow: the node may ask the Raft leader about a new user, and hashes one password at a time.
+    // A login can be slow: the node may ask the Raft leader about a new user, and hashes one
+    // password at a time.
     let deadline = Duration::from_millis(limits::CLIENT_DEADLINE_MS);
     call_on(&dialler.runtime, deadline, request.send(), |answer| {
         crate::convert::check(answer.has_error(), answer.get_error())?;

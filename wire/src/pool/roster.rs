@@ -66,7 +66,8 @@ impl KnownNodes {
         self.has_dead_members
     }
 
-    /// Whether the cluster counts the node at `addr` as dead. A call there may wait out its timeout.
+    /// Whether the cluster counts the node at `addr` as dead. A call there may wait out its
+    /// timeout.
     pub(crate) fn is_dead(&self, addr: &str) -> bool {
         let mut there = self
             .members

@@ -260,7 +260,8 @@ impl<R: Runtime> NodePool<R> {
         confirmed.await;
         self.retain(|_| false);
 
-        // The connections write their last messages, before a program that ends now can cut them off.
+        // The connections write their last messages, before a program that ends now can cut them
+        // off.
         others_first().await;
     }
 
@@ -293,7 +294,8 @@ impl Inner {
                         }
                         Ok(conn)
                     }
-                    // Every node would refuse this login, so it must not be reported as a transient connect error.
+                    // Every node would refuse this login, so it must not be reported as a transient
+                    // connect error.
                     (Err(error), Some(slot)) if error.code() == Some(ErrorCode::Refused) => {
                         slot.state = State::Idle;
                         Err(error)

@@ -193,7 +193,8 @@ impl OutstandingCall {
         })
     }
 
-    /// Cancels the call, but still takes its Return. Each capability in that needs a [`Self::release`].
+    /// Cancels the call, but still takes its Return. Each capability in that needs a
+    /// [`Self::release`].
     pub(super) fn finish_without_releasing(&self) {
         let mut questions = self.table.borrow_mut();
         if questions.slots[self.id as usize].needs_finish() {

@@ -114,7 +114,8 @@ class Background:
         return tasks[0].result()
 
     def _wait(self, ended: Any, tasks: list[asyncio.Task[T]], stall_s: float, wake_s: float) -> None:
-        # It counts its own waits and reads no clock, so a process that was stopped as a whole is no stall.
+        # It counts its own waits and reads no clock, so a process that was stopped as a whole is no
+        # stall.
         unanswered: list[None] = []
         while True:
             try:
@@ -148,7 +149,8 @@ class Background:
 # A dict for its atomic `setdefault`. A lock could be held by a thread that a fork leaves behind.
 _started: dict[str, Background] = {}
 _is_exiting = False
-#: The calls under way, on any thread. Each enters before it asks for the thread, so the exit misses none.
+#: The calls under way, on any thread. Each enters before it asks for the thread, so the exit misses
+#: none.
 calls: set[object] = set()
 
 

@@ -37,7 +37,8 @@ T = TypeVar("T")
 
 #: How often a worker looks at its `threading.Event`, which asyncio cannot wait for.
 _STOP_CHECK_S = 0.05
-#: How long an interrupted consume waits for its records to go back: enough for a node that is there.
+#: How long an interrupted consume waits for its records to go back: enough for a node that is
+#: there.
 _GIVE_BACK_S = 1.0
 
 

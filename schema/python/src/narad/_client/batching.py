@@ -99,7 +99,8 @@ class Joiner:
 
     def _begin_drain(self, key: Hashable, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> None:
         sender = self._senders[key] = spawn(self._drain(key, attempt), loop)
-        # A task that is cancelled before it begins runs no `finally`, and later calls would wait for it.
+        # A task that is cancelled before it begins runs no `finally`, and later calls would wait
+        # for it.
         sender.add_done_callback(lambda _: self._end_drain(key) if self._senders.get(key) is sender else None)
 
     async def _drain(self, key: Hashable, attempt: Attempt) -> None:

@@ -179,10 +179,13 @@ class Line:
             yield place, True
 
     async def _dial_any(self) -> Connection | NaradError:
+        # The first round leaves a silent address within an attempt. Later ones wait for a slow one.
+        most_s = _CONNECT_S if self._outage_logged else self._call_s
+
         errors = []
         for place, is_given in self._places():
             self._dialled = place
-            result = await self._dial(place, min(_CONNECT_S if is_given else _LEARNED_CONNECT_S, self._call_s))
+            result = await self._dial(place, min(_CONNECT_S if is_given else _LEARNED_CONNECT_S, most_s))
             if isinstance(result, Connection) or (is_given and result.detail == "wrong_secret"):
                 self._outage_logged = False
                 return result

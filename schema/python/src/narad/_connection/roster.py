@@ -48,7 +48,8 @@ class Roster:
         self._is_whole = False
         self._cluster = 0
         self._turn = 0
-        #: Where a call would only wait for its deadline: at members that are dead, or have fallen silent.
+        #: Where a call would only wait for its deadline: at members that are dead, or have fallen
+        #: silent.
         self.dead: frozenset[Address] = frozenset()
 
     def learn(self, members: list[Known], is_whole: bool) -> None:

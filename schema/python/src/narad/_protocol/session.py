@@ -33,7 +33,8 @@ _ECHO_MAX_BYTES = 1 << 10
 _DISCONNECTED, _UNIMPLEMENTED = 2, 3
 #: The reason with which a stopping node aborts a connection. No call that is still unanswered was started.
 _GOODBYE = "narad:goodbye"
-#: The reason with which a closing client says that it has read none of the answers that it has not confirmed.
+#: The reason with which a closing client says that it has read none of the answers that it has not
+#: confirmed.
 _UNREAD = "narad:unread"
 
 # Fields that are looked up once take a fifth of the time of pycapnp's attributes.
@@ -110,7 +111,8 @@ class Session:
         self._unsent: list[bytes] = []
         #: Those without a Return. One comes for every question, also for a cancelled one.
         self._questions: dict[int, Question] = {}
-        #: Ids that are answered and still in use: those that grant the `Node`, and consumes that no caller has taken.
+        #: Ids that are answered and still in use: those that grant the `Node`, and consumes that no
+        #: caller has taken.
         self._granting: set[int] = set()
         self._unconfirmed: set[int] = set()
         #: The nacks of unread records that have no answer yet.
@@ -191,7 +193,8 @@ class Session:
             return
         question.is_cancelled = True
 
-        # The node cannot see that a Finish has crossed its answer, and would take it for a confirmation.
+        # The node cannot see that a Finish has crossed its answer, and would take it for a
+        # confirmation.
         if not is_answered or question.id in self._unconfirmed:
             self._unconfirmed.discard(question.id)
             self._unsent.append(_finish(question.id, releases=question.topic is None))

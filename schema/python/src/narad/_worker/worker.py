@@ -59,7 +59,8 @@ _SLOW_MAX = 1_024
 _STOP_GRACE_S = 3.0
 #: The same for a cancelled worker: enough for a node that is there.
 _CANCEL_GRACE_S = 0.5
-#: How long the last poll stays open, so that records on their way go back before the client is closed.
+#: How long the last poll stays open, so that records on their way go back before the client is
+#: closed.
 _LAST_POLL_S = 0.2
 #: Acks and nacks share one timer, since a timer for each would show in the time of every record.
 _TICK_S = 0.25
