@@ -13,7 +13,7 @@ const KEPT_TO: [(&str, &[&str]); 10] = [
     ("openraft-rt", &["node/raft"]),
     ("hyper", &["node/api", "bench"]),
     ("prometheus-client", &["node/base"]),
-    ("clap_complete", &["node"]),
+    ("clap_complete", &["node/program"]),
     // bench answers calls itself: the bare echo that produce is measured against.
     (
         "capnp",
@@ -38,7 +38,7 @@ const KEPT_TO: [(&str, &[&str]); 10] = [
             "node/raft",
             "storage",
             "wire",
-            "node",
+            "node/program",
             "node/api",
             "node/base",
             "node/control",

@@ -6,7 +6,6 @@
 
 mod capability;
 mod questions;
-mod unread;
 
 use super::connection_state::ConnectionState;
 use super::incoming::{MessageReader, reader_options};

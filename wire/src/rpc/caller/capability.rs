@@ -1,7 +1,8 @@
 //! Implements the capability, request and response hooks through which generated Cap'n Proto code calls a node.
 
+mod unread;
+
 use super::questions::{OutstandingCall, OutstandingCalls};
-use super::unread::{Consume, UnreadGuard, consumed_topic};
 use crate::limits::MESSAGE_FIRST_WORDS;
 use crate::rpc::messages::{
     self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
@@ -18,6 +19,7 @@ use std::cell::{OnceCell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use unread::{Consume, UnreadGuard, consumed_topic};
 
 /// Maximum capabilities in a response. No method of the interface returns more than one.
 const CAPABILITIES_MAX: u32 = 64;

@@ -6,9 +6,9 @@
 //! Invariants: the receipt is released only after the records were given back. If the connection
 //! ends before that, the node gives them back.
 
-use super::capability::{Capability, Response};
-use super::questions::OutstandingCall;
+use super::{Capability, Response};
 use crate::convert::list_len;
+use crate::rpc::caller::questions::OutstandingCall;
 use capnp::Result;
 use capnp::capability::FromClientHook;
 use capnp::private::capability::ResponseHook;
