@@ -22,7 +22,7 @@ interface Node {
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
               consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0, acks :List(Lease),
-              redrive :Bool = false)
+              redrive :Bool = false, ahead :UInt32 = 0)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult));
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
@@ -34,6 +34,9 @@ interface Node {
   # one result for each; send with ack what is neither ok nor staleLease. A lease that is refused after that is an
   # answer without records. Nodes before 0.9.0 ack nothing, and leave acked empty.
   # redrive: the caller only moves the records, so a maxLeases below 1024 does not bound it. Nodes before 0.10.0 pass over it.
+  # ahead: after maxRecords records, up to so many more (256 at most) for a worker that starts them within milliseconds. Only first
+  # deliveries come so, and none while a retry is due. None come to a call that had to wait, or from a topic that is ordered, has a
+  # maxRate, a maxDeliveries of 1 or 2, or a maxLeases below 1024. Nodes before 0.17.0 pass over it.
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)

@@ -28,6 +28,9 @@ pub const MAX_VOTERS: usize = 5;
 pub const VISIBILITY_MS: u64 = 30_000;
 /// The default limit on leases per partition.
 pub const LEASES_MAX: usize = 1_024;
+/// The most records that one consume gives beyond a worker's slots. More gain little, and two workers can then have
+/// them within half of [`LEASES_MAX`].
+pub const AHEAD_MAX: usize = 256;
 /// The most out-of-order acked ranges in a move's manifest. The target uses them if the lease handover fails.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
 /// Records of a partition that may wait for their time, a retry or the dead-letter topic before no fresh record is

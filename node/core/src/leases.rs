@@ -24,6 +24,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
+mod ahead;
 mod backlog;
 mod exhausted;
 mod first_delivery;
@@ -340,16 +341,32 @@ impl LeaseTable {
             if alone && !(is_empty && retries.is_empty()) {
                 break;
             }
-            self.take_job(job.offset);
-            self.held.insert(job.offset, Held { job, since: None });
+            self.reserve_waiting(job);
             retries.push(job.offset);
             if alone {
                 return OffsetRange::from_sorted_offsets(retries);
             }
         }
-        let mut left = (max - retries.len()) as u64;
-        retries.sort_unstable();
-        let mut runs = OffsetRange::from_sorted_offsets(retries);
+        self.fill_with_fresh(retries, now, hwm, max)
+    }
+
+    fn reserve_waiting(&mut self, job: Job) {
+        self.take_job(job.offset);
+        self.held.insert(job.offset, Held { job, since: None });
+    }
+
+    /// Reserves fresh records until they and the `reserved` ones are `max`. Returns all, in offset
+    /// order.
+    fn fill_with_fresh(
+        &mut self,
+        mut reserved: Vec<Offset>,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+    ) -> Vec<OffsetRange> {
+        let mut left = (max - reserved.len()) as u64;
+        reserved.sort_unstable();
+        let mut runs = OffsetRange::from_sorted_offsets(reserved);
         while let Some(run) = self.next_fresh(hwm, left) {
             self.unseen.remove(run);
             self.keys.remove_from_deliverable(run);

@@ -343,6 +343,7 @@ pub(crate) async fn forward_consume(
         params.set_visibility_ms(wanted.visibility_ms);
         params.set_holder(wanted.holder.0);
         params.set_runs(wanted.runs);
+        params.set_ahead(u32::try_from(wanted.ahead).unwrap_or(u32::MAX));
         params.set_redrive(wanted.redrive);
         params.set_below(wanted.below.map_or(0, |below| below.0));
         params.set_local_only(true);

@@ -15,7 +15,7 @@ use narad_base::metrics::ConsumeOutcome;
 use narad_base::task;
 use narad_core::access::Operation;
 use narad_core::consumers::LeaseHolderHash;
-use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_core::defaults::{AHEAD_MAX, VISIBILITY_MAX_MS};
 use narad_core::features::Feature;
 use narad_core::ids::MonoMs;
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
@@ -243,7 +243,10 @@ impl Api {
             drop(permit);
             let _parked = self.gate.acquire_poll_permit(&self.connection)?;
             let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
-            let parked = router.long_poll(&spec, user, until);
+
+            // What arrives now is shared among all waiting workers.
+            let for_slots = spec.without_ahead();
+            let parked = router.long_poll(&for_slots, user, until);
             leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
         }
         match leased? {
@@ -289,6 +292,7 @@ impl Api {
         }
         spec.topic = topic.id;
         spec.max_records = spec.max_records.clamp(1, BATCH_MAX_RECORDS);
+        spec.ahead = (spec.ahead.min(AHEAD_MAX)).min(BATCH_MAX_RECORDS - spec.max_records);
         spec.max_bytes = spec.max_bytes.clamp(1, READ_MAX_BYTES);
         Ok(spec)
     }

@@ -87,6 +87,7 @@ pub(super) async fn consume(
         consumer: params.get_consumer()?.to_string()?,
         options: LeaseRequest {
             max_records: params.get_max_records() as usize,
+            ahead: params.get_ahead() as usize,
             max_bytes: params.get_max_bytes() as usize,
             visibility_ms,
             partition: parse_optional_partition(params.get_partition())?,

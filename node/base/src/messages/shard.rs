@@ -25,6 +25,8 @@ pub struct LeaseRequest {
     pub topic: TopicId,
     /// Most records to lease.
     pub max_records: usize,
+    /// Most first deliveries to add once there are `max_records`, for a worker that fetches ahead.
+    pub ahead: usize,
     /// Most bytes to deliver. The first record is delivered even if it is larger.
     pub max_bytes: usize,
     /// Restricts the request to one partition.
@@ -47,6 +49,12 @@ pub struct LeaseRequest {
 }
 
 impl LeaseRequest {
+    /// The same request, for the worker's free slots only.
+    #[must_use]
+    pub const fn without_ahead(self) -> Self {
+        Self { ahead: 0, ..self }
+    }
+
     /// Subtracts delivered records from the request's count and byte limits. Returns whether more are wanted.
     pub fn subtract_delivered_from_limits(&mut self, delivered: &[DeliveredRecord]) -> bool {
         let bytes = delivered.iter().map(|one| one.record.bytes()).sum();

@@ -3,6 +3,7 @@
 use super::*;
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 
+mod ahead;
 mod counts;
 mod deliveries;
 mod due_times;

@@ -61,7 +61,7 @@ fn other_owners<'a>(
         .filter(move |owner| *owner != here)
 }
 
-/// The other living owners, in rotating order.
+/// The other living owners, from a random one on.
 fn living_owners(shard: &Shard, spec: &LeaseRequest) -> Vec<Arc<Member>> {
     let state = shard.applied_metadata();
     let ids: BTreeSet<_> = other_owners(&state, &shard.ctx.id, spec).collect();
@@ -70,7 +70,9 @@ fn living_owners(shard: &Shard, spec: &LeaseRequest) -> Vec<Arc<Member>> {
         .filter(|member| member.status == MemberStatus::Alive)
         .cloned()
         .collect();
-    let first = shard.next_rotating_index(members.len());
+
+    // The shard's rotation, looked at in every eighth poll, would name one owner nine times in a row.
+    let first = rand::random_range(0..members.len().max(1));
     members.rotate_left(first);
     members
 }
@@ -183,7 +185,17 @@ impl ConsumeRouter {
     ) -> Option<LeasedRecords> {
         self.turns.borrow_mut().reset(spec.topic);
         let owners = living_owners(&self.shard, spec);
-        let cached = |member: &Arc<Member>| self.polls.take_cached_result(&key(member, spec));
+
+        // A late answer goes to the next equal request, so windows are rounded to a few sizes.
+        let for_slots = &spec.without_ahead();
+        let spec = &LeaseRequest {
+            ahead: spec.ahead.checked_ilog2().map_or(0, |bits| 1 << bits),
+            ..*spec
+        };
+        let cached = |member: &Arc<Member>| {
+            let take = |spec| self.polls.take_cached_result(&key(member, spec));
+            take(spec).or_else(|| take(for_slots))
+        };
         if let Some(got) = owners.iter().find_map(cached) {
             return Some(got);
         }
@@ -199,7 +211,7 @@ impl ConsumeRouter {
             ),
         };
         let polls = (owners.into_iter())
-            .filter(|member| !(waits && self.polls.has_unclaimed_poll(&key(member, spec))))
+            .filter(|member| !(waits && self.polls.has_unclaimed_poll(&key(member, for_slots))))
             .take(most)
             .map(|member| async move { self.start_poll(member, spec, 0).await });
         first_nonempty_response(polls, hedge_delay, timeout).await

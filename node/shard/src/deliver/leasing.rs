@@ -116,13 +116,17 @@ impl Partition {
         } else {
             LeaseTable::reserve_for_delivery
         };
-        let runs = take(
+        let mut runs = take(
             &mut self.leases.borrow_mut(),
             now,
             hwm,
             max,
             !request.has_records,
         );
+        if request.ahead > 0 {
+            (self.leases.borrow_mut()).reserve_ahead(&mut runs, now, hwm, request.ahead);
+        }
+
         let mut reserved = ReservedRuns {
             partition: self,
             runs,

@@ -1,5 +1,6 @@
 //! The simulator's tests. They are one program, because each program is optimised and linked by itself.
 
+mod ahead;
 mod features;
 mod found;
 mod mutations;
