@@ -319,6 +319,16 @@ pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
 /// How many acks of a partition are sent separately after a piggybacked ack failed. Piggybacking is then tried again,
 /// since the partition may have moved.
 pub const WORKER_ACKS_WITHOUT_PIGGYBACK: u32 = 100;
+/// The most records that a worker holds beyond its slots.
+pub const WORKER_AHEAD_MAX: u32 = narad_core::defaults::AHEAD_MAX as u32;
+/// How long such a record waits for a slot, in ms, so that it is back within 50 ms.
+pub const WORKER_AHEAD_HOLD_MS: u64 = 40;
+/// A worker with shorter leases fetches nothing ahead, in ms: they could run out while they wait.
+pub const WORKER_AHEAD_VISIBILITY_MIN_MS: u32 = 1_000;
+/// How long an ack waits for a poll to carry it, in ms, so that it has left within 10 ms.
+pub const WORKER_ACK_WAIT_MS: u64 = 8;
+/// The timeout of a worker's call to an owner, in ms. Its one poll must not hang with that owner.
+pub const WORKER_OWNER_CALL_MS: u64 = 2_000;
 /// The timeout for fetching the topic's backoff setting after a job fails, in ms: enough to find another node.
 pub const WORKER_SETTINGS_FETCH_TIMEOUT_MS: u64 = 2_000;
 /// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.

@@ -7,7 +7,9 @@
 mod command;
 mod descendants;
 mod environment;
+mod launch;
 mod program;
+mod slots;
 mod supervisor;
 
 use crate::connect::CliSession;
@@ -27,9 +29,10 @@ use narad_wire::client::{
     Failure, Task, Topics, WorkerOptions, WorkerStats, default_consumer_name, set_consumer_name,
 };
 use narad_wire::error::WireError;
-use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
+use narad_wire::limits::{WORKER_AHEAD_MAX, WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use program::WorkerProgram;
+use slots::Supervisors;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -38,7 +41,7 @@ use std::time::{Duration, Instant};
 use supervisor::SIGTERM_GRACE;
 use tokio::sync::{Mutex, watch};
 
-/// Most concurrent child processes: each takes two file descriptors, and the usual limit is 1,024.
+/// Most concurrent child processes: each takes three file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
 /// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its standard error.
 const ENDING: Duration = SIGTERM_GRACE.saturating_mul(3);
@@ -60,6 +63,9 @@ pub struct WorkArgs {
     /// Commands that run at a time, 256 at most
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=CONCURRENCY_MAX))]
     pub concurrency: u32,
+    /// The most records to fetch beyond the running ones while commands are short; 0: none
+    #[arg(long, value_name = "N", default_value = "256", value_parser = clap::value_parser!(u32).range(..=i64::from(WORKER_AHEAD_MAX)))]
+    pub ahead: u32,
     /// End a command that runs longer, as in 5m, and retry its record
     #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
     pub time_limit: Option<Duration>,
@@ -137,6 +143,7 @@ struct Run<'a> {
     args: &'a WorkArgs,
     topics: Topics,
     program: WorkerProgram,
+    supervisors: Supervisors,
     wish: watch::Receiver<Wish>,
     /// Held while a child process is started, which blocks this thread.
     starting: Mutex<()>,
@@ -157,6 +164,7 @@ pub fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
         args,
         topics: args.check()?,
         program: WorkerProgram::locate_and_validate(&args.command)?,
+        supervisors: Supervisors::default(),
         wish: take_signals(grace),
         starting: Mutex::new(()),
         bytes: Cell::new(0),
@@ -179,6 +187,7 @@ impl Run<'_> {
         let mut options = WorkerOptions::new(args.concurrency);
         options.visibility_ms = args.visibility_ms.unwrap_or(0);
         options.grace = grace.saturating_add(ENDING);
+        options.ahead = args.ahead;
         options.count = args.count;
         options.until_empty = args.until_empty;
         let stop = async {
@@ -256,7 +265,7 @@ impl Run<'_> {
         }
         let started = match reader_is_gone() {
             true => Err(SpawnError::Program(CliError::broken_pipe())),
-            false => self.program.spawn_for_job(&task),
+            false => self.program.spawn_for_job(&task, &self.supervisors),
         };
         drop(turn);
         let running = started.map_err(|why| match why {

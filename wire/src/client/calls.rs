@@ -198,22 +198,35 @@ pub(super) async fn consume_with_acks<R: Runtime>(
     topic: &str,
     asked: (ConsumeRequest, &[Lease]),
 ) -> Result<ConsumeResponse, WireError> {
-    consume_with_redrive_flag(runtime, node, addr, deadline, topic, asked, false).await
+    let purpose = Purpose::Work { ahead: 0 };
+    consume_for(runtime, node, addr, deadline, topic, asked, purpose).await
 }
 
-/// Acks and consumes like [`consume_with_acks`]. `redrive` tells the node that the caller only moves dead letters back.
-pub(super) async fn consume_with_redrive_flag<R: Runtime>(
+/// What a consume call's records are for.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    /// Jobs, of which so many may come beyond `max_records`.
+    Work { ahead: u32 },
+    /// The caller only moves dead letters back.
+    Redrive,
+}
+
+/// As [`consume_with_acks`].
+pub(super) async fn consume_for<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     addr: &Rc<str>,
     deadline: Duration,
     topic: &str,
     (ask, acks): (ConsumeRequest, &[Lease]),
-    redrive: bool,
+    purpose: Purpose,
 ) -> Result<ConsumeResponse, WireError> {
     let mut request = node.consume_request();
     let mut params = request.get();
-    params.set_redrive(redrive);
+    match purpose {
+        Purpose::Work { ahead } => params.set_ahead(ahead),
+        Purpose::Redrive => params.set_redrive(true),
+    }
     params.set_topic(topic);
     params.set_max_records(ask.max_records);
     params.set_max_bytes(ask.max_bytes);

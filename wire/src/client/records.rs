@@ -131,14 +131,14 @@ impl<R: Runtime> Client<R> {
             CallIdempotency::Query,
             deadline,
             async |node, addr, time| {
-                calls::consume_with_redrive_flag(
+                calls::consume_for(
                     self.runtime(),
                     &node,
                     &addr,
                     time,
                     topic,
                     (ask, &[]),
-                    true,
+                    calls::Purpose::Redrive,
                 )
                 .await
             },

@@ -3,7 +3,8 @@
 //! Invariants: a command has a session of its own, so the terminal's signals do not reach it; a job ends
 //! only when its supervisor has ended all of its processes; whatever it reads or writes, memory stays bounded.
 
-use super::program::{PreparedExecve, WorkerProgram, is_text_file};
+use super::program::{WorkerProgram, is_text_file};
+use super::slots::{Supervisor, Supervisors};
 use super::{environment, run_until_cancelled, supervisor};
 use crate::error::CliError;
 use narad_core::defaults::NACK_REASON_MAX_BYTES;
@@ -13,15 +14,14 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::Signal;
-use nix::unistd::getpid;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, PipeReader, Read, Write};
 use std::net::Shutdown;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -32,7 +32,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const LOOK_MS: u8 = 100;
 /// The read buffer's size: a pipe's capacity, so that one read empties the pipe.
 const READ_BYTES: usize = 64 << 10;
-/// The reads after the supervisor's end: enough for the largest pipe, but a process that survives may write for ever.
+/// The reads after the job's end: enough for the largest pipe, but a process that survives may write for ever.
 const LAST_READS_MAX: usize = 16;
 /// What is read of a line for the reason. Colour codes may take most of it.
 const LINE_MAX_BYTES: usize = 8 * NACK_REASON_MAX_BYTES;
@@ -45,11 +45,16 @@ pub(super) enum SpawnError {
 }
 
 impl WorkerProgram {
-    pub(super) fn spawn_for_job(&self, task: &Task) -> Result<RunningChildProcess, SpawnError> {
+    pub(super) fn spawn_for_job(
+        &self,
+        task: &Task,
+        supervisors: &Supervisors,
+    ) -> Result<RunningChildProcess, SpawnError> {
         let path = self.locate_executable().map_err(SpawnError::Program)?;
         let (variables, record_bytes) = environment::variables_for_job(task);
         let spawn = |by_shell| {
-            RunningChildProcess::spawn(self.prepare_execve(&path, by_shell, &variables)?, task)
+            let call = self.prepare_execve(&path, by_shell, &variables)?;
+            RunningChildProcess::spawn(&call, task, supervisors)
         };
         let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
         let started = spawn(false).or_else(|error| match errno(&error) {
@@ -114,8 +119,8 @@ pub(super) struct RunningChildProcess {
     /// The connection to the job's [`supervisor`].
     line: Arc<UnixStream>,
     status: oneshot::Receiver<ExitStatus>,
-    /// The last error line and the supervisor's own exit status, once the job's processes have ended.
-    ended: oneshot::Receiver<(String, io::Result<ExitStatus>)>,
+    /// The last error line and the supervisor's last report, once the job's processes have ended.
+    ended: oneshot::Receiver<(String, Option<i32>)>,
 }
 
 impl Drop for RunningChildProcess {
@@ -129,32 +134,59 @@ fn end_processes(line: &UnixStream) {
     let _ = line.shutdown(Shutdown::Write);
 }
 
+/// The next number that a supervisor has written; `None` when it has closed the line.
+fn read_report(mut line: &UnixStream) -> Option<i32> {
+    let mut number = [0; size_of::<i32>()];
+    line.read_exact(&mut number).ok()?;
+    Some(i32::from_ne_bytes(number))
+}
+
 impl RunningChildProcess {
-    fn spawn(exec: PreparedExecve, task: &Task) -> io::Result<Self> {
+    fn spawn(call: &File, task: &Task, supervisors: &Supervisors) -> io::Result<Self> {
         // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may read it late, in
         // part or never.
         let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
         input.write_all_at(&task.record.value, 0)?;
-        // The standard library only forks and reports errors: the `pre_exec` hook calls `execve` itself.
-        let mut command = Command::new("/");
-        command.stdin(input).stderr(Stdio::piped());
-        let ((line, far_end), worker) = (UnixStream::pair()?, getpid());
-        let start =
-            move || supervisor::fork_command(&far_end, worker).and_then(|()| Err(exec.call()));
-        // SAFETY: between fork and exec the hook makes only system calls, and allocates nothing.
-        unsafe { command.pre_exec(start) };
-        // Spawn the monitoring thread first, so that no child process starts without one.
-        let (hand_over, handed) = std::sync::mpsc::channel::<Child>();
-        let ((exited, status), (said, ended)) = (oneshot::channel(), oneshot::channel());
+        let (errors, far_errors) = io::pipe()?;
+        let (line, far_line) = UnixStream::pair()?;
         let line = Arc::new(line);
+
+        // Spawn the monitoring thread first, so that no child process starts without one.
+        let (hand_over, handed) = std::sync::mpsc::channel::<Supervisor>();
+        let (exited, status) = oneshot::channel();
+        let (said, ended) = oneshot::channel();
         let watched = line.clone();
+        let idle = supervisors.clone();
         std::thread::Builder::new().spawn(move || {
-            if let Ok(mut supervisor) = handed.recv() {
-                let last_line = watch(supervisor.stderr.take(), &watched, exited);
-                let _ = said.send((last_line, supervisor.wait()));
+            let Ok(supervisor) = handed.recv() else {
+                return;
+            };
+            let (last_line, end) = watch(errors, &watched, exited);
+            match end {
+                Some(_) => idle.put_back(supervisor),
+                None => drop(supervisor),
             }
+
+            // The worker's end waits for the supervisors only if it has the last reference.
+            drop(idle);
+            let _ = said.send((last_line, end));
         })?;
-        let _ = hand_over.send(command.spawn()?);
+
+        let supervisor = supervisors.order(&[
+            far_line.as_raw_fd(),
+            call.as_raw_fd(),
+            input.as_raw_fd(),
+            far_errors.as_raw_fd(),
+        ])?;
+        drop((far_line, far_errors));
+
+        // Without a report the supervisor was killed, perhaps by the command.
+        if let Some(errno @ 1..) = read_report(&line) {
+            supervisors.put_back(supervisor);
+            return Err(io::Error::from_raw_os_error(errno));
+        }
+
+        let _ = hand_over.send(supervisor);
         Ok(Self {
             line,
             status,
@@ -174,15 +206,15 @@ impl RunningChildProcess {
         if cut.is_some() {
             end_processes(&self.line);
         }
-        let (last_line, supervised) = (&mut self.ended).await?;
-        match supervised?.code() {
-            Some(supervisor::EXIT_TERMINATED) if cut.is_none() => {
+        let (last_line, end) = (&mut self.ended).await?;
+        match end {
+            Some(supervisor::ENDED_BY_SIGNALS) if cut.is_none() => {
                 warn(
                     "left processes running, which were terminated; let the command wait for them",
                 );
             }
-            Some(0 | supervisor::EXIT_TERMINATED) => {}
-            _ => warn(
+            Some(_) => {}
+            None => warn(
                 "may have left processes running: they cannot be killed, or their supervisor was",
             ),
         }
@@ -195,13 +227,16 @@ impl RunningChildProcess {
     }
 }
 
-/// Forwards the job's standard error until its supervisor has ended, and returns the last line. Reports the command's
-/// exit as soon as that is seen, and then has the remaining processes ended.
+/// Forwards the job's standard error until its processes have ended. Returns the last line, and the
+/// supervisor's last report. Reports the command's exit as soon as that is seen, and then has the
+/// remaining processes ended.
 fn watch(
-    mut errors: Option<ChildStderr>,
-    mut line: &UnixStream,
+    errors: PipeReader,
+    line: &UnixStream,
     exited: oneshot::Sender<ExitStatus>,
-) -> String {
+) -> (String, Option<i32>) {
+    let mut errors = Some(errors);
+    let mut end = None;
     let (mut buffer, mut last) = (vec![0; READ_BYTES], LastLine::default());
     let (mut exited, mut exit_time, mut is_over) = (Some(exited), None::<Instant>, false);
     let mut last_reads = LAST_READS_MAX;
@@ -218,11 +253,13 @@ fn watch(
         let [has_news, has_errors] =
             [0, 1].map(|at| fds.get(at).and_then(PollFd::any) == Some(true));
         if has_news {
-            let mut status = [0; size_of::<libc::c_int>()];
-            is_over = line.read_exact(&mut status).is_err();
-            if let Some(exited) = exited.take_if(|_| !is_over) {
-                let _ = exited.send(ExitStatus::from_raw(libc::c_int::from_ne_bytes(status)));
-                exit_time = Some(Instant::now());
+            match (read_report(line), exited.take()) {
+                (Some(status), Some(exited)) => {
+                    let _ = exited.send(ExitStatus::from_raw(status));
+                    exit_time = Some(Instant::now());
+                }
+                (Some(report), None) => end = Some(report),
+                (None, _) => is_over = true,
             }
         }
         if let Some(pipe) = errors.as_mut().filter(|_| has_errors) {
@@ -250,7 +287,7 @@ fn watch(
         let _ = io::stderr().write_all(b"\n");
     }
     last.freeze();
-    last.text
+    (last.text, end)
 }
 
 /// Keeps the last line of a child's standard error that has any text.

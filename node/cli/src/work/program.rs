@@ -3,11 +3,11 @@
 //! Invariants: the program is looked up anew for each record, since a deployment may replace it. Only text is given to
 //! the shell when it has no `#!` line: the shell would take an empty file for a job that is done.
 
+use super::launch;
 use crate::error::{CliError, CliResult};
-use nix::libc;
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -119,13 +119,13 @@ impl WorkerProgram {
         Some(format!("{lost:?} cannot be read any more"))
     }
 
-    /// Prepares the `execve` call that runs the file at `path`, directly or, with `by_shell`, as a shell script.
+    /// Writes down the `execve` call that runs the file at `path`, directly or, with `by_shell`, as a shell script.
     pub(super) fn prepare_execve(
         &self,
         path: &Path,
         by_shell: bool,
         variables: &BTreeMap<OsString, OsString>,
-    ) -> io::Result<PreparedExecve> {
+    ) -> io::Result<File> {
         let shell = Path::new("/bin/sh");
         let (file, first) = match by_shell {
             true => (shell, vec![shell, path]),
@@ -136,11 +136,11 @@ impl WorkerProgram {
         let variables = variables
             .iter()
             .map(|(name, value)| [name.as_bytes(), value.as_bytes()].join(&b'='));
-        Ok(PreparedExecve {
-            file: CString::new(file.as_os_str().as_bytes())?,
-            args: Strings::new(args.map(OsStr::as_bytes))?,
-            variables: Strings::new(variables)?,
-        })
+        let variables = Vec::from_iter(variables);
+
+        let args = Vec::from_iter(args.map(OsStr::as_bytes));
+        let variables = Vec::from_iter(variables.iter().map(Vec::as_slice));
+        launch::write_call(file.as_os_str().as_bytes(), &args, &variables)
     }
 }
 
@@ -154,40 +154,4 @@ pub(super) fn is_text_file(path: &Path) -> bool {
     let read = File::open(path).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
     let is_binary = |byte: &u8| byte.is_ascii_control() && !b"\t\n\r\x0c\x1b".contains(byte);
     matches!(read, Ok(1..)) && !head.starts_with(b"#!") && !head.iter().any(is_binary)
-}
-
-/// A null-terminated array of C strings, for the arguments or environment of `execve`.
-struct Strings {
-    _owned: Vec<CString>,
-    /// The strings' addresses as integers, ending with a null. Raw pointers could not be moved into `pre_exec`.
-    addresses: Vec<usize>,
-}
-
-impl Strings {
-    fn new(all: impl Iterator<Item = impl Into<Vec<u8>>>) -> io::Result<Self> {
-        let owned: Vec<CString> = all.map(CString::new).collect::<Result<_, _>>()?;
-        let addresses = owned.iter().map(|one| one.as_ptr().expose_provenance());
-        Ok(Self {
-            addresses: addresses.chain([0]).collect(),
-            _owned: owned,
-        })
-    }
-}
-
-/// An `execve` that is made ready before the fork. The standard library's `execvp` gives any file that the kernel
-/// refuses to the shell, whose complaint looks like a failed job.
-pub(super) struct PreparedExecve {
-    file: CString,
-    args: Strings,
-    variables: Strings,
-}
-
-impl PreparedExecve {
-    /// Calls `execve`, and returns only if that fails.
-    pub(super) fn call(&self) -> io::Error {
-        let [args, variables] = [&self.args, &self.variables].map(|list| list.addresses.as_ptr());
-        // SAFETY: both lists end with a null, and they and their strings live as long as `self`.
-        unsafe { libc::execve(self.file.as_ptr(), args.cast(), variables.cast()) };
-        io::Error::last_os_error()
-    }
 }

@@ -1,44 +1,53 @@
-//! The process between the worker and one job's command, which ends everything that the command starts.
+//! The process between the worker and its commands, which ends everything that a job starts. It
+//! runs one job at a time.
 //!
-//! It is a subreaper, so the job's processes stay its descendants, whatever their group or session and whichever of
-//! their parents exit. It writes the command's wait status to its connection. When the worker shuts that connection
-//! down, or dies, it terminates what is left. It exits once no process is.
+//! It is a subreaper, so the job's processes stay its descendants, whatever their group or session
+//! and whichever of their parents exit. Each job has a connection, its line. There it writes three
+//! numbers: the error of the start or 0, the command's wait status, and one of the `ENDED_` codes
+//! once no process is left. When the worker shuts the line down, or dies, it terminates what is left.
 //!
-//! Invariants: it is a fork of a program with threads, so it makes only system calls, and allocates nothing. It signals
-//! no process of another job.
+//! Invariants: it is a fork of a program with threads, so it makes only system calls, and allocates
+//! nothing. It signals no process of another job, and takes no job while a process of the last lives.
 
 use super::descendants;
+use super::launch::{self, Streams};
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::signal::{SigHandler, SigSet, Signal, kill, killpg, signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::unistd::{ForkResult, Pid, fork, getppid, setsid};
+use nix::sys::wait::waitpid;
+use nix::unistd::{Pid, getppid, pipe2, setsid};
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 /// Time between SIGTERM and SIGKILL, enough for a process to remove a temporary file.
 pub(super) const SIGTERM_GRACE: Duration = Duration::from_secs(2);
-/// The supervisor's exit code if it had to end processes, and all have ended.
-pub(super) const EXIT_TERMINATED: i32 = 2;
+/// A job's files: its line, its `execve` call, its standard input and its standard error.
+pub(super) const ORDER_FILES: usize = 4;
+/// All processes of the job have ended by themselves.
+pub(super) const ENDED_ALONE: i32 = 0;
+/// The supervisor had to end processes, and all have ended.
+pub(super) const ENDED_BY_SIGNALS: i32 = 1;
 /// How often SIGKILL is sent, since processes can fork meanwhile. Those of another user, or on a hung disk, outlast it.
 const KILL_ROUNDS: u32 = 20;
 /// The time between those rounds.
 const KILL_PAUSE: Duration = Duration::from_millis(100);
-/// Linux's `fcntl` command that chooses the signal of `O_ASYNC`. The crate `libc` does not name it.
-const F_SETSIG: libc::c_int = 10;
+/// Without `/proc`, the descriptors below this are looked at: four times what a worker opens.
+const DESCRIPTORS_MAX: RawFd = 4_096;
 
-/// Turns a fresh child of the worker into a supervisor. Returns only in the supervisor's own child, which is to run
-/// the command, or with an error.
-pub(super) fn fork_command(line: &UnixStream, worker: Pid) -> io::Result<()> {
+/// Turns a fresh child of the worker into a supervisor. Returns only with an error.
+pub(super) fn serve(orders: &UnixStream, worker: Pid) -> io::Result<()> {
     SigSet::all().thread_block()?;
     // In a session of its own, it survives a SIGKILL for the worker's group.
     setsid()?;
     prctl::set_child_subreaper(true)?;
     prctl::set_name(c"narad-job")?;
+
     // SAFETY: the default disposition installs no handler. An inherited `SIG_IGN` would discard exit statuses.
     unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
     let wanted = [
@@ -49,76 +58,121 @@ pub(super) fn fork_command(line: &UnixStream, worker: Pid) -> io::Result<()> {
     ];
     let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
     let signals = SignalFd::with_flags(&SigSet::from_iter(wanted), flags)?;
-    let leash = io::pipe()?;
-    let ends = [leash.0.as_raw_fd(), leash.1.as_raw_fd()];
-    // SAFETY: this process has one thread, and both sides go on with system calls only.
-    let ForkResult::Parent { child } = unsafe { fork() }? else {
-        return detach(ends);
+    close_workers_files([orders.as_raw_fd(), signals.as_raw_fd()]);
+
+    while receive(orders).is_some_and(|files| run(files, &signals, worker)) {}
+    // SAFETY: the exit handlers and buffers that this skips are the worker's.
+    unsafe { libc::_exit(0) }
+}
+
+/// Closes what an `execve` would, since it would keep the worker's connections and other jobs'
+/// pipes open. What the worker has inherited stays for the commands.
+fn close_workers_files(kept: [RawFd; 2]) {
+    let close = |fd: RawFd| {
+        // SAFETY: the owners of these descriptors never run again in this process.
+        unsafe {
+            if !kept.contains(&fd) && libc::fcntl(fd, libc::F_GETFD) == libc::FD_CLOEXEC {
+                libc::close(fd);
+            }
+        }
     };
-    close_all_but([line.as_raw_fd(), signals.as_raw_fd(), ends[0], ends[1]]);
+
+    let mut is_listed = false;
+    descendants::for_each_number(c"/proc/self/fd", |fd, listing| {
+        is_listed = true;
+        if fd != listing {
+            close(fd);
+        }
+    });
+    if !is_listed {
+        (0..DESCRIPTORS_MAX).for_each(close);
+    }
+}
+
+/// A control message with the files of one job.
+#[repr(C)]
+struct Rights {
+    header: libc::cmsghdr,
+    files: [RawFd; ORDER_FILES],
+}
+
+/// The next job's files, or `None` when the worker has gone. The wrapper of `nix` would allocate.
+fn receive(orders: &UnixStream) -> Option<[OwnedFd; ORDER_FILES]> {
+    let mut byte = 0_u8;
+    let mut data = libc::iovec {
+        iov_base: (&raw mut byte).cast(),
+        iov_len: 1,
+    };
+    // SAFETY: both are plain C structures, which may be all zeros.
+    let (mut rights, mut message): (Rights, libc::msghdr) = unsafe { std::mem::zeroed() };
+    message.msg_iov = &raw mut data;
+    message.msg_iovlen = 1;
+    message.msg_control = (&raw mut rights).cast();
+    message.msg_controllen = size_of::<Rights>() as _;
+
+    // SAFETY: the message's buffers outlive the call. All signals are blocked, so none interrupts.
+    let count =
+        unsafe { libc::recvmsg(orders.as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) };
+    let is_whole = count == 1 && rights.header.cmsg_len as usize == size_of::<Rights>();
+
+    // SAFETY: the kernel has just opened these descriptors for this process.
+    is_whole.then(|| rights.files.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }))
+}
+
+/// Runs one job. Returns whether all of its processes have ended.
+fn run(files: [OwnedFd; ORDER_FILES], signals: &SignalFd, worker: Pid) -> bool {
+    let [line, call, input, errors] = files;
+    let line = UnixStream::from(line);
+
+    // A signal that came between jobs was not a command's wish to stop the worker.
+    while let Ok(Some(_)) = signals.read_signal() {}
+
+    let started = pipe2(OFlag::O_CLOEXEC).and_then(|leash| {
+        let streams = Streams {
+            input: input.as_fd(),
+            errors: errors.as_fd(),
+            leash: [leash.0.as_raw_fd(), leash.1.as_raw_fd()],
+        };
+        Ok((launch::start(call.as_fd(), streams)?, leash))
+    });
+    drop((call, input, errors));
+
+    let (command, _leash) = match started {
+        Ok(started) => started,
+        Err(errno) => {
+            while waitpid(None, None) != Err(Errno::ECHILD) {}
+            report(&line, errno as i32);
+            return true;
+        }
+    };
+    report(&line, 0);
+
     let mut job = Job {
-        line,
+        line: &line,
         signals,
         worker,
-        command: child,
+        command,
         has_reported: false,
     };
-    let code = if job.wait(None) {
-        0
+    let end = if job.wait(None) {
+        ENDED_ALONE
     } else if job.terminate() {
-        EXIT_TERMINATED
+        ENDED_BY_SIGNALS
     } else {
-        1
+        return false;
     };
-    // SAFETY: the exit handlers and buffers that this skips are the worker's.
-    unsafe { libc::_exit(code) }
+    report(&line, end);
+    true
 }
 
-/// Gives the command its own session, and has the kernel kill its process group when one of the pipe's `ends` closes.
-/// Only the supervisor holds them, so even a SIGKILL for the supervisor ends that group.
-fn detach(ends: [RawFd; 2]) -> io::Result<()> {
-    let group = setsid()?;
-    for end in ends {
-        for (setting, value) in [
-            (libc::F_SETOWN, -group.as_raw()),
-            (F_SETSIG, libc::SIGKILL),
-            (libc::F_SETFL, libc::O_ASYNC),
-        ] {
-            // SAFETY: the descriptor is open, and these `fcntl` commands take an integer argument.
-            Errno::result(unsafe { libc::fcntl(end, setting, value) })?;
-        }
-    }
-    // The worker may have been started with these ignored, as a script's background job is.
-    for stop in [Signal::SIGINT, Signal::SIGTERM] {
-        // SAFETY: the default disposition installs no handler.
-        unsafe { signal(stop, SigHandler::SigDfl) }?;
-    }
-    // Reset the signal mask, or the command would inherit the supervisor's blocked signals.
-    Ok(SigSet::empty().thread_set_mask()?)
-}
-
-/// Closes the worker's descriptors, which would keep its connections and other jobs' pipes open.
-fn close_all_but(mut kept: [RawFd; 4]) {
-    kept.sort_unstable();
-    let mut first = 0;
-    for end in kept.into_iter().chain([RawFd::MAX]) {
-        // SAFETY: the owners of these descriptors never run again in this process.
-        if first < end && unsafe { libc::syscall(libc::SYS_close_range, first, end - 1, 0) } != 0 {
-            // Linux before 5.9 lacks that call.
-            return descendants::for_each_number(c"/proc/self/fd", |fd, listing| {
-                if fd != listing && !kept.contains(&fd) {
-                    // SAFETY: as above.
-                    unsafe { libc::close(fd) };
-                }
-            });
-        }
-        first = end.saturating_add(1);
-    }
+/// The worker may have died, which the next wait shows.
+fn report(mut line: &UnixStream, number: i32) {
+    let _ = line.write_all(&number.to_ne_bytes());
 }
 
 struct Job<'a> {
     line: &'a UnixStream,
-    signals: SignalFd,
+    signals: &'a SignalFd,
     worker: Pid,
     /// The command's process and group.
     command: Pid,
@@ -161,7 +215,7 @@ impl Job<'_> {
                 return pid < 0;
             }
             if pid == self.command.as_raw() && !std::mem::replace(&mut self.has_reported, true) {
-                let _ = self.line.write_all(&status.to_ne_bytes());
+                report(self.line, status);
             }
         }
     }

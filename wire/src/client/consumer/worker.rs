@@ -1,17 +1,20 @@
-//! The worker loop: leases as many records as there are free handlers, and settles each as its handler ends.
+//! The worker loop: leases records for its free handlers, and settles each as its handler ends.
 //!
-//! Invariants: the worker keeps no more records than it can start, and begins no poll while it holds a record that
-//! must run alone. After a stop request, every wait is bounded.
+//! Invariants: the worker keeps no more records than it can start within milliseconds, and begins
+//! no poll while it holds a record that must run alone. After a stop request, every wait is bounded.
 
 mod acks;
+mod ahead;
 mod empty_check;
 mod failure;
 mod job;
+mod owners;
 mod polls;
 mod start_failures;
 mod task;
 mod time_limit;
 mod topics;
+mod window;
 
 pub use failure::Failure;
 pub use task::{SlotGuard, Task};
@@ -24,13 +27,14 @@ use crate::client::model::Lease;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
+use ahead::Arrivals;
 use futures::channel::mpsc;
 use futures::future::{Either, join3, pending, select};
 use futures::{FutureExt, StreamExt};
-use job::LeasedJob;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -54,6 +58,9 @@ pub struct WorkerOptions {
     /// A handler that runs longer is dropped, and its record is retried with that reason. If handlers that cannot be
     /// stopped keep all slots for ten limits, or a minute at most, the worker ends with an error. See [`Task::hold_slot`].
     pub time_limit: Option<Duration>,
+    /// The most records that the worker fetches beyond its slots, 0 to 256. It does so only while
+    /// jobs are short, and holds about 10 ms of work.
+    pub ahead: u32,
 }
 
 impl WorkerOptions {
@@ -66,6 +73,7 @@ impl WorkerOptions {
             count: None,
             until_empty: false,
             time_limit: None,
+            ahead: limits::WORKER_AHEAD_MAX,
         }
     }
 
@@ -75,6 +83,8 @@ impl WorkerOptions {
             format!("a worker's concurrency can be 1 to {most}")
         } else if self.time_limit == Some(Duration::ZERO) {
             "a worker's time limit cannot be zero; None is no limit".into()
+        } else if self.ahead > limits::WORKER_AHEAD_MAX {
+            format!("a worker's ahead can be 0 to {}", limits::WORKER_AHEAD_MAX)
         } else {
             return Ok(());
         };
@@ -116,7 +126,7 @@ struct Held {
     alone: bool,
     /// The handler has ended but the ack or nack is slow, so another record may use its concurrency slot.
     is_slow: bool,
-    /// The record's ack is piggybacked on a poll, which requests a record to replace it.
+    /// The record's ack is queued or on its way, so a poll may request a record to replace it.
     is_acking: bool,
     /// The job failed to start, and is held until other jobs show whether the record or the deployment is at fault.
     is_on_trial: bool,
@@ -130,6 +140,8 @@ struct Source<R: Runtime> {
     /// Whether the topic has been looked up once.
     is_known: Cell<bool>,
     is_cut_off: Cell<bool>,
+    /// A node has refused an ack of this topic, so calls go to its owners.
+    is_followed: Cell<bool>,
     /// Until this time, polls of the topic do not wait for slow owners.
     hurry_until: Cell<Option<Instant>>,
 }
@@ -161,6 +173,11 @@ pub struct Worker<R: Runtime> {
     /// The leased, unsettled records, in arrival order.
     held: watch::Sender<BTreeMap<u64, Held>>,
     acks: acks::PiggybackAcks,
+    window: RefCell<window::Window>,
+    /// The origin of the window's times.
+    created: Instant,
+    /// Owners that are left alone after a failure, each with the end of that time.
+    resting: RefCell<BTreeMap<Rc<str>, Instant>>,
     starts: start_failures::JobStartFailures,
     postponements: RefCell<empty_check::RepeatedPostponements>,
     /// Why the worker has stopped itself.
@@ -186,6 +203,7 @@ impl<R: Runtime> Client<R> {
             consumer: self.consumer_without_polls(topic, leasing),
             is_known: Cell::new(false),
             is_cut_off: Cell::new(false),
+            is_followed: Cell::new(false),
             hurry_until: Cell::new(None),
         };
         let sources = topics
@@ -203,7 +221,10 @@ impl<R: Runtime> Client<R> {
             warn: Box::new(|text| tracing::warn!("{text}")),
             phase: watch::Sender::new(Phase::Working),
             held: watch::Sender::default(),
-            acks: acks::PiggybackAcks::default(),
+            acks: acks::PiggybackAcks::new(),
+            window: RefCell::new(window::Window::new(options.concurrency, options.ahead)),
+            created: Instant::now(),
+            resting: RefCell::default(),
             starts: start_failures::JobStartFailures::default(),
             postponements: RefCell::default(),
             obstacle: RefCell::default(),
@@ -240,7 +261,8 @@ impl<R: Runtime> Worker<R> {
         handler: impl AsyncFn(Task) -> Result<(), Failure>,
         stop: impl Future<Output = ()>,
     ) -> (WorkerStats, Result<(), WireError>) {
-        let (arrivals, jobs) = mpsc::unbounded();
+        let (sender, jobs) = mpsc::unbounded();
+        let arrivals = Arrivals { sender, count: 0 };
         let fetching = self.fetch(arrivals).inspect(|result| {
             self.acks.disable();
             self.long_polls.send_modify(|polls| polls.are_over = true);
@@ -263,6 +285,7 @@ impl<R: Runtime> Worker<R> {
             pending::<std::convert::Infallible>().await
         };
         let all = join3(fetching, working, self.run_long_polls());
+        let all = until(all, self.send_acks()).map(|all| all.expect("sending acks never ends"));
         // Poll the stop signal first, so that no handler starts after it.
         let result = match select(pin!(stopping), pin!(all)).await {
             Either::Left((never, _)) => match never {},
@@ -272,40 +295,34 @@ impl<R: Runtime> Worker<R> {
         (self.worked.take(), self.obstacle.take().map_or(result, Err))
     }
 
-    async fn fetch(&self, arrivals: mpsc::UnboundedSender<LeasedJob>) -> Result<(), WireError> {
+    async fn fetch(&self, mut arrivals: Arrivals) -> Result<(), WireError> {
         self.options.check()?;
         let topics = self.topics.clone()?;
         topics.warnings().for_each(|text| (self.warn)(&text));
         let mut schedule = topics::TopicPollScheduler::new(&topics);
-        let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
+        let count = self.options.count.unwrap_or(u64::MAX);
         let mut stall = empty_check::BlockedRecordsTimer::default();
-        while number < count {
+
+        while arrivals.count < count {
             until(self.when_free(), self.reached(Phase::Stopping)).await;
             if self.is_stopping() {
                 break;
             }
-            let room = self.free_slots(&self.held.borrow()).min(count - number);
-            let acks = self.acks.take_for_next_poll();
-            let parks = acks.is_empty();
-            if parks && self.options.until_empty {
-                // Jobs whose ack has been confirmed are about to end, and must not count as running.
-                self.when_held(|held| !held.values().any(|one| one.is_acking))
-                    .await;
-            }
+
+            let wanted = count - arrivals.count;
+            let room = self.free_slots(&self.held.borrow()).min(wanted);
+            let parks = self.prepare_acks().await;
             let may_end = self.may_end();
             if may_end {
                 stall.resume();
             }
-            match until(
-                self.poll_for_records(room, acks, &mut schedule),
-                self.last_call(),
-            )
-            .await
-            {
+
+            let polling = self.poll_for_records(room, wanted, &mut schedule);
+            match until(polling, self.last_call()).await {
                 None => break,
                 Some(Ok(Some(batch))) => {
                     stall.pause();
-                    number = self.admit(batch, number, &arrivals);
+                    self.start(batch, room, &mut arrivals).await;
                 }
                 Some(Ok(None)) if !parks => {}
                 Some(Ok(None)) => {
@@ -339,49 +356,24 @@ impl<R: Runtime> Worker<R> {
         self.options.until_empty && self.held.borrow().is_empty()
     }
 
-    /// Turns leased records into jobs with consecutive sequence numbers, and returns the next unused number.
-    fn admit(
-        &self,
-        batch: polls::LeasedBatch,
-        mut number: u64,
-        arrivals: &mpsc::UnboundedSender<LeasedJob>,
-    ) -> u64 {
-        let source = batch.source;
-        let is_ordered = self.sources[source]
-            .locator()
-            .cached_routing_table()
-            .is_ordered;
-        for delivery in batch.leased.records {
-            let key = delivery.record.key.as_ref().filter(|_| is_ordered);
-            let one = Held {
-                key: key.map(|key| (source, key.clone())),
-                alone: batch.leased.alone,
-                is_slow: false,
-                is_acking: false,
-                is_on_trial: false,
-            };
-            self.held.send_modify(|held| drop(held.insert(number, one)));
-            // The send cannot fail, because the receiver outlives the fetch loop.
-            let _ = arrivals.unbounded_send(LeasedJob {
-                id: JobId {
-                    number,
-                    source,
-                    lease: delivery.lease,
-                },
-                delivery,
-                visibility_ms: batch.visibility_ms,
-            });
-            number += 1;
+    /// Sends the acks that the next poll will not carry. Returns whether that poll may wait for
+    /// records.
+    async fn prepare_acks(&self) -> bool {
+        self.acks.send_detoured();
+        let parks = self.sources.len() > 1 || !self.acks.has_queued_acks();
+
+        if parks && self.options.until_empty {
+            // Jobs whose ack is on its way are about to end, and must not count as running.
+            self.acks.disable();
+            self.when_held(|held| !held.values().any(|one| one.is_acking))
+                .await;
         }
-        number
+        parks
     }
 
     /// Waits for a free concurrency slot. Acks are queued for the next poll, or sent separately if they free no slot.
     async fn when_free(&self) {
-        // Acks are piggybacked only with a single topic, since otherwise the next poll may be for another topic.
-        if self.sources.len() == 1 {
-            self.acks.enable();
-        }
+        self.acks.enable();
         self.when_held(|held| self.free_slots(held) > 0 || self.acks.has_queued_acks())
             .await;
         if self.free_slots(&self.held.borrow()) == 0 {

@@ -84,9 +84,13 @@ impl<R: Runtime> Worker<R> {
         if self.is_stopping() || task.lease_lost() {
             return None;
         }
+
+        let began_s = self.created.elapsed().as_secs_f64();
         let running = AssertUnwindSafe(self.run_in_time(task, handler)).catch_unwind();
         let failure = match until(running, self.reached(Phase::Over)).await {
             Some(Ok(Ok(()))) => {
+                let ended_s = self.created.elapsed().as_secs_f64();
+                self.window.borrow_mut().note_success(began_s, ended_s);
                 self.starts.mark_job_started(number);
                 return Some(SettleAction::Settle(Settle::Ack));
             }
@@ -182,6 +186,10 @@ impl<R: Runtime> Worker<R> {
     async fn turn(&self, number: u64) {
         self.when_held(|held| {
             let own = &held[&number];
+            if !own.alone && own.key.is_none() {
+                return true;
+            }
+
             let mut earlier = held.range(..number).filter(|(_, one)| !one.is_on_trial);
             !earlier.any(|(_, one)| own.alone || (own.key.is_some() && own.key == one.key))
         })
@@ -334,7 +342,7 @@ impl<R: Runtime> Worker<R> {
         let leases = [lease];
         let asking = async {
             if matches!(verdict, SettleAction::Settle(Settle::Ack))
-                && let Some(acked) = self.piggyback_ack_on_poll(number, lease).await
+                && let Some(acked) = self.piggyback_ack_on_poll(id).await
             {
                 return Ok(vec![acked]);
             }

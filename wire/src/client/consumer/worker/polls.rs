@@ -5,16 +5,19 @@
 //! run to their end, and their records are returned without counting a
 //! delivery.
 
+use super::acks::{last_partition, leases_of};
 use super::topics::TopicPollScheduler;
-use super::{Phase, Source, Worker, acks, until};
-use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
+use super::{Phase, Source, Worker, until};
+use crate::client::calls::{self, ConsumeRequest, ConsumeResponse, Purpose};
 use crate::client::handle::CallIdempotency;
-use crate::client::settling::SettleAction;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
 use futures::future::{join_all, pending};
+use narad_schema::client_capnp::node;
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// The error `detail` that a poll gets instead of an empty response while a partition is unreadable.
@@ -73,11 +76,12 @@ impl<R: Runtime> Source<R> {
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Leases up to `room` records for the worker; `None` if no record arrived in time.
+    /// Leases records for `room` slots and for the window, `wanted` at most; `None` if no record
+    /// arrived in time.
     pub(super) async fn poll_for_records(
         &self,
         room: u64,
-        acks: acks::QueuedAcks,
+        wanted: u64,
         schedule: &mut TopicPollScheduler,
     ) -> Result<Option<LeasedBatch>, WireError> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic would hide.
@@ -92,28 +96,38 @@ impl<R: Runtime> Worker<R> {
                 ));
             }
         }
+
         if let [source] = &self.sources[..] {
             // A poll with acks waits only 1 ms, so their results return quickly. With 0 the node would wait for a
             // hanging owner.
-            let wait_ms = if acks.is_empty() {
-                limits::WORKER_WAIT_MS
-            } else {
+            let wait_ms = if self.acks.has_queued_acks() {
                 1
+            } else {
+                self.acks.disable();
+                limits::WORKER_WAIT_MS
             };
-            let ask = source.request(room, wait_ms);
+            let ahead = self.window_for(source, wanted - room);
             let leased = self
-                .poll_with_piggybacked_acks(&source.topic, ask, acks)
+                .lease(source, source.request(room, wait_ms), ahead, |_| false)
                 .await;
             self.report_outage(source, leased.as_ref().err());
-            return Ok(source.batch(ask, leased?));
+            return leased;
         }
+
         for (index, records) in schedule.poll_order(room) {
+            let source = &self.sources[index];
+            let window = self.window_for(source, wanted - room);
+            let ahead = schedule.share_of(index, window);
+
             self.when_long_polls(|polls| polls.returning == 0).await;
-            if let Some(batch) = self.probe(&self.sources[index], records).await? {
+            if let Some(batch) = self.probe(source, records, ahead).await? {
                 schedule.charge_deliveries_to_topic(index, batch.leased.records.len());
+                self.acks.send_queued();
                 return Ok(Some(batch));
             }
         }
+
+        self.acks.disable();
         Ok(self.idle().await)
     }
 
@@ -141,6 +155,7 @@ impl<R: Runtime> Worker<R> {
         &self,
         source: &Source<R>,
         records: u64,
+        ahead: u32,
     ) -> Result<Option<LeasedBatch>, WireError> {
         let (began, ms) = (Instant::now(), Duration::from_millis);
         // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask for a 1 ms long
@@ -152,7 +167,7 @@ impl<R: Runtime> Worker<R> {
                 .fault()
                 .is_some_and(|fault| fault.detail == UNREADABLE)
         };
-        let leased = self.lease(source, ask, is_unreadable).await;
+        let leased = self.lease(source, ask, ahead, is_unreadable).await;
         self.report_outage(source, leased.as_ref().err());
         if began.elapsed() >= ms(limits::WORKER_SLOW_PROBE_MS) {
             source
@@ -165,30 +180,52 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Polls any one node. The call is not repeated after an error that `is_final`.
+    /// Polls the owner of the queued acks, or else any node. Only the first attempt carries the
+    /// acks. The call is not repeated after an error that `is_final`.
     async fn lease(
         &self,
         source: &Source<R>,
         ask: ConsumeRequest,
+        ahead: u32,
         is_final: impl Fn(&WireError) -> bool,
     ) -> Result<Option<LeasedBatch>, WireError> {
-        let (client, topic) = (&self.client, &source.topic);
-        let attempt = async |node, addr, time| match calls::consume_with_acks(
-            client.runtime(),
-            &node,
-            &addr,
-            time,
-            topic,
-            (ask, &[]),
-        )
-        .await
-        {
+        // A long poll of one of several topics can begin just after the worker has found work.
+        let acks = match ask.wait_ms {
+            0 | 1 => self.acks.take_for_poll(source.index),
+            _ => Vec::new(),
+        };
+        let owner = last_partition(&acks).and_then(|partition| self.owner_of(source, partition));
+        let acks = RefCell::new(acks);
+
+        let poll = async |node: node::Client, addr: Rc<str>, time| {
+            let acks = acks.take();
+            let asked = (ask, &leases_of(&acks)[..]);
+            let runtime = self.client.runtime();
+            let purpose = Purpose::Work { ahead };
+            let polled =
+                calls::consume_for(runtime, &node, &addr, time, &source.topic, asked, purpose);
+
+            let mut leased = polled.await.inspect_err(|_| self.acks.disable())?;
+            self.answer_acks(source, acks, std::mem::take(&mut leased.acked));
+            Ok(source.batch(ask, leased))
+        };
+
+        if let Some(owner) = owner {
+            let time = Duration::from_millis(limits::WORKER_OWNER_CALL_MS);
+            match poll(owner.node, owner.addr.clone(), time).await {
+                Ok(batch) => return Ok(batch),
+                Err(error) => self.leave_owner(&owner.addr, &error),
+            }
+        }
+
+        let attempt = async |node, addr, time| match poll(node, addr, time).await {
             Err(error) if !is_final(&error) => Err(error),
             answer => Ok(answer),
         };
-        let leased =
-            client.call_with_failover(CallIdempotency::Query, client.options().deadline, attempt);
-        Ok(source.batch(ask, leased.await??))
+        let deadline = self.client.options().deadline + Duration::from_millis(ask.wait_ms.into());
+        (self.client)
+            .call_with_failover(CallIdempotency::Query, deadline, attempt)
+            .await?
     }
 
     /// Waits until the long poll of any topic delivers a record.
@@ -233,8 +270,8 @@ impl<R: Runtime> Worker<R> {
         let polled = async {
             source.locator().get_or_refresh().await?;
             // The long poll is not retried: after an outage, the first topic to respond need not be the most urgent.
-            self.lease(source, source.request(1, limits::WORKER_WAIT_MS), |_| true)
-                .await
+            let ask = source.request(1, limits::WORKER_WAIT_MS);
+            self.lease(source, ask, 0, |_| true).await
         };
         let Some(answer) = polled.await.transpose() else {
             // A node that answers an empty poll at once must not be asked in a tight loop.
@@ -251,18 +288,8 @@ impl<R: Runtime> Worker<R> {
             (answer, _) => answer.ok(),
         };
         if let Some(batch) = surplus {
-            let leases = Vec::from_iter(batch.leased.records.iter().map(|one| one.lease));
             self.long_polls.send_modify(|polls| polls.returning += 1);
-            // If the partition's owner is unavailable, the client retries returning the records in the background.
-            let _ = self
-                .client
-                .settle_with_background_retry(
-                    &source.topic,
-                    &leases,
-                    SettleAction::Unread,
-                    Duration::ZERO,
-                )
-                .await;
+            self.give_back(source, &batch.leased.records).await;
             self.long_polls.send_modify(|polls| polls.returning -= 1);
         }
     }

@@ -113,6 +113,15 @@ impl TopicPollScheduler {
         plan
     }
 
+    /// The part of a window that one topic may fill, so that weights hold within a window's time.
+    pub(super) fn share_of(&self, index: usize, window: u32) -> u32 {
+        let Some(weights) = &self.weights else {
+            return window;
+        };
+        let heaviest = weights.iter().copied().max().unwrap_or(1);
+        (u64::from(window) * weights[index] / heaviest) as u32
+    }
+
     /// Charges delivered records to a topic's weighted share. A topic earns no credit while it is empty.
     pub(super) fn charge_deliveries_to_topic(&mut self, index: usize, records: usize) {
         if let Some(weights) = &self.weights {
