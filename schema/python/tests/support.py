@@ -90,6 +90,7 @@ class Relay:
 
     #: Reads that were not passed on.
     swallowed = 0
+    passed_bytes = 0
     #: Connections that their clients have ended.
     ended = 0
     #: The answers that wait, with their ways; None unless answers are held.
@@ -141,6 +142,7 @@ class Relay:
             elif what == "answers" and self.held is not None:
                 self.held.append((sink, data))
             else:
+                self.passed_bytes += len(data)
                 sink.write(data)
         if what == "calls":
             self.ended += 1
@@ -223,7 +225,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
     def hide_members(self):
         """The test's clients learn no other way to the cluster, and make no calls of their own."""
         patch = mock.patch.object(narad._connection.connection.Connection, "watch_members")
-        for one in patch, mock.patch.object(narad._connection.roster.Roster, "learn"):
+        owners = mock.patch.object(narad._client.owners.OwnerLines, "reach", return_value=None)
+        for one in patch, owners, mock.patch.object(narad._connection.roster.Roster, "learn"):
             one.start()
             self.addCleanup(one.stop)
 

@@ -135,12 +135,24 @@ class Ends(Case):
                     pass
             class Last:
                 def __del__(self, write=os.write):
+                    write(1, b"freed")
+            logging.getLogger("program").addHandler(Quiet())
+            last = Last()
+            last.client = narad.BlockingClient()
+            last.client.info()
+        """
+        self.assertEqual(await run(sys.executable, "-c", program), "freed")
+
+    async def test_a_call_while_the_interpreter_is_taken_down_is_refused(self):
+        program = """if True:
+            import os, narad
+            class Last:
+                def __del__(self, write=os.write):
                     try:
                         self.client.info()
                     except RuntimeError as refusal:
                         write(1, str(refusal).encode())
                     self.client.close()
-            logging.getLogger("program").addHandler(Quiet())
             last = Last()
             last.client = narad.BlockingClient()
             last.client.info()

@@ -174,7 +174,7 @@ class Streaks(Lone):
 
         threads = set()
         self.plain.produce(self.topic, numbered(1))
-        with counting(HandlerThreads, "call") as hops:
+        with counting(HandlerThreads, "_run_jobs") as hops:
             self.assertEqual(self.work(handle, 20), [(offset, 1) for offset in range(1, 21)])
         self.assertEqual((hops.call_count, await self.frontier()), (1, 21))
         self.assertNotIn(threading.current_thread(), threads)

@@ -36,8 +36,8 @@ class Rate(Case):
         await self.client.alter_topic(limited, max_rate="1/s")
         stop, answers, lease = asyncio.Event(), [], self.client._lease
 
-        async def watched(topic, *arguments):
-            got = await lease(topic, *arguments)
+        async def watched(topic, *arguments, **named):
+            got = await lease(topic, *arguments, **named)
             if topic == limited and (got or answers):
                 answers.append([one.deliveries for one in got])
             return got

@@ -74,7 +74,9 @@ class Trial:
                 ((name, argument),) = step.items()
                 await getattr(self, name)(argument)
         except Exception as error:
-            raise AssertionError(f"{error!r}\nruns: {self._runs()}\nlog:\n{self._text('log')[-3_000:]}") from error
+            raise AssertionError(
+                f"{error!r}\nruns: {self._runs()[-100:]}\nlog:\n{self._text('log')[-3_000:]}"
+            ) from error
         finally:
             if self._process and self._process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):  # it may just have ended by itself
@@ -87,7 +89,11 @@ class Trial:
         for topic, values in jobs.items():
             topic, values = self._named(topic), ["ok"] * values if isinstance(values, int) else values
             end = (await self._client.describe_topic(topic)).partitions[0].hwm + len(values)
-            records = [narad.Record(value.encode(), dedup_id=at) for at, value in enumerate(values, end - len(values))]
+            is_ordered = (await self._client.describe_topic(topic)).settings.ordered
+            records = [
+                narad.Record(value.encode(), b"%d" % at if is_ordered else None, dedup_id=at)
+                for at, value in enumerate(values, end - len(values))
+            ]
             await self._client.produce(topic, records)
 
             async def is_stored(topic=topic, end=end):
@@ -108,6 +114,29 @@ class Trial:
                 stderr=log,
                 start_new_session=True,
             )
+
+    async def kill_after(self, options):
+        for _ in range(3):
+            await self.start({**options, "die_in": 200, "visibility_ms": 3_600_000})
+            await self.exit(-signal.SIGKILL)
+
+    async def kill(self, name):
+        pid = int(self._text(name))
+        os.kill(pid, signal.SIGKILL)
+        await self._until(f"the end of {name}", lambda: ") Z " in Path(f"/proc/{pid}/stat").read_text())
+
+    async def before(self, pair):
+        await self.has_run(pair[:1])
+        runs = self._runs()
+        assert pair[1] not in runs[: runs.index(pair[0])], pair
+
+    async def in_flight(self, wanted):
+        async def is_so():
+            (partition,) = (await self._client.describe_topic(self._named("%t"))).partitions
+            leases = partition.backlog.inFlight
+            return partition.known and wanted.get("least", 0) <= leases <= wanted.get("most", leases)
+
+        await self._until(f"leases: {wanted}", is_so)
 
     async def idle(self, topic):
         async def has_polled():

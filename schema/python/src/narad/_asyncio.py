@@ -19,9 +19,10 @@ from ._numbers import Millis, count
 from ._process import fork
 from ._process.signals import working
 from ._records import Delivery, Replayed
-from ._worker.time_limit import TimeLimit
+from ._worker.runner import HandlerTasks
 from ._worker.topics import Topics
-from ._worker.worker import Worker
+from ._worker.window import AHEAD_MAX
+from ._worker.worker import Options, Worker
 
 
 class Client(Calls):
@@ -77,6 +78,7 @@ class Client(Calls):
         retry_delay_ms: Millis | None = None,
         time_limit: timedelta | None = None,
         stop: asyncio.Event | None = None,
+        ahead: int = AHEAD_MAX,
     ) -> None:
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
 
@@ -89,12 +91,17 @@ class Client(Calls):
 
         `topic` can be a list in strict order, or a dict of weights; `delivery.topic` tells where a record is from.
         A handler can raise `Retry`, `Postpone` or `Reject`. After `time_limit` it is cancelled, and its record retried.
+
+        While jobs are short, up to `ahead` more records are leased: about 10 ms of work. 0 turns that off.
         """
         if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
             raise TypeError("stop must be an asyncio.Event; BlockingClient takes a threading.Event")
-        limit = None if time_limit is None else TimeLimit(time_limit, can_cancel=True)
-        worker = Worker.checked(self, topic, handler, concurrency, visibility_ms, retry_delay_ms, limit)
-        loop, stopping = asyncio.get_running_loop(), asyncio.Event() if stop is None else stop
+        runner = HandlerTasks(handler)
+        options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit)
+
+        loop = asyncio.get_running_loop()
+        stopping = asyncio.Event() if stop is None else stop
+        worker: Worker = Worker(self, options, runner, lambda: worker.signalled or stopping.is_set())
 
         def on_signal() -> None:
             worker.signalled = True

@@ -2,8 +2,10 @@
 
 import asyncio
 import ctypes
+import itertools
 import logging
 import os
+import signal
 import sys
 import threading
 import time
@@ -13,9 +15,12 @@ import narad
 
 kind, *lists = sys.argv[1:]
 delay = timedelta(milliseconds=int(os.environ.get("DELAY_MS", 0)))
-options = {name.lower(): int(os.environ[name]) for name in ("CONCURRENCY", "VISIBILITY_MS") if name in os.environ}
+options = {
+    name.lower(): int(os.environ[name]) for name in ("CONCURRENCY", "VISIBILITY_MS", "AHEAD") if name in os.environ
+}
 if "TIME_LIMIT_MS" in os.environ:
     options["time_limit"] = timedelta(milliseconds=int(os.environ["TIME_LIMIT_MS"]))
+begun = itertools.count(1)
 
 
 def pauses(delivery, stop):
@@ -23,7 +28,12 @@ def pauses(delivery, stop):
     os.write(1, f"{delivery.topic} {delivery.lease.offset} {delivery.deliveries}\n".encode())
     if stop:
         stop.set()
+    if str(next(begun)) == os.environ.get("DIE_IN"):
+        os.kill(os.getpid(), signal.SIGKILL)
+
     verb, _, rest = delivery.record.value.decode().partition(" ")
+    if verb == "stop":
+        return os.kill(os.getpid(), signal.SIGTERM)
     if verb == "block":
         ctypes.PyDLL(None).system(b"until [ -e go ]; do sleep 0.05; done")  # keeps the interpreter's lock
     if verb in ("wait", "hang", "block"):

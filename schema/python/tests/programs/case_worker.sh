@@ -12,7 +12,7 @@ case $job in
 esac'
 FLAGS=(
   --reject-on 65 --postpone-on 75 --postpone-for "$((DELAY_MS > 0 ? DELAY_MS : 0))ms"
-  ${CONCURRENCY:+--concurrency $CONCURRENCY} ${COUNT:+--count $COUNT}
+  ${CONCURRENCY:+--concurrency $CONCURRENCY} ${COUNT:+--count $COUNT} ${AHEAD:+--ahead $AHEAD}
   ${TIME_LIMIT_MS:+--time-limit ${TIME_LIMIT_MS}ms} ${VISIBILITY_MS:+--visibility-ms $VISIBILITY_MS}
   ${UNTIL_EMPTY_MS:+--until-empty --timeout ${UNTIL_EMPTY_MS}ms}
 )

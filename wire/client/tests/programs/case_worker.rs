@@ -1,11 +1,15 @@
 //! The Rust worker for `schema/python/tests/worker_cases.toml`, which explains its arguments and jobs.
 
 use narad_client::{Client, Credentials, Failure, Task, WorkerOptions};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::getpid;
 use std::env::var;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+static BEGUN: AtomicU64 = AtomicU64::new(0);
 
 fn option(name: &str) -> Option<u64> {
     let value: i64 = var(name).ok()?.parse().unwrap();
@@ -20,12 +24,17 @@ async fn handle(task: Task) -> Result<(), Failure> {
         task.lease.offset.0,
         task.deliveries
     );
+    if Some(BEGUN.fetch_add(1, Ordering::Relaxed) + 1) == option("DIE_IN") {
+        kill(getpid(), Signal::SIGKILL)?;
+    }
+
     let mut job = str::from_utf8(&task.record.value)?;
     let delay = Duration::from_millis(option("DELAY_MS").unwrap_or(0));
     loop {
         let (verb, rest) = job.split_once(' ').unwrap_or((job, ""));
         match verb {
             "ok" => return Ok(()),
+            "stop" => return Ok(kill(getpid(), Signal::SIGTERM)?),
             "fail" => return Err(rest.into()),
             "retry" => return Err(Failure::from(rest).retry_in(delay)),
             "reject" => return Err(Failure::reject(rest)),
@@ -63,6 +72,7 @@ fn main() -> ExitCode {
         .collect();
     let client = Client::new(servers, Credentials::from_env().unwrap()).unwrap();
     let mut options = WorkerOptions::new(option("CONCURRENCY").unwrap_or(1).try_into().unwrap());
+    options.ahead = option("AHEAD").map_or(options.ahead, |ahead| ahead.try_into().unwrap());
     options.count = option("COUNT");
     options.time_limit = option("TIME_LIMIT_MS").map(Duration::from_millis);
     options.visibility_ms = option("VISIBILITY_MS").unwrap_or(0).try_into().unwrap();

@@ -22,9 +22,9 @@ from .._numbers import Millis, Seconds, count, seconds
 from .._process.green import native_thread_id
 from .._process.signals import working
 from .._records import Delivery, Replayed, read_deliveries
-from .._worker.time_limit import TimeLimit
 from .._worker.topics import Topics
-from .._worker.worker import Worker
+from .._worker.window import AHEAD_MAX
+from .._worker.worker import Options, Worker
 from .background import background, calls, post, run_without_thread, running, usable
 from .handler_threads import HandlerThreads
 from .lender import Lender, OnLoop, Start, is_own
@@ -46,7 +46,7 @@ class _Work:
     """One call of `BlockingClient.work`."""
 
     def __init__(self, lender: Lender, threads: HandlerThreads, stop: threading.Event | None) -> None:
-        self.begin = lender.begin
+        self._lender = lender
         self._threads = threads
         self._stop = stop
         self._pid = os.getpid()
@@ -57,19 +57,18 @@ class _Work:
     def ask_to_stop(self) -> None:
         self.asked_to_stop = True
 
-    async def handle(self, delivery: Delivery) -> None:
-        try:
-            await self._threads.call(delivery)
-        finally:
-            self._look()
+    async def run(self, options: Options) -> BaseException | None:
+        client = cast(Calls, OnLoop(self._lender))
+        begin = self._lender.begin if self._threads.are_native() else None
+        worker = Worker(client, options, self._threads, self.is_stopped, begin)
 
-    async def run(self, worker: Worker) -> BaseException | None:
         self._running = True
-        self._stopping = asyncio.Event()
-        task = spawn(worker.run(self._stopping))
+        stopping = asyncio.Event()
+        task = spawn(worker.run(stopping))
         try:
             while not task.done():
-                self._look()
+                if self.is_stopped():
+                    stopping.set()
                 await asyncio.wait([task], timeout=_STOP_CHECK_S)
             return task.result()
         finally:
@@ -80,10 +79,6 @@ class _Work:
 
     def is_stopped(self) -> bool:
         return self.asked_to_stop or (self._stop is not None and self._stop.is_set())
-
-    def _look(self) -> None:
-        if self.is_stopped():
-            self._stopping.set()
 
     def finish(self) -> None:
         """At the interpreter's exit, which would cut running handlers off."""
@@ -253,6 +248,7 @@ class BlockingClient:
         retry_delay_ms: Millis | None = None,
         time_limit: timedelta | None = None,
         stop: threading.Event | None = None,
+        ahead: int = AHEAD_MAX,
     ) -> None:
         """As `Client.work`. The handlers run on `concurrency` threads of their own.
 
@@ -263,16 +259,14 @@ class BlockingClient:
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
         work = _Work(self._lender, threads, stop)
-        limit = None if time_limit is None else TimeLimit(time_limit, can_cancel=False)
+        options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit)
+
         thread = background()
         thread.check_caller()
-        client = cast(Calls, OnLoop(self._lender))
-        worker = Worker.checked(client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms, limit)
-        worker.borrower = work if threads.are_native() else None
         with working(work.ask_to_stop if stop is None else None):
             atexit.register(work.finish)
             try:
-                ending = thread.run(work.run(worker), wake_s=_STOP_CHECK_S)
+                ending = thread.run(work.run(options), wake_s=_STOP_CHECK_S)
             finally:
                 if work.asked_to_stop or not threads.are_busy():  # a second signal waits for no handler
                     atexit.unregister(work.finish)

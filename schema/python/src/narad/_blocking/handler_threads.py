@@ -1,4 +1,4 @@
-"""The threads on which a blocking worker calls its handler.
+"""The threads on which a blocking worker calls its handler. They go from job to job without the event loop.
 
 Not a `ThreadPoolExecutor`: that refuses work once the main thread has ended, makes the children that its threads fork
 exit with an error, and is waited for after a second Ctrl-C.
@@ -7,22 +7,24 @@ exit with an error, and is waited for after a second Ctrl-C.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import functools
 import inspect
 import os
 import threading
 from collections.abc import Callable
 
-from .._connection.waiting import resolve
 from .._process import fork, green
 from .._records import Delivery
-from .._worker.handlers import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
+from .._worker.handlers import NO_GENERATOR, NeverRan, Unread, WrongHandler, check_handler, check_result
+from .._worker.runner import Link
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 
 
 class HandlerThreads:
-    """Starts a thread whenever all are busy; the worker bounds their number. Patched threads are greenlets."""
+    """Starts a thread whenever all are busy; the slots bound their number. Patched threads are greenlets."""
 
     def __init__(self, handler: Callable[[Delivery], object]) -> None:
         check_handler(handler)
@@ -33,43 +35,59 @@ class HandlerThreads:
         self._handler = handler
         self._pid = os.getpid()
         self._mailbox = green.mailbox() if green.patched("threading") else None
-        self._jobs = self._mailbox.queue() if self._mailbox else green.NativeQueue()
-        self._threads = 0
-        #: The calls that wait for a thread or run on one.
-        self._unfinished: dict[asyncio.Future[BaseException | None], Delivery] = {}
-        #: Those that wait. Either a thread or a cancellation pops one, which is atomic.
-        self._waiting: dict[asyncio.Future[BaseException | None], bool] = {}
+        self._link: Link | None = None
 
-    async def call(self, delivery: Delivery) -> None:
-        """Raises what the handler raises. That travels as a result, since futures treat some exceptions specially."""
-        ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        if len(self._unfinished) >= self._threads:
-            try:
-                self._start()
-            except RuntimeError as cause:
-                raise NeverRan(f"no thread can be started for the handler: {cause}; lower concurrency") from cause
-            self._threads += 1
-        self._unfinished[ended] = delivery
-        self._waiting[ended] = True
-        self._from_loop(functools.partial(self._jobs.put, (delivery, ended)))
-        try:
-            error = await ended
-        except asyncio.CancelledError:
-            raise (Unread if self._waiting.pop(ended, False) else Abandoned) from None
-        if error is not None:
-            raise error
+        #: Idle threads wait here. True has one look for jobs, and False ends one.
+        self._calls = self._mailbox.queue() if self._mailbox else green.NativeQueue()
+        self._threads = 0
+        #: A call is on its way. Each thread calls the next, so quick jobs wake few threads.
+        self._is_calling = False
+        self._is_look_due = False
 
     def are_native(self) -> bool:
         return self._mailbox is None
 
     def are_busy(self) -> bool:
         """Handlers that are past the time limit do not count, since they may never end."""
-        return not all(one._hold and one._hold.timed_out for one in self._unfinished.copy().values())
+        return self._link is not None and not all(one._hold.ended for one in self._link.jobs.in_time())
+
+    def attach(self, link: Link) -> None:
+        self._link = link
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
+
+    def start(self) -> None:
+        assert self._link
+        jobs = self._link.jobs
+        try:
+            while self._threads < min(len(jobs.ready) + len(jobs.running), jobs.slots):
+                self._start_thread(self._link)
+        except RuntimeError as cause:
+            if delivery := jobs.take():
+                error = NeverRan(f"no thread can be started for the handler: {cause}; lower concurrency")
+                error.__cause__ = cause
+                jobs.end(delivery, has_returned=False)
+                self._post(self._link.take_over, delivery, error)
+
+        if jobs.ready and not self._is_calling:
+            self._is_calling = True
+            self._from_loop(functools.partial(self._calls.put, True))
+
+    async def interrupt(self, delivery: Delivery) -> None:
+        """A thread cannot be stopped."""
+
+    def wind_down(self) -> None:
+        """The threads ask before each job."""
+
+    def cancel(self) -> None:
+        assert self._link
+        for delivery in self._link.jobs.abandon():
+            delivery._hold.leave_unsettled("the worker was interrupted while the handler ran")
 
     def close(self) -> None:
         """Each thread ends after its handler."""
         for _ in range(self._threads):
-            self._from_loop(functools.partial(self._jobs.put, None))
+            self._from_loop(functools.partial(self._calls.put, False))
 
     def _from_loop(self, job: green.Job) -> None:
         if self._mailbox:
@@ -77,31 +95,65 @@ class HandlerThreads:
         else:
             job()
 
-    def _start(self) -> None:
+    def _start_thread(self, link: Link) -> None:
         if self._mailbox:
-            self._mailbox.post(functools.partial(self._mailbox.spawn, self._serve))
+            self._mailbox.post(functools.partial(self._mailbox.spawn, self._serve, link))
         else:
-            threading.Thread(target=self._serve, name=f"narad-handler_{self._threads}", daemon=True).start()
+            name = f"narad-handler_{self._threads}"
+            threading.Thread(target=self._serve, args=[link], name=name, daemon=True).start()
+        self._threads += 1
 
-    def _serve(self) -> None:
+    def _post(self, callback: Callable[..., None], *args: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(callback, *args, context=self._context)
+
+    def _ask_for_look(self, link: Link) -> None:
+        if not self._is_look_due:
+            self._is_look_due = True
+            self._post(self._look, link)
+
+    def _look(self, link: Link) -> None:
+        self._is_look_due = False
+        link.look()
+
+    def _serve(self, link: Link) -> None:
         # Greenlets survive a fork, and must not take the parent's records there.
-        while (job := self._jobs.get()) and self._pid == os.getpid():
-            self._run(*job)
-            del job  # an idle thread keeps no record
+        while self._calls.get() and self._pid == os.getpid():
+            self._is_calling = False
+            self._run_jobs(link)
 
-    def _run(self, delivery: Delivery, ended: asyncio.Future[BaseException | None]) -> None:
-        error = None
+    def _run_jobs(self, link: Link) -> None:
+        jobs = link.jobs
+        has_run = False
+        while delivery := jobs.take():
+            has_run = True
+            if not jobs.ready:
+                if jobs.succeeded:  # a poll or their acks may be due
+                    self._ask_for_look(link)
+            elif not self._is_calling and len(jobs.running) < jobs.slots:
+                self._is_calling = True
+                self._calls.put(True)
+
+            error = self._call(delivery)
+            if self._pid != os.getpid():
+                if not self._mailbox or fork.forked_by == threading.get_ident():
+                    fork.exit_child(error)
+                return
+
+            if not jobs.end(delivery, error is None, link.poll_here is not None):
+                self._post(link.take_over, delivery, error)
+            elif link.poll_here and jobs.is_polling and not link.poll_here(delivery):
+                self._ask_for_look(link)
+
+        if has_run:
+            self._ask_for_look(link)
+
+    def _call(self, delivery: Delivery) -> BaseException | None:
+        if delivery._hold.gone:
+            return Unread()
         try:
-            if self._waiting.pop(ended, False):
-                streak = delivery._hold.streak
-                check_result(self._handler(delivery), _NOT_ASYNC, NeverRan)
-                while streak and self._pid == os.getpid() and (delivery := streak.advance()):
-                    self._unfinished[ended] = delivery
-                    check_result(self._handler(delivery), _NOT_ASYNC, NeverRan)
+            if (result := self._handler(delivery)) is not None:
+                check_result(result, _NOT_ASYNC, NeverRan)
         except BaseException as raised:
-            error = raised
-        if self._pid == os.getpid():
-            self._unfinished.pop(ended, None)
-            resolve(ended, error)
-        elif not self._mailbox or fork.forked_by == threading.get_ident():
-            fork.exit_child(error)
+            return raised
+        return None

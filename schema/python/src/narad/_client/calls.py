@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, cast, get_args
+from typing import Any, Literal, Optional, cast, get_args
 
 from .._connection.connection import TOO_OLD, Send
 from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, counted, read_reason, warn
@@ -36,6 +36,9 @@ JobState = Literal["waiting", "inFlight", "delayed"]
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
 ReadDeliveries = Callable[[Any], list[Delivery]]
+#: The results of a poll's acks, and its records. There are no results from a node before 0.9.0, and None for the
+#: records if the poll has failed.
+Polled = tuple[list[Optional[NaradError]], Optional[list[Delivery]]]
 
 LAST_OFFSET = UINT64_MAX
 #: How long a node may wait for the others during a purge.
@@ -106,11 +109,13 @@ class Calls(Sender):
         again: frozenset[str],
         max_bytes: int = 1 << 20,
         read: ReadDeliveries = read_deliveries,
+        ahead: int = 0,
     ) -> list[Delivery]:
         return await self._call(
             lambda node: node.consume(
                 topic=topic,
                 maxRecords=max_records,
+                ahead=ahead,
                 maxBytes=max_bytes,
                 waitMs=wait_ms,
                 visibilityMs=visibility_ms,
@@ -392,21 +397,46 @@ class Calls(Sender):
         return await self._call(lambda node: node.info(), lambda answer: view(NodeInfo, answer.info))
 
     async def _ack_and_consume(
-        self, topic: str, done: list[Delivery], max_records: int, visibility_ms: int
-    ) -> tuple[list[NaradError | None], list[Delivery]]:
-        """One attempt that does not park. The acks have no results if it fails, or at a node before 0.9.0."""
-        answer = await self._line.attempt(
+        self, topic: str, done: list[Delivery], max_records: int, ahead: int, wait_ms: int, visibility_ms: int
+    ) -> Polled:
+        """One attempt, at the owner of the last of `done`."""
+        follower = self._here().follower
+        answer = await follower.attempt(
+            topic,
+            done[-1].lease[0],
             lambda node: node.consume(
                 topic=topic,
                 maxRecords=max_records,
-                waitMs=1,  # with no wait at all, a hanging owner would hold the answer up
+                ahead=ahead,
+                waitMs=wait_ms,
                 visibilityMs=visibility_ms,
                 consumer=self.name,
                 acks=list(map(lease_fields, done)),
             ),
             lambda answer: (list(map(read_settled, answer._get("acked"))), read_deliveries(answer)),
         )
-        return ([], []) if isinstance(answer, NaradError) else answer
+        if isinstance(answer, NaradError):
+            return [], None
+
+        if answer[0] and (error := answer[0][-1]) and error.code == "notOwner":
+            follower.note_refusal(topic)
+        return answer
+
+    async def _ack_at_owner(self, topic: str, done: list[Delivery]) -> Unsettled:
+        """As `ack`, for records of one partition. The first attempt goes to its owner."""
+        follower = self._here().follower
+        if not follower.is_followed(topic):
+            return await self.ack(topic, done)
+
+        results = await follower.attempt(
+            topic,
+            done[0].lease[0],
+            lambda node: node.ack(topic=topic, leases=list(map(lease_fields, done))),
+            lambda answer: list(map(read_settled, answer.results)),
+        )
+        if not isinstance(results, NaradError) and len(results) == len(done):
+            done = [one for one, error in zip(done, results) if error]
+        return await self.ack(topic, done)
 
     async def _rules(self, topic: str) -> Rules:
         return await self._call(lambda node: node.locate(topic), lambda answer: Rules.read(answer.topic.settings))

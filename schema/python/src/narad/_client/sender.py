@@ -17,16 +17,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._connection.connection import Send
 from .._connection.contexts import resolve
 from .._connection.line import Line
-from .._connection.waiting import to_event_loop
+from .._connection.waiting import spawn, to_event_loop
 from .._credentials import Credentials
 from .._errors import ELSEWHERE, TRANSIENT, UNKNOWN, NaradError
 from .._numbers import Seconds, seconds
 from .._process import fork
-from .._records import Delivery, Fields, lease_fields, read_settled
+from .._records import Delivery, Fields, Placed, lease_fields, read_settled
 from .batching import CALL_MAX_BYTES, Attempt, size_bytes, split
 from .floor import Floor
 from .name import chosen_name, process_name
 from .order import Order, unsent
+from .spread import Route
 from .state import State
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ Unsettled = list[tuple[Delivery, NaradError]]
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
 _PAUSE_S = 0.05
 _PAUSE_MAX_S = 1.0
+#: The result of a record that was sent to another node than its owner.
+_ON_ITS_WAY = Placed()
 
 
 class _Backoff:
@@ -195,11 +198,39 @@ class Sender:
     async def _in_turn(
         self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
     ) -> list[Any]:
+        if [item for item in items if "key" in item or "dedupId" in item]:
+            return await self._by_key(topic, send, read, items)
+        return await self._at_owner(await self._here().spread.owner_for(topic, items), send, read, items)
+
+    async def _by_key(
+        self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
+    ) -> list[Any]:
         spread = self._here().spread
-        owner, line = await spread.owner_for(topic, items) or ("", None)
+        groups = await spread.by_owner(topic, items)
+        if len(groups) == 1:
+            results = await self._at_owner(next(iter(groups)), send, read, items)
+        else:
+            if self._line.is_lent:
+                await to_event_loop()
+            parts = [(route, [items[at] for at in indexes]) for route, indexes in groups.items()]
+            calls = [spawn(self._at_owner(route, send, read, part)) for route, part in parts]
+
+            results = [None] * len(items)
+            for indexes, answers in zip(groups.values(), await asyncio.gather(*calls)):
+                for at, answer in zip(indexes, answers):
+                    results[at] = answer
+
+        if _ON_ITS_WAY in results:
+            spread.note_detour(topic)
+        return results
+
+    async def _at_owner(
+        self, route: Route, send: SendItems, read: Callable[[Any], object], items: list[Fields]
+    ) -> list[Any]:
+        owner, line = route or ("", None)
         results = await self._attempt(send, read, items, line=line)
         if line and any_failed(results) and any(type(one) is NaradError and one.code in TRANSIENT for one in results):
-            spread.rest(owner)
+            self._here().spread.lines.rest(owner)
         return results
 
     async def _attempt(

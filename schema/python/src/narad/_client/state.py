@@ -14,6 +14,7 @@ from .._connection.line import Line
 from .._process.green import native_thread_id
 from .batching import Joiner
 from .floor import Floor
+from .follow import Follower
 from .order import Order
 from .spread import Spread
 
@@ -24,25 +25,29 @@ class State:
     def __init__(self, line: Line, floor: Floor | None = None) -> None:
         self.line = line
         self.spread = Spread(line)
+        self.follower = Follower(line)
         self.joiner = Joiner(line)
         self.order = Order()
         self.floor = floor or Floor()
 
+    def _lines(self) -> list[Line]:
+        return [self.line, *self.spread.lines.by_address.values(), *self.follower.lines.by_address.values()]
+
     def close(self) -> None:
-        for line in self.spread.lines():
+        for line in self._lines():
             with contextlib.suppress(RuntimeError):  # the event loop is closed, and wakes no call
                 line.close()
 
     def is_at_rest(self) -> bool:
         """No call is under way, and nothing is left of a cancelled one."""
-        return self.joiner.is_at_rest() and all(line.is_at_rest() for line in self.spread.lines())
+        return self.joiner.is_at_rest() and all(line.is_at_rest() for line in self._lines())
 
     def lend(self) -> None:
-        for line in self.spread.lines():
+        for line in self._lines():
             line.lend()
 
     def take_back(self) -> None:
-        for line in self.spread.lines():
+        for line in self._lines():
             line.take_back()
 
 

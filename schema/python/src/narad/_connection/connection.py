@@ -60,6 +60,7 @@ class Watch(NamedTuple):
 class Connection:
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
+        self.node_id = ""
         self._session = channel.session
         self._node = _Node(self._call)
         #: Of the attempts under way. They share one timer, which is set anew only when it fires or is too late.
@@ -134,6 +135,7 @@ class Connection:
         # In TLS 1.3 a client learns only from its first read that its certificate was refused.
         await self._answer(self._session.bootstrap())
         answer = await self._answer(self._node.info())
+        self.node_id = answer.info.id
         if not roster.admits(place, answer.info.id, answer.info.incarnation, answer.cluster):
             why = f"node {answer.info.id} answers there, and is no known member of this cluster"
             return NaradError("unavailable", f"{place[0]}:{place[1]}: {why}")

@@ -69,11 +69,15 @@ class Line:
         line._servers = self._servers[-1:] + self._servers[:-1] if self._connection else self._servers
         return line
 
-    def beside(self, server: str) -> Line:
+    def beside(self, server: str, call_max_s: float) -> Line:
         """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
         line = self.unconnected()
         line._servers, line._is_main = [address(server)], False
+        line._call_s = min(self._call_s, call_max_s)
         return line
+
+    def leads_to(self, node_id: str) -> bool:
+        return self._connection is not None and self._connection.node_id == node_id
 
     def open_connection(self) -> Connection | None:
         if connection := self._connection:
@@ -138,7 +142,7 @@ class Line:
                 continue
 
             # The dial goes on for later calls, since it may take longer than an attempt.
-            dialling = self._begin_dial()
+            dialling = self.begin_dial()
             await asyncio.wait([dialling], timeout=self._call_s)
             if not dialling.done():
                 return self._no_node([NaradError("unavailable", f"{_name(self._dialled)}: {NO_ANSWER}")])
@@ -151,16 +155,20 @@ class Line:
         connection = await self.connected()
         return connection if isinstance(connection, NaradError) else await connection.guest_node(self._call_s)
 
-    def _begin_dial(self) -> asyncio.Task[Connection | NaradError]:
+    def begin_dial(self) -> asyncio.Task[Connection | NaradError]:
         """Calls share it, so that a wrong password is tried once and not by each of them."""
         if self._dialling is None or self._dialling.done():
             self._dialling = spawn(self._dial_any())
         return self._dialling
 
+    async def wait_for_dial(self, most_s: float) -> None:
+        if self._dialling and not self._dialling.done():
+            await asyncio.wait([self._dialling], timeout=most_s)
+
     def _leave_silent_node(self) -> None:
         """Dials another node now, so that the next call does not have to wait for this one."""
         self.roster.dead |= {self._dialled}
-        self._begin_dial()
+        self.begin_dial()
         self.drop()
 
     def _places(self) -> Iterator[tuple[Address, bool]]:

@@ -1,80 +1,106 @@
-"""Acks that go out with a worker's next poll, so that a job takes one call and not two."""
+"""Acks go out with a worker's next poll, so that a job takes one call and not two. The others go out together."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Optional
+from collections import defaultdict
+from collections.abc import Awaitable
 
-from .._client.sender import Unsettled
-from .._errors import NaradError
+from .._client.calls import Calls, Polled
 from .._records import Delivery
+from .jobs import Jobs
+from .settling import NO_ANSWER, Settling, Task, running_task, settle
 
-#: The results of a poll's acks, and the next records.
-Polled = tuple[list[Optional[NaradError]], list[Delivery]]
-#: The result of an ack that a poll carries. It is None without a final answer, and the job then sends the ack itself.
-Carried = asyncio.Future[Optional[Unsettled]]
-Queued = tuple[Delivery, Carried]
+#: How long an ack waits for a poll to carry it, so that it has left within 10 ms.
+ACK_WAIT_S = 0.008
 #: Acks of a partition that go by themselves after a poll has left one undone. Trying again finds one that has moved.
 _DETOURS = 100
 
+Place = tuple[str, int]
+
+
+def _place(delivery: Delivery) -> Place:
+    return delivery.topic, delivery.lease[0]
+
+
+def _by_partition(deliveries: list[Delivery]) -> dict[Place, list[Delivery]]:
+    """Each gets a call of its own, since an owner that is away must not hold up other leases."""
+    batches = defaultdict(list)
+    for one in deliveries:
+        batches[_place(one)].append(one)
+    return batches
+
 
 class Acks:
-    """Takes an ack only while a poll is sure to follow soon. The worker's running jobs bound the queue."""
+    """Its client repeats a call until that is cancelled."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: Calls, jobs: Jobs, settling: Settling) -> None:
+        self._client = client
+        self._jobs = jobs
+        self._settling = settling
+        self._detours: dict[Place, int] = {}
+        #: A poll is sure to follow soon, so acks wait for it.
         self.is_open = False
-        self._queued: list[Queued] = []
-        self._detours: dict[int, int] = {}
-
-    def __len__(self) -> int:
-        return len(self._queued)
-
-    def takes(self, delivery: Delivery) -> bool:
-        # No other record may be leased before one that runs alone is settled.
-        return self.is_open and not delivery.alone and not self._detours.get(delivery.lease[0])
-
-    def add(self, delivery: Delivery) -> Carried | None:
-        """None if no poll is to carry this ack."""
-        if self.takes(delivery):
-            self._queued.append((delivery, asyncio.get_running_loop().create_future()))
-            return self._queued[-1][1]
-        if self._detours.get(delivery.lease[0]):
-            self._detours[delivery.lease[0]] -= 1
-        return None
 
     def close(self) -> None:
-        """Leaves the queued acks, and further ones, to their jobs."""
-        queued, self._queued, self.is_open = self._queued, [], False
-        _give_up(queued)
+        """Sends the queued acks, and further ones as they come."""
+        self.is_open = False
+        self.send_queued()
 
-    def take(self) -> list[Queued]:
-        """The acks for the next poll."""
-        queued, self._queued = self._queued, []
-        return queued
+    def send_queued(self, but_of: str | None = None) -> None:
+        if self._jobs.succeeded:
+            self.send(self._jobs.take_succeeded(None if but_of is None else lambda one: one.topic != but_of))
 
-    async def carry(self, queued: list[Queued], poll: Awaitable[Polled], start: Callable[[Delivery], object]) -> None:
-        """Starts the poll's jobs, and then gives the acks their results, so that no new job waits for an old one."""
+    def is_detoured(self, delivery: Delivery) -> bool:
+        return _place(delivery) in self._detours
+
+    def send_detoured(self) -> None:
+        if self._detours and self._jobs.succeeded:
+            self.send(self._jobs.take_succeeded(self.is_detoured))
+
+    def send(self, deliveries: list[Delivery]) -> None:
+        for place, batch in _by_partition(deliveries).items():
+            if (left := self._detours.pop(place, 0) - len(batch)) > 0:
+                self._detours[place] = left
+            self._settling.add_batch(self._ack(place[0], batch), len(batch))
+
+    async def _ack(self, topic: str, batch: list[Delivery]) -> None:
+        await settle(batch, self._client._ack_at_owner(topic, batch))
+
+    def give_back(self, deliveries: list[Delivery]) -> list[Task]:
+        """No handler has seen these, so their deliveries do not count."""
+        batches = _by_partition([one for one in deliveries if not one._hold.gone])
+        return [self._settling.add_batch(self._nack(place[0], one), len(one)) for place, one in batches.items()]
+
+    async def _nack(self, topic: str, batch: list[Delivery]) -> None:
+        await settle(batch, self._client.nack(topic, batch, unread=True))
+
+    async def carry(self, acks: list[Delivery], poll: Polled | Awaitable[Polled]) -> list[Delivery] | None:
+        """Takes the answer of a poll with these acks, and returns its records. None if it has failed."""
+        task = running_task()
+        self._settling.start_clock(task, ends_by_itself=True)
         try:
-            results, deliveries = await poll
-            for delivery in deliveries:
-                start(delivery)
-            for at, (delivery, answer) in enumerate(queued):
-                result = self.result(delivery, results[at : at + 1])
-                if not answer.done():
-                    answer.set_result(result)
+            results, deliveries = poll if isinstance(poll, tuple) else await poll
+        except asyncio.CancelledError:
+            for one in acks:
+                one._hold.leave_unsettled(NO_ANSWER)
+            raise
+        except RuntimeError:  # the client is closed, which the acks report
+            results, deliveries = [], None
         finally:
-            _give_up(queued)
+            self._settling.stop_clock(task)
 
-    def result(self, delivery: Delivery, results: list[NaradError | None]) -> Unsettled | None:
-        """Of a carried ack, from the poll's result for it, if there is one."""
-        if not results or ((error := results[0]) and error.code != "staleLease"):
-            self._detours[delivery.lease[0]] = _DETOURS
-            return None
-        return [(delivery, error)] if error else []
+        refused = acks[len(results) :]
+        for one, error in zip(acks, results):
+            if error is None:
+                one._hold.settled()
+            elif error.code == "staleLease":
+                one._hold.leave_unsettled(error)
+            else:
+                refused.append(one)
 
-
-def _give_up(queued: list[Queued]) -> None:
-    for _, answer in queued:
-        if not answer.done():
-            answer.set_result(None)
+        if refused:
+            self.send(refused)
+            if refused[-1] is acks[-1]:  # the poll went to the node that seemed to own it
+                self._detours[_place(acks[-1])] = _DETOURS
+        return deliveries

@@ -27,10 +27,6 @@ class Unread(Exception):
     """The record goes back uncounted: no handler was called with it, or the stop may have cut its handler short."""
 
 
-class Abandoned(Exception):
-    """The worker is cancelled, and the handler goes on: a thread cannot be cancelled."""
-
-
 def check_handler(handler: object) -> None:
     """Refuses what is known to be wrong before a record is leased for it."""
     if not callable(handler):

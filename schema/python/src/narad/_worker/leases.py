@@ -11,7 +11,6 @@ import math
 import os
 import time
 from collections import defaultdict
-from typing import Any
 
 from .._client.calls import Calls
 from .._connection.waiting import spawn, within
@@ -26,9 +25,12 @@ _INTERVAL_MAX_S = 10.0
 
 
 class Hold:
-    """What a worker knows about one lease. The handler's thread calls `lost`, and in a streak `settled`."""
+    """What a worker knows about one lease. The handler's thread uses it too."""
 
-    __slots__ = ("_logged", "_pid", "_warned", "gone", "name", "streak", "timed_out", "told", "trouble", "until")
+    __slots__ = (
+        *("_logged", "_pid", "_warned", "began", "ended", "gone", "is_abandoned", "name"),
+        *("start_by", "timed_out", "told", "trouble", "until"),
+    )
 
     def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
         self.name = name
@@ -44,8 +46,12 @@ class Hold:
         self.timed_out = False
         #: Why the latest extension was refused.
         self.trouble = ""
-        #: The `Streak` that begins with this job, if any.
-        self.streak: Any = None
+        #: A record that was fetched ahead goes back at this time, unless it has started.
+        self.start_by = math.inf
+        #: When its handler began and ended; 0 until then.
+        self.began = self.ended = 0.0
+        #: The worker was cancelled, and the handler's thread goes on.
+        self.is_abandoned = False
 
     def lost(self) -> bool:
         # Reads the clock, because the event loop may not have run since a stall. A child sees no extensions.
@@ -108,8 +114,9 @@ class Keeper:
         return hold
 
     def release(self, delivery: Delivery) -> None:
-        if self._holds(delivery):
-            del self._held[delivery.lease[:2]]
+        place = delivery.lease[:2]
+        if (held := self._held.get(place)) and held[0] is delivery:
+            del self._held[place]
 
     def _holds(self, delivery: Delivery) -> bool:
         held = self._held.get(delivery.lease[:2])
@@ -123,7 +130,7 @@ class Keeper:
                 now = time.monotonic()
                 # A call for each partition: an owner that is away must not hold up the answer for other leases.
                 partitions = defaultdict(list)
-                for delivery, hold in list(self._held.values()):  # a streak changes it meanwhile
+                for delivery, hold in list(self._held.values()):  # handlers' threads change it meanwhile
                     if not hold.gone:
                         partitions[delivery.lease.partition].append((delivery, hold))
                         if not hold.trouble and now < hold.until:

@@ -1,7 +1,8 @@
-"""How a worker of several topics leases records.
+"""How a worker leases records.
 
-It probes them in order, without parking. When all are empty, it parks polls for one record each, and takes the first
-record that comes. The other polls are left to end, and their records go back uncounted.
+With one topic it has one poll in flight. Several it probes in order, without parking. When all are empty, it parks
+polls for one record each, and takes the first record that comes. The other polls are left to end, and their records go
+back uncounted.
 
 A handler that keeps the interpreter's lock, or blocks the event loop, would keep those records from going back. So
 every parked poll reserves a slot. With fewer free slots than topics, the later topics are probed at short intervals.
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from .._client.calls import Calls
 from .._client.settings import Rules
@@ -21,8 +22,16 @@ from .._connection.waiting import spawn
 from .._errors import TRANSIENT, NaradError
 from .._process.green import log
 from .._records import Delivery
+from .acks import Acks
+from .jobs import Jobs
+from .settling import Task
 from .topics import Schedule
+from .window import Window
 
+#: The long poll of a worker of one topic: short enough to notice a silent node soon.
+_LONE_POLL_MS = 10_000
+#: A poll with acks waits so long. With no wait at all, a hanging owner would hold the answer up.
+BRIEF_MS = 1
 #: A parked poll keeps its slot from the other topics for this long.
 _POLL_MS = 1_000
 #: The interval of probes at topics without a parked poll. It grows with the topics, to about 50 calls a second.
@@ -39,8 +48,17 @@ _RETURN_S = 1.0
 #: A node that ends long polls at once must not be asked in a tight loop.
 _PAUSE_S = 0.05
 
-#: Makes a job of a topic's delivery. With False, the job only gives its record back.
-Start = Callable[[str, Delivery, bool], "asyncio.Task[None]"]
+
+class Receiver(Protocol):
+    """The worker, as its polls see it."""
+
+    def may_poll(self) -> bool: ...
+
+    def admit(self, topic: str, deliveries: list[Delivery], room: int) -> None: ...
+
+    def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]: ...
+
+    def look(self) -> None: ...
 
 
 class Polls:
@@ -49,22 +67,24 @@ class Polls:
         client: Calls,
         schedule: Schedule,
         visibility_ms: int,
-        start: Start,
-        may_poll: Callable[[], bool],
-        on_free_slot: Callable[[], None],
-        rules: Mapping[str, Rules],
+        worker: Receiver,
+        jobs: Jobs,
+        acks: Acks,
+        window: Window,
+        rules: dict[str, Rules],
     ) -> None:
         self._client = client
         self._schedule = schedule
         self._visibility_ms = visibility_ms
-        self._start = start
-        self._may_poll = may_poll
-        self._on_free_slot = on_free_slot
+        self._worker = worker
+        self._jobs = jobs
+        self._acks = acks
+        self._window = window
         self._rules = rules
         self._latest_topic = ""
         self._cut_off: set[str] = set()
         self._hurry_until = dict.fromkeys(schedule.names, 0.0)
-        self._returning: list[asyncio.Task[None]] = []
+        self._returning: list[Task] = []
         self._is_idle = False
         #: The open ones, by topic. The result is False after an error, or an empty answer that came at once.
         self.long_polls: dict[str, asyncio.Task[bool]] = {}
@@ -78,37 +98,85 @@ class Polls:
             self._cut_off.remove(topic)
             log(logging.WARNING, "%s can be consumed again", topic)
 
+    def send_acks_left_behind(self) -> None:
+        """Without a window they keep their slots, so that no job starts before the last one's ack is answered."""
+        self._acks.send_detoured()
+        if len(self._schedule.names) > 1 and not self._window.size():
+            self._acks.send_queued(but_of=self._schedule.plan(1)[0][0])
+
     async def fetch(self, room: int) -> None:
-        """Starts up to `room` jobs. That many slots are free, and not reserved."""
-        slots = room + len(self.long_polls)
+        """Leases records for `room` slots, which are free and not reserved, and for the window."""
+        topics = self._schedule.names
+        if len(self._rules) < len(topics):
+            await self._look_up(topics[len(self._rules)])
+        elif len(topics) == 1:
+            await self._poll_only(topics[0], room)
+        elif not await self._probe_all(room):
+            self._acks.close()
+            await self._idle(room + len(self.long_polls))
+
+    async def _look_up(self, topic: str) -> None:
+        """All come before the first poll, since a busy topic would hide a misspelt later one."""
+        self._rules[topic] = await self._client._rules(topic)
+        if self._rules[topic].is_paused:
+            log(logging.WARNING, "%s is paused; nothing comes until narad topic resume", topic)
+
+    async def _poll_only(self, topic: str, room: int) -> None:
+        ahead = self._window.size()
+        if acks := self._jobs.take_succeeded():
+            self._acks.is_open = True
+            poll = self._client._ack_and_consume(topic, acks, room, ahead, BRIEF_MS, self._visibility_ms)
+            got = await self._acks.carry(acks, poll)
+        else:
+            self._acks.close()
+            got = await self._client._lease(topic, room, _LONE_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead)
+            self.report_outage(topic, None)
+
+        if got:
+            self._worker.admit(topic, got, room)
+
+    async def _probe_all(self, room: int) -> bool:
+        """False if all topics are empty."""
+        self._acks.is_open = True
         for topic, records in self._schedule.plan(room):
             if self._returning:  # a probe would miss these records, so the round begins anew
                 returning, self._returning = self._returning, []
                 await asyncio.wait(returning, timeout=_RETURN_S)
-                return
-            if not self._may_poll():
-                return
-            if deliveries := await self._probe(topic, records):
+                return True
+            if not self._worker.may_poll():
+                return True
+
+            ahead = self._schedule.share_of(topic, self._window.size())
+            if deliveries := await self._probe(topic, records, ahead):
                 self._schedule.charge(topic, len(deliveries))
                 self._latest_topic = topic
-                for delivery in deliveries:
-                    self._start(topic, delivery, True)
-                return
-        await self._idle(slots)
+                self._acks.send_queued()
+                self._worker.admit(topic, deliveries, room)
+                return True
+        return False
 
-    async def _probe(self, topic: str, records: int) -> list[Delivery]:
+    async def _probe(self, topic: str, records: int, ahead: int) -> list[Delivery]:
         """Asks all owners. A topic that cannot be read counts as empty, so that it does not stop the others."""
         began = time.monotonic()
         # A node waits a second for a silent owner, but only briefly in a poll that may park.
-        wait_ms = int(began < self._hurry_until[topic])
+        wait_ms = BRIEF_MS if began < self._hurry_until[topic] else 0
+
+        got = None
+        if acks := self._jobs.take_succeeded(lambda one: one.topic == topic):
+            poll = self._client._ack_and_consume(topic, acks, records, ahead, wait_ms, self._visibility_ms)
+            got = await self._acks.carry(acks, poll)
+
         try:
-            got = await self._client._lease(topic, records, wait_ms, self._visibility_ms, TRANSIENT - {_UNREADABLE})
+            if got is None:
+                again = TRANSIENT - {_UNREADABLE}
+                got = await self._client._lease(topic, records, wait_ms, self._visibility_ms, again, ahead=ahead)
             self.report_outage(topic, None)
         except NaradError as error:
             if error.code != _UNREADABLE:
                 raise
             self.report_outage(topic, error)
             got = []
+
         if time.monotonic() - began >= _SLOW_PROBE_S:
             self._hurry_until[topic] = began + _HURRY_S
         return got
@@ -121,11 +189,10 @@ class Polls:
         wait_ms = _POLL_MS if parks_all else max(_PROBE_MS, _PROBE_PER_TOPIC_MS * len(topics))
         self._is_idle = True
         try:
-            while self._is_idle and self._may_poll():
+            while self._is_idle and self._worker.may_poll():
                 for topic in topics:
                     if topic not in self.long_polls and len(self.long_polls) < slots:
                         self.long_polls[topic] = spawn(self._long_poll(topic, wait_ms))
-                        self._client._floor.add(self.long_polls[topic])
                 ended, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
                 if not all(poll.result() for poll in ended):
                     self._is_idle = False
@@ -143,12 +210,12 @@ class Polls:
             return False
         finally:
             del self.long_polls[topic]
-            self._on_free_slot()
-        for delivery in deliveries:
-            job = self._start(topic, delivery, self._is_idle)
-            if self._is_idle:
-                self._latest_topic = topic
-            else:
-                self._returning.append(job)
+            self._worker.look()
+
+        if deliveries and self._is_idle:
+            self._latest_topic = topic
             self._is_idle = False
+            self._worker.admit(topic, deliveries, 1)
+        elif deliveries:
+            self._returning += self._worker.refuse(topic, deliveries)
         return bool(deliveries) or time.monotonic() - began >= _PAUSE_S

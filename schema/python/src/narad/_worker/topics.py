@@ -67,6 +67,10 @@ class Schedule:
             total -= self._weights[name]
         return plan
 
+    def share_of(self, topic: str, window: int) -> int:
+        """The part of a window that one topic may fill, so that weights hold within a window's time."""
+        return window * self._weights[topic] // max(self._weights.values())
+
     def charge(self, topic: str, records: int) -> None:
         """Counts the records that a topic has delivered. Topics that were empty save up no turns."""
         now = self._times[topic]

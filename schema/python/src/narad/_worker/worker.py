@@ -1,559 +1,396 @@
-"""The worker loop: leases as many records as there are free handlers, and settles each as its handler ends."""
+"""The worker loop: leases records for its free slots, and a few more while jobs are short."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import contextvars
-import inspect
 import logging
-import math
-import os
 import time
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine
 from datetime import timedelta
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, Union
 
 from .._client.batching import CALL_MAX_ITEMS
-from .._client.calls import Calls
-from .._client.sender import Unsettled
+from .._client.calls import Calls, Polled
 from .._client.settings import Rules
-from .._connection.waiting import spawn
-from .._errors import LEASE_GONE, TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
-from .._numbers import LEASE_MAX_MS, Millis, count, millis
-from .._process.fork import exit_child
+from .._connection.waiting import spawn, within
+from .._errors import TRANSIENT, NaradError
+from .._numbers import Millis, count, millis
 from .._process.green import log
 from .._records import Delivery
-from .acks import Acks
-from .delays import AT_ONCE_MS, DOUBT_LAST_MS, DOUBT_SIGNAL_MS, doubled, doubt_time_ms
-from .handlers import (
-    Abandoned,
-    NeverRan,
-    Unread,
-    WrongHandler,
-    asks_to_exit,
-    check_handler,
-    check_result,
-    is_of_killed_child,
-    ungrouped,
-)
-from .leases import Hold, Keeper
-from .polls import Polls
-from .streak import Begun, Borrower, Streak, present
+from .acks import ACK_WAIT_S, Acks
+from .handlers import ungrouped
+from .jobs import Jobs
+from .leases import Keeper
+from .outcomes import Outcomes
+from .polls import BRIEF_MS, Polls
+from .runner import Link, Runner
+from .settling import Settling, Task
+from .stop import CANCEL_GRACE_S, STOP_GRACE_S, Stop
 from .time_limit import TimeLimit
 from .topics import Schedule, Topics
+from .window import AHEAD_MAX, Window
 
-#: The long poll of a worker of one topic: short enough to notice a silent node soon.
-_POLL_MS = 10_000
 #: After a poll has given up, so that a short `give_up_s` makes no busy loop.
 _OUTAGE_PAUSE_S = 1.0
-#: How long a failure waits to hear whether the topic has a backoff: enough to find another node.
-_LOOKUP_S = 2.0
-#: How long an ack or nack is repeated, unless `give_up_s` is more: longer than a restart takes.
-_SETTLE_S = 120.0
-#: Slow acks and nacks that leave their handler's place to other records. Each keeps its record in memory.
-_SLOW_MAX = 1_024
-#: How long a worker that stops waits for an ack or nack: well within the 10 s after which supervisors begin to kill.
-_STOP_GRACE_S = 3.0
-#: The same for a cancelled worker: enough for a node that is there.
-_CANCEL_GRACE_S = 0.5
 #: How long the last poll stays open, so that records on their way go back before the client is
 #: closed.
 _LAST_POLL_S = 0.2
-#: Acks and nacks share one timer, since a timer for each would show in the time of every record.
-_TICK_S = 0.25
 #: How often a worker that stops names the handlers that it waits for: once before a supervisor's 10 s are over.
 _STOP_REPORT_S = 5.0
 #: The records that such a line names.
 _REPORTED_MAX = 10
-_NO_ANSWER = "its owner did not answer in time"
+#: A worker with shorter leases fetches nothing ahead: they could run out while they wait.
+_AHEAD_VISIBILITY_MIN_MS = 1_000
+#: How often a record that runs alone looks whether the others have ended. Such records are rare.
+_ALONE_LOOK_S = 0.01
+
+#: A poll's result, or the rest of that poll, which the event loop has to run.
+Begun = Union[Polled, Coroutine[Any, Any, Polled]]
+#: Begins a call on the caller's thread.
+Begin = Callable[[Callable[[Calls], Coroutine[Any, Any, Polled]]], Begun]
 
 
-def _failure_line(delivery: Delivery, error: BaseException) -> str:
-    """It says nothing of a retry or a dead letter, since the job may have been cancelled."""
-    return f"failed in delivery {delivery.deliveries}: {reason_of(error)}"
-
-
-@dataclass
-class Worker:
-    client: Calls
+class Options(NamedTuple):
     schedule: Schedule
-    handler: Callable[[Delivery], Awaitable[object]]
     concurrency: int
+    ahead: int
     visibility_ms: int
     retry_delay_ms: int | None
     time_limit: TimeLimit | None
-    borrower: Borrower | None = None
 
     @classmethod
     def checked(
         cls,
-        client: Calls,
         topic: Topics,
-        handler: Callable[[Delivery], Awaitable[object]],
         concurrency: int,
+        ahead: int,
         visibility_ms: Millis,
         retry_delay_ms: Millis | None,
-        time_limit: TimeLimit | None,
-    ) -> Worker:
+        time_limit: timedelta | None,
+    ) -> Options:
         """From a user's arguments."""
-        check_handler(handler)
+        limit = None if time_limit is None else TimeLimit(time_limit)
         retry_ms = None if retry_delay_ms is None else millis("retry_delay_ms", retry_delay_ms)
         concurrency = count("concurrency", concurrency, 1, CALL_MAX_ITEMS)
         visibility_ms = millis("visibility_ms", visibility_ms, 1)
-        return cls(client, Schedule(topic), handler, concurrency, visibility_ms, retry_ms, time_limit)
 
-    def __post_init__(self) -> None:
+        ahead = count("ahead", ahead, 0, AHEAD_MAX)
+        if visibility_ms < _AHEAD_VISIBILITY_MIN_MS:
+            ahead = 0
+        return cls(Schedule(topic), concurrency, ahead, visibility_ms, retry_ms, limit)
+
+
+class Worker:
+    """It is made on its event loop. `is_stopped` may be asked on any thread."""
+
+    def __init__(
+        self,
+        client: Calls,
+        options: Options,
+        runner: Runner,
+        is_stopped: Callable[[], bool],
+        begin: Begin | None = None,
+    ) -> None:
+        self._options = options
+        self._runner = runner
+        self._begin = begin
+        self._floor = client._floor
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
         #: A stop signal has come, so a KeyboardInterrupt in a handler is the second one.
         self.signalled = False
-        self._pid = os.getpid()
-        self._running: dict[asyncio.Task[None], Delivery] = {}
-        #: The tasks that are in their handler.
-        self._handling: set[asyncio.Task[Any]] = set()
-        #: The tasks that are past their handler, each with the seconds that its ack or nack has left.
-        self._settling: dict[asyncio.Task[Any], float] = {}
-        #: Those that the last tick saw, and those that the tick before saw too.
-        self._ticked: set[asyncio.Task[Any]] = set()
-        self._acks = Acks()
-        #: Polls that a job makes by itself. Each keeps its slot, even when the job is slow.
-        self._job_polls = 0
-        self._slow: set[asyncio.Task[Any]] = set()
-        #: The failed ones that wait for a stop. They count as slow.
-        self._doubting: set[asyncio.Task[Any]] = set()
+
+        patient = client._patient()
+        rules: dict[str, Rules] = {}
+        topics = options.schedule.names
+        self._stop = Stop(is_stopped)
+        self._keepers = {topic: Keeper(patient, topic, options.visibility_ms) for topic in topics}
+        self._window = Window(options.concurrency, options.ahead)
+        self._jobs = Jobs(options.concurrency, self._window, self._keepers, self._may_start)
+        self._settling = Settling(client._give_up_s, self.look, self._end_with)
+        self._acks = Acks(patient, self._jobs, self._settling)
+        self._polls = Polls(
+            client, options.schedule, options.visibility_ms, self, self._jobs, self._acks, self._window, rules
+        )
+        self._outcomes = Outcomes(
+            client, self._keepers, rules, self._settling, self._stop, self._end_with, options.retry_delay_ms
+        )
+
+        self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
-        self._grace_s = math.inf
-        self._cancelled = self._has_warned_of_postpone = self._has_warned_of_delay = False
-        self._ending: BaseException | None = None
-        self._topics = self.schedule.names
-        self._lookups: dict[str, asyncio.Task[None]] = {}
-        self._rules: dict[str, Rules] = {}
-        self._overrunning = self.time_limit.overrunning if self.time_limit else set()
+        self._is_fetching = False
+        #: The task of a record that has the floor, and that record once it may start.
+        self._isolating: Task | None = None
+        self._alone: Delivery | None = None
+
+        polls_here = begin and options.concurrency == len(topics) == 1
+        check_time = options.time_limit.report_if_missed if options.time_limit else None
+        poll_here = self._poll_here if polls_here else None
+        runner.attach(Link(self._jobs, self._may_start, self.look, self._take_over, check_time, poll_here))
 
     async def run(self, stop: asyncio.Event) -> BaseException | None:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
-        self._stop, self._floor, self._patient = stop, self.client._floor, self.client._patient()
-        self._keepers = {topic: Keeper(self._patient, topic, self.visibility_ms) for topic in self._topics}
-        keeping = [spawn(keeper.run()) for keeper in self._keepers.values()]
-        self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._freed = asyncio.Event()
-        #: Each job gets a copy of it, also one that is started by the job before.
-        self._context = contextvars.copy_context()
-        self._polls = Polls(
-            self.client, self.schedule, self.visibility_ms, self._start, self._may_poll, self._freed.set, self._rules
-        )
+        helpers: list[Task] = [spawn(keeper.run()) for keeper in self._keepers.values()]
+        if limit := self._options.time_limit:
+            helpers.append(spawn(limit.watch(self._jobs, self._overrun)))
         fetching = spawn(self._fetch())
         asked = spawn(stop.wait())
-        ends: list[asyncio.Future[Any]] = [fetching, asked, self._stopping]
+
+        self._floor.workers.append(self._is_busy)
         try:
+            ends: list[asyncio.Future[Any]] = [fetching, asked, self._stop.begun]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            self._wind_down(_STOP_GRACE_S)
+            self._wind_down(STOP_GRACE_S)
             await self._await_handlers()
         finally:
-            self._cancel_handlers()
-            polls: list[asyncio.Task[Any]] = [fetching, *self._polls.long_polls.values()]
-            try:
-                await asyncio.gather(*self._running, return_exceptions=True)
-                await asyncio.wait(polls, timeout=_LAST_POLL_S)
-                for poll in polls:
-                    poll.cancel()
-                await asyncio.gather(*self._running, return_exceptions=True)  # what the last poll has brought
-            finally:
-                helpers = [*keeping, *polls, asked, *self._lookups.values()]
-                for helper in (*helpers, *self._overrunning):
-                    helper.cancel()
-                await asyncio.gather(*helpers, return_exceptions=True)
-        for task in (fetching, *self._running):
-            if self._ending is None and not task.cancelled():
-                task.result()
-        return self._ending
+            await self._finish(fetching, [*helpers, asked])
+
+        if self._stop.ending is None and not fetching.cancelled():
+            fetching.result()
+        return self._stop.ending
+
+    async def _finish(self, fetching: Task, helpers: list[Task]) -> None:
+        self._cancel_handlers()
+        polls: list[Task] = [fetching, *self._polls.long_polls.values()]
+        try:
+            await self._until_settled()
+            await asyncio.wait(polls, timeout=_LAST_POLL_S)
+            for poll in polls:
+                poll.cancel()
+            await self._until_settled()  # what the last poll has brought
+        finally:
+            self._floor.workers.remove(self._is_busy)
+            self._runner.cancel()
+            helpers += [*polls, *self._settling.tasks(), *self._outcomes.lookups.values()]
+            helpers += [self._isolating] if self._isolating else []
+            for helper in helpers:
+                helper.cancel()
+            await asyncio.gather(*helpers, return_exceptions=True)
+
+    async def _until_settled(self) -> None:
+        while not self._jobs.is_empty() or self._isolating or self._settling.tasks():
+            self._changed.clear()
+            await self._changed.wait()
 
     async def _await_handlers(self) -> None:
         """A handler may never end, as when the stop signal has also killed the processes of its pool."""
         began = time.monotonic()
-        while self._running and (await asyncio.wait(list(self._running), timeout=_STOP_REPORT_S))[1]:
-            busy = [present(one) for task, one in self._running.items() if task in self._handling]
-            if busy:
+        while True:
+            with contextlib.suppress(asyncio.TimeoutError):
+                return await within(_STOP_REPORT_S, self._until_settled())
+
+            if busy := self._jobs.in_time():
                 records = ", ".join(f"{one.topic}/{one.lease[0]}@{one.lease[1]}" for one in busy[:_REPORTED_MAX])
                 message = "stopping for %d s; handlers that still run: %d, for %s"
                 log(logging.WARNING, message, time.monotonic() - began, len(busy), records)
 
     def _wind_down(self, grace_s: float) -> None:
         """From here on no handler starts, and no ack or nack takes longer than `grace_s`."""
-        self._stopping.cancel()
-        self._acks.close()
-        self._grace_s = min(grace_s, self._grace_s)
-        self._settling = {task: min(left_s, grace_s) for task, left_s in self._settling.items()}
-
-    def _begin_settling(self, task: asyncio.Task[Any]) -> None:
-        self._settling[task] = min(max(_SETTLE_S, self.client._give_up_s), self._grace_s)
-        if self._timer is None:
-            self._tick()
-
-    def _tick(self) -> None:
-        # Counts ticks and reads no clock: the time in which a handler blocks the event loop is no node's fault.
-        for task, left_s in self._settling.items():
-            self._settling[task] = left_s - _TICK_S
-            if left_s <= 0:
-                task.cancel()
-        self._slow, self._ticked = (self._ticked & self._settling.keys()) | self._doubting, set(self._settling)
-        for task in self._slow:
-            self._floor.leave(task)
-            self._freed.set()
-        self._timer = asyncio.get_running_loop().call_later(_TICK_S, self._tick) if self._settling else None
+        self._stop.begun.cancel()
+        self._settling.shorten(grace_s)
+        self._runner.wind_down()
+        self.look()
 
     def _cancel_handlers(self) -> None:
-        self._cancelled = True
-        self._wind_down(_CANCEL_GRACE_S)
-        for task in self._handling:
-            task.cancel()
+        self._stop.is_cancelled = True
+        self._wind_down(CANCEL_GRACE_S)
+        self._runner.cancel()
 
-    def _wanted(self) -> bool:
-        return not self._stop.is_set() and not self._stopping.done()
+    def _end_with(self, error: BaseException) -> None:
+        if self._stop.ending is None:
+            self._stop.ending = error
+        self._wind_down(STOP_GRACE_S)
+        if self.signalled and isinstance(error, KeyboardInterrupt):
+            self._cancel_handlers()
 
-    def _may_poll(self) -> bool:
-        return self._wanted() and self._floor.taken is None
+    def may_poll(self) -> bool:
+        return self._floor.taken is None and self._stop.is_wanted()
 
-    def _may_carry(self, ack: Delivery) -> bool:
-        return self._acks.takes(ack) and self._may_poll() and not self.signalled
+    def _may_start(self, delivery: Delivery) -> bool:
+        return (self._floor.taken is None or delivery is self._alone) and self._stop.is_wanted()
+
+    def look(self) -> None:
+        """Follows any change of the jobs: starts what can start, and sends what cannot wait."""
+        jobs = self._jobs
+        jobs.kept = self._settling.kept_slots()
+        if jobs.ready:
+            if jobs.is_stuck():
+                self._give_back(jobs.take_back())
+            self._runner.start()
+
+        if jobs.succeeded and not (self._acks.is_open and self.may_poll()):
+            self._acks.send_queued()
+        if self._timer is None and (jobs.ready or jobs.succeeded):
+            now = time.monotonic()
+            due = min(min(jobs.first_ended(), now) + ACK_WAIT_S, jobs.first_start_by())
+            self._timer = self._loop.call_later(due - now, self._tick, context=self._context)
+        self._changed.set()
+
+    def _tick(self) -> None:
+        self._timer = None
+        if time.monotonic() >= self._jobs.first_ended() + ACK_WAIT_S:
+            self._acks.send_queued()
+        self.look()
+
+    def _give_back(self, deliveries: list[Delivery]) -> list[Task]:
+        for one in deliveries:
+            self._keepers[one.topic].release(one)
+        return self._acks.give_back(deliveries)
+
+    def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]:
+        """Gives back records for which the worker has no slot."""
+        self._jobs.hold(topic, deliveries)
+        return self._give_back(deliveries)
+
+    def admit(self, topic: str, deliveries: list[Delivery], room: int) -> None:
+        self._jobs.hold(topic, deliveries)
+        if deliveries[0].alone and self.may_poll():
+            self._floor.take()
+            self._isolating = spawn(self._run_alone(deliveries[0]))
+            self._isolating.add_done_callback(lambda _: self._leave_floor(deliveries[0]))
+        else:
+            self._jobs.add(deliveries, room)
+        self.look()
+
+    async def _run_alone(self, delivery: Delivery) -> None:
+        """Keeps the floor until the record is settled, or that is slow."""
+        while not self._floor.is_clear():
+            if not self._stop.is_wanted():
+                return
+            await asyncio.sleep(_ALONE_LOOK_S)
+
+        self._alone = delivery
+        self._jobs.add([delivery], 1)
+        self.look()
+        while not self._jobs.is_empty() or not self._settling.are_all_slow():
+            await asyncio.sleep(_ALONE_LOOK_S)
+
+    def _leave_floor(self, delivery: Delivery) -> None:
+        if self._alone is not delivery:
+            self._give_back([delivery])
+        self._alone = self._isolating = None
+        self._floor.leave()
+        self.look()
+
+    def _is_busy(self) -> bool:
+        is_polling = self._is_fetching or bool(self._polls.long_polls)
+        return is_polling or not self._jobs.is_empty() or bool(self._settling.tasks())
+
+    def _take_over(self, delivery: Delivery, error: BaseException | None) -> None:
+        hold = delivery._hold
+        if not hold.timed_out and not hold.is_abandoned:
+            self._settling.add_outcome(self._outcomes.settle(delivery, None if error is None else ungrouped(error)))
+
+        # In this order, no thread finds the slot free in between.
+        self._jobs.kept = self._settling.kept_slots()
+        self._jobs.remove(delivery)
+        self.look()
+
+    def _overrun(self, delivery: Delivery) -> None:
+        async def fail(limit: TimeLimit) -> None:
+            await self._outcomes.settle(delivery, await limit.interrupt(delivery, self._runner))
+
+        assert self._options.time_limit
+        self._settling.add_outcome(fail(self._options.time_limit))
+        self.look()
 
     async def _fetch(self) -> None:
         try:
-            await self._keep_busy()
+            while self._stop.is_wanted():
+                await self._fill_slots()
         except NaradError as error:
-            if self._handling:
+            if self._jobs.in_time():
                 log(logging.WARNING, "stopping when the running jobs have ended: %s", error)
             raise
         finally:
             self._acks.close()
+            self._changed.set()
 
-    async def _keep_busy(self) -> None:
-        while self._wanted():
-            for task in [task for task in self._running if task.done()]:
-                del self._running[task]
-                if not task.cancelled():
-                    task.result()
-            # A job can be both slow and queued, and leaves only one place.
-            leaving = min(min(len(self._slow), _SLOW_MAX) + len(self._acks), len(self._settling))
-            room = self.concurrency - len(self._running) - len(self._overrunning) + leaving
-            room -= len(self._polls.long_polls) + self._job_polls
-            if self._floor.taken is not None:
-                self._acks.close()
-                await asyncio.wait([self._floor.taken, self._stopping], return_when=asyncio.FIRST_COMPLETED)
-            elif self.time_limit and len(self._overrunning) >= self.concurrency and not self._running:
-                await self.time_limit.wait_for_slot()
-            elif room <= 0:
-                self._acks.is_open = len(self._topics) == 1  # else the next poll may be for another topic
-                if len(self._slow) >= _SLOW_MAX:  # the next poll may be far off
-                    self._acks.close()
-                self._freed.clear()
-                await self._freed.wait()
-            else:
-                with self._floor.polling():
-                    await self._poll(room)
+    async def _fill_slots(self) -> None:
+        """A poll needs a free slot, since only a slot can take a retry."""
+        if self._floor.taken is not None:
+            self._acks.close()
+            await asyncio.wait([self._floor.taken, self._stop.begun], return_when=asyncio.FIRST_COMPLETED)
+            return
 
-    def _start(self, topic: str, delivery: Delivery, has_slot: bool = True) -> asyncio.Task[None]:
-        delivery.topic, may_run = topic, has_slot and self._floor.taken is None
-        job = self._handle(delivery, self._keepers[topic].hold(delivery), may_run)
-        task = self._context.run(spawn, job)
-        self._running[task] = delivery
-        self._floor.add(task)
-        if may_run and delivery.alone:
-            self._floor.take(task)
-        return task
+        self._polls.send_acks_left_behind()
+        room = self._jobs.free_slots() - len(self._polls.long_polls)
+        if under_way := self._settling.records_under_way():
+            room -= max(under_way - self._window.size(), 0)
+
+        if room > 0:
+            await self._poll(room)
+        elif self._options.time_limit and self._is_hung():
+            await self._options.time_limit.wait_for_slot(self._changed, self._is_hung)
+        else:
+            self._acks.is_open = True
+            self._changed.clear()
+            await self._changed.wait()
+
+    def _is_hung(self) -> bool:
+        return self._jobs.are_all_overrunning() and not self._settling.tasks() and self._stop.is_wanted()
 
     async def _poll(self, room: int) -> None:
-        topic = self._topics[0]
+        self._is_fetching = True
         try:
-            if len(self._rules) < len(self._topics):
-                return await self._look_up_next_topic()
-            if len(self._topics) > 1:
-                return await self._polls.fetch(room)
-            if queued := self._acks.take():
-                poll = self.client._ack_and_consume(topic, [done for done, _ in queued], room, self.visibility_ms)
-                return await self._acks.carry(queued, poll, partial(self._start, topic))
-            self._acks.close()
-            got = await self.client.consume(topic, room, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
-            self._polls.report_outage(topic, None)
-            for delivery in got:
-                self._start(topic, delivery)
+            return await self._polls.fetch(room)
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-            if self._stopping.done():
+            if self._stop.begun.done():
                 return
             if not isinstance(error, NaradError) or error.code not in TRANSIENT:
                 raise
-            self._polls.report_outage(topic, error)
-            self._acks.close()
-            await asyncio.sleep(_OUTAGE_PAUSE_S)
-
-    async def _look_up_next_topic(self) -> None:
-        """All come before the first poll, since a busy topic would hide a misspelt later one."""
-        topic = self._topics[len(self._rules)]
-        self._rules[topic] = await self.client._rules(topic)
-        if self._rules[topic].is_paused:
-            log(logging.WARNING, "%s is paused; nothing comes until narad topic resume", topic)
-
-    async def _call(self, delivery: Delivery) -> BaseException | None:
-        """Returns what the handler raises, since a task that raises SystemExit would end the event loop."""
-        task, error = asyncio.current_task(), None
-        assert task is not None
-        try:
-            if not inspect.isawaitable(work := self.handler(delivery)):
-                check_result(work, "", NeverRan)
-                raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
-            if (result := await work) is not None:
-                check_result(result, "the handler has returned a coroutine that never ran; await it")
-        except BaseException as raised:
-            if isinstance(raised, GeneratorExit) and asyncio.current_task(task.get_loop()) is not task:
-                raise  # from the garbage collector, and not from the handler
-            error = ungrouped(raised)
-        if self._pid != os.getpid():
-            exit_child(error)
-        return error
-
-    async def _handle(self, delivery: Delivery, hold: Hold, may_run: bool) -> None:
-        task, error, poll = asyncio.current_task(), None, None
-        assert task is not None
-        try:
-            if may_run and delivery.alone:
-                try:
-                    await self._floor.cleared(self._stopping)
-                except asyncio.CancelledError:  # by `asyncio.run`, which ends all tasks
-                    raise Unread from None
-            if not may_run or hold.gone or not self._wanted():
-                raise Unread
-            self._handling.add(task)
-            if self.borrower and self.concurrency == 1:
-                keeper = self._keepers[delivery.topic]
-                hold.streak = Streak(delivery, keeper, self.borrower, self._may_carry, self.visibility_ms)
-            call = self._call(delivery)
-            error = await (self.time_limit.run(call, hold, self._freed.set) if self.time_limit else call)
-        except (Unread, asyncio.CancelledError) as raised:
-            error = raised
-        self._handling.discard(task)
-        if streak := hold.streak:
-            streak.end()
-            hold.streak, delivery, hold = None, streak.delivery, streak.hold
-            if poll := streak.last_poll:  # its handler has returned
-                error = None
-        if error is None:
-            self._keepers[delivery.topic].release(delivery)
-        self._begin_settling(task)
-        was_cancelled = isinstance(error, asyncio.CancelledError)
-        try:
-            if poll:
-                return await self._settle(delivery, hold, None, None, poll)
-            if was_cancelled:
-                await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and `run` may hear of it later
-            try:
-                if isinstance(error, (Postpone, Reject)) and await self._obey(delivery, hold, error):
-                    return
-                delay_ms = None if error is None else await self._failed(delivery, hold, error)
-            except Unread as unread:
-                shown = None if was_cancelled else error
-                reason = "the worker was stopped" if shown is None else reason_of(shown)
-                if not hold.gone:
-                    hold.log(logging.WARNING, f"goes back uncounted because of the stop: {reason}", shown)
-                delay_ms, error = 0, unread
-            finally:
-                self._keepers[delivery.topic].release(delivery)
-            if hold.told and not hold.gone:
-                hold.report_overdue()
-                delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
-            if not hold.gone:
-                await self._settle(delivery, hold, delay_ms, error)
-            if was_cancelled:
-                hold.gone = True  # for a thread that the handler has left running
+            self._polls.report_outage(self._options.schedule.names[0], error)
         finally:
-            del self._settling[task]
-            self._slow.discard(task)
-            self._freed.set()
+            self._is_fetching = False
 
-    async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
-        """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
-        if is_of_killed_child(wish.__context__):
-            await self._doubt(DOUBT_SIGNAL_MS)
-        self._keepers[delivery.topic].release(delivery)
-        reason = reason_of(wish)
+        self._acks.close()
+        await asyncio.sleep(_OUTAGE_PAUSE_S)
+
+    def _poll_here(self, done: Delivery) -> bool:
+        """On the only handler's thread: acks, and leases the next jobs. Returns whether the event loop need not look.
+
+        Whatever is not plain is left to the event loop.
+        """
+        assert self._begin
+        jobs = self._jobs
+        acks = jobs.take_succeeded() if self.may_poll() and not self._acks.is_detoured(done) else []
+        if not acks:
+            jobs.is_polling = False
+            return False
+
+        ahead = self._window.size()
+        visibility_ms = self._options.visibility_ms
+        begun: Begun
         try:
-            if isinstance(wish, Postpone):
-                delay_ms = self._bounded(hold, wish.delay_ms)
-                delay = timedelta(milliseconds=delay_ms)
-                unsettled = await self._patient.postpone(delivery.topic, [delivery], delay)
-            else:
-                unsettled = await self._patient.reject(delivery.topic, [delivery], reason)
-            if unsettled:
-                raise unsettled[0][1]
-        except asyncio.CancelledError:
-            hold.leave_unsettled(_NO_ANSWER)
-            raise
-        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-            if isinstance(error, NaradError) and error.code not in LEASE_GONE:
-                if isinstance(wish, Postpone):
-                    if not hold.gone:
-                        await self._hold_postponed(delivery, delay_ms, error)
-                    return True
-                hold.log(logging.ERROR, f"cannot be rejected ({reason}), so it is retried: {error}")
-                return False
-            hold.leave_unsettled(error)
-        else:
-            hold.settled()
-            if isinstance(wish, Reject):
-                hold.log(logging.WARNING, f"is rejected, and becomes a dead letter: {reason}")
+            begun = self._begin(
+                lambda client: client._ack_and_consume(done.topic, acks, 1, ahead, BRIEF_MS, visibility_ms)
+            )
+        except RuntimeError:  # the client is closed, which the acks report
+            begun = [], None
+
+        if isinstance(begun, tuple) and begun[0] == [None] * len(acks) and (got := begun[1]) and not got[0].alone:
+            for one in acks:
+                one._hold.settled()
+            jobs.hold(done.topic, got)
+            jobs.add(got, 1)
+            jobs.is_polling = False
+            return len(got) == 1
+
+        self._loop.call_soon_threadsafe(self._take_over_poll, acks, begun, context=self._context)
         return True
 
-    def _bounded(self, hold: Hold, delay_ms: int) -> int:
-        """A handler's delay, as a node takes it."""
-        if delay_ms > LEASE_MAX_MS and not self._has_warned_of_delay:
-            self._has_warned_of_delay = True
-            hold.log(logging.WARNING, "asks for a delay of more than 12h; such delays are shortened to 12h")
-        return min(max(delay_ms, AT_ONCE_MS), LEASE_MAX_MS)
-
-    async def _hold_postponed(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
-        """Keeps the lease and the slot for the delay, or until a stop. A nack with a delay would use up a delivery."""
-        task, keeper = asyncio.current_task(), self._keepers[delivery.topic]
-        assert task is not None
-        if not self._has_warned_of_postpone:
-            self._has_warned_of_postpone = True
-            message = "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: %s"
-            log(logging.WARNING, message, refusal)
-        del self._settling[task]
-        self._slow.discard(task)
-        hold, end = keeper.hold(delivery), time.monotonic() + delay_ms / 1000
-        with contextlib.suppress(asyncio.CancelledError):  # by `asyncio.run`, which ends all tasks
-            while self._wanted() and not hold.gone and (left_s := end - time.monotonic()) > 0:
-                await asyncio.sleep(min(left_s, _TICK_S))
-        keeper.release(delivery)
-        self._begin_settling(task)
-        if not hold.gone:
-            await self._settle(delivery, hold, 0, Unread())
-
-    async def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
-        """Logs how a handler has ended, and returns the delay for its nack. Raises `Unread` if a stop may be why."""
-        if isinstance(error, Unread):
-            return 0
-        if isinstance(error, Abandoned):
-            hold.leave_unsettled("the worker was interrupted while the handler ran")
-            return 0
-        if isinstance(error, asyncio.CancelledError) and self._cancelled:
-            raise Unread
-        if isinstance(error, Retry):
-            return await self._retried(delivery, hold, error)
-        ends = isinstance(error, WrongHandler) or asks_to_exit(error)
-        was_wanted = self._wanted() and not self.signalled
-        if ends:
-            if self._ending is None:
-                self._ending = error
-            self._wind_down(_STOP_GRACE_S)
-            if self.signalled and isinstance(error, KeyboardInterrupt):
-                self._cancel_handlers()
-        if not was_wanted:
-            raise Unread
-        first_ms = 0 if isinstance(error, WrongHandler) else self.retry_delay_ms
-        delay_ms = doubled(first_ms, delivery)
-        if not ends:
-            await self._look_up_backoff(delivery.topic)
-        is_last = self._is_last(delivery)
-        by_topic = first_ms is None and (is_last or self._rules[delivery.topic].has_backoff)
-        doubt_ms = 0 if ends else doubt_time_ms(error, delay_ms, is_last=is_last, by_topic=by_topic)
-        if not ends:
-            await self._doubt(doubt_ms)
-        hold.log(logging.ERROR, _failure_line(delivery, error), error)
-        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, AT_ONCE_MS)
-
-    async def _retried(self, delivery: Delivery, hold: Hold, retry: Retry) -> int:
-        """The handler's wish holds in a stop, unless a dead letter would follow, or the signal is its reason."""
-        if is_of_killed_child(retry.__context__):
-            await self._doubt(DOUBT_SIGNAL_MS)
-        else:
-            await self._look_up_backoff(delivery.topic)
-            if self._is_last(delivery):
-                await self._doubt(DOUBT_LAST_MS)
-        hold.log(logging.INFO, _failure_line(delivery, retry))
-        if retry._names_delay or retry.delay_ms:
-            return self._bounded(hold, retry.delay_ms)
-        by_topic = self._is_last(delivery) or self._rules[delivery.topic].has_backoff
-        return 0 if by_topic else doubled(self.retry_delay_ms, delivery)
-
-    def _is_last(self, delivery: Delivery) -> bool:
-        return 0 < self._rules[delivery.topic].max_deliveries <= delivery.deliveries
-
-    async def _doubt(self, time_ms: int) -> None:
-        """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile.
-
-        After a killed child it leaves only when it is slow, or the next job would start before the signal is handled.
-        """
-        task = asyncio.current_task()
-        assert task is not None
-        if time_ms and self._wanted():
-            if time_ms != DOUBT_SIGNAL_MS:
-                self._doubting.add(task)
-                self._slow.add(task)
-                self._freed.set()
+    def _take_over_poll(self, acks: list[Delivery], begun: Begun) -> None:
+        async def finish() -> None:
             try:
-                await asyncio.wait([self._stopping], timeout=time_ms / 1000)
+                got = await self._acks.carry(acks, begun)
             finally:
-                self._doubting.discard(task)
-        if not self._wanted() or self.signalled:
-            raise Unread
+                # Before the next job starts, whose thread may set it again.
+                self._jobs.is_polling = False
+                self._changed.set()
 
-    async def _look_up_backoff(self, topic: str) -> None:
-        """For each failure, since the setting can change. Failures at the same time share a call."""
+            if got:
+                self.admit(acks[0].topic, got, 1)
 
-        async def ask() -> None:
-            with contextlib.suppress(NaradError, RuntimeError):  # the last answer stays, and the nack reports the error
-                self._rules[topic] = await self.client._rules(topic)
-
-        if topic not in self._lookups or self._lookups[topic].done():
-            self._lookups[topic] = spawn(ask())
-        await asyncio.wait([self._lookups[topic]], timeout=_LOOKUP_S)
-
-    async def _ack(self, delivery: Delivery, poll: Begun | None) -> Unsettled:
-        """`poll` already carries the ack. Without other slots to fill, the job polls by itself, to save a turn."""
-        unsettled = None
-        if not poll and self.concurrency == 1 and self._may_carry(delivery):
-            poll = self.client._ack_and_consume(delivery.topic, [delivery], 1, self.visibility_ms)
-        if poll:
-            unsettled = await self._finish_poll(delivery, poll)
-        elif carried := self._acks.add(delivery):
-            self._freed.set()
-            unsettled = await carried
-        return await self._patient.ack(delivery.topic, [delivery]) if unsettled is None else unsettled
-
-    async def _finish_poll(self, done: Delivery, poll: Begun) -> Unsettled | None:
-        self._job_polls += 1
-        try:
-            results, deliveries = poll if isinstance(poll, tuple) else await poll
-        finally:
-            self._job_polls -= 1
-        for delivery in deliveries:
-            self._start(done.topic, delivery)
-        return self._acks.result(done, results)
-
-    async def _settle(
-        self,
-        delivery: Delivery,
-        hold: Hold,
-        delay_ms: int | None,
-        raised: BaseException | None,
-        poll: Begun | None = None,
-    ) -> None:
-        """Asks until the owner answers, or `_tick` cancels it."""
-        try:
-            if delay_ms is None:
-                unsettled = await self._ack(delivery, poll)
-            else:
-                unread = isinstance(raised, (Unread, NeverRan))
-                reason = "" if raised is None or unread else reason_of(raised)
-                unsettled = await self._patient.nack(delivery.topic, [delivery], delay_ms, unread=unread, reason=reason)
-        except asyncio.CancelledError:
-            hold.leave_unsettled(_NO_ANSWER)
-            raise
-        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-            hold.leave_unsettled(error)
-        else:
-            if unsettled:
-                hold.leave_unsettled(unsettled[0][1])
-            else:
-                hold.settled()
+        self._finishing = spawn(finish())

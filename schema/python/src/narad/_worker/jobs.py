@@ -1,0 +1,179 @@
+"""A worker's jobs from their arrival until their handlers end, and the successes until their acks leave.
+
+Handlers' threads share it with the event loop, and so go from job to job by themselves. All that is
+not a plain success is left to the event loop.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+
+from .._process.green import native_lock
+from .._records import Delivery
+from .leases import Hold, Keeper
+from .window import Window
+
+#: How long a record that was fetched ahead waits for a slot, so that it is back within 50 ms.
+_AHEAD_HOLD_S = 0.04
+
+
+class Jobs:
+    def __init__(
+        self, slots: int, window: Window, keepers: Mapping[str, Keeper], may_start: Callable[[Delivery], bool]
+    ) -> None:
+        self.slots = slots
+        self._window = window
+        self._keepers = keepers
+        self._may_start = may_start
+        self._lock = native_lock()
+        self.ready: deque[Delivery] = deque()
+        #: In the order of their starts. A job that has failed stays until the event loop takes it.
+        self.running: dict[Hold, Delivery] = {}
+        self.succeeded: list[Delivery] = []
+        #: The slots of failed jobs that are being settled.
+        self.kept = 0
+        #: The only handler's thread keeps its slot, to poll for the next job by itself.
+        self.is_polling = False
+
+    def free_slots(self) -> int:
+        with self._lock:
+            return self.slots - len(self.running) - len(self.ready) - self.kept - self.is_polling
+
+    def hold(self, topic: str, deliveries: list[Delivery]) -> None:
+        """From here on their leases are extended."""
+        keeper = self._keepers[topic]
+        for delivery in deliveries:
+            delivery.topic = topic
+            keeper.hold(delivery)
+
+    def add(self, deliveries: list[Delivery], room: int) -> None:
+        """The first `room` have a slot. The others were fetched ahead."""
+        start_by = time.monotonic() + _AHEAD_HOLD_S
+        for delivery in deliveries[room:]:
+            delivery._hold.start_by = start_by
+
+        with self._lock:
+            self.ready.extend(deliveries)
+            if deliveries[-1].deliveries > 1:
+                self._window.note_retries()
+
+    def take(self) -> Delivery | None:
+        """The next job, if it may start now."""
+        with self._lock:
+            if not self.ready:
+                return None
+            delivery = self.ready[0]
+            hold = delivery._hold
+
+            # A handler may have blocked the event loop, and with it the timer that gives records back.
+            now = time.monotonic()
+            is_full = len(self.running) + self.kept >= self.slots
+            if (is_full and hold.start_by < math.inf) or now >= hold.start_by or not self._may_start(delivery):
+                return None
+
+            hold.began = now
+            self.running[hold] = delivery
+            self.ready.popleft()
+            return delivery
+
+    def end(self, delivery: Delivery, has_returned: bool, may_poll: bool = False) -> bool:
+        """Whether its ack is queued. If not, the job stays until `remove`."""
+        hold = delivery._hold
+        with self._lock:
+            hold.ended = time.monotonic()
+            if not has_returned or hold.gone or hold.told or hold.timed_out:
+                return False
+
+            self._keepers[delivery.topic].release(delivery)
+            self._window.note_success(hold.began, hold.ended)
+            self.is_polling = may_poll and not self.ready
+            self.succeeded.append(delivery)
+            del self.running[hold]
+            return True
+
+    def remove(self, delivery: Delivery) -> None:
+        with self._lock:
+            del self.running[delivery._hold]
+
+    def take_succeeded(self, is_wanted: Callable[[Delivery], bool] | None = None) -> list[Delivery]:
+        with self._lock:
+            taken = self.succeeded
+            if is_wanted is None:
+                self.succeeded = []
+                return taken
+
+            self.succeeded = [one for one in taken if not is_wanted(one)]
+            return list(filter(is_wanted, taken))
+
+    def take_back(self) -> list[Delivery]:
+        """The records that are overdue, or may not start."""
+        now = time.monotonic()
+        with self._lock:
+            kept: deque[Delivery] = deque()
+            taken = []
+            for one in self.ready:
+                if now >= one._hold.start_by:
+                    self._window.note_overdue()
+                    taken.append(one)
+                elif self._may_start(one):
+                    kept.append(one)
+                else:
+                    taken.append(one)
+
+            self.ready = kept
+            return taken
+
+    def is_stuck(self) -> bool:
+        """Whether `take_back` has something to do."""
+        with self._lock:
+            if not self.ready:
+                return False
+            return time.monotonic() >= self.ready[0]._hold.start_by or not self._may_start(self.ready[0])
+
+    def first_ended(self) -> float:
+        """When the oldest success ended whose ack has not left."""
+        with self._lock:
+            return self.succeeded[0]._hold.ended if self.succeeded else math.inf
+
+    def first_start_by(self) -> float:
+        with self._lock:
+            return self.ready[0]._hold.start_by if self.ready else math.inf
+
+    def in_time(self) -> list[Delivery]:
+        """The running jobs, apart from those that are past the time limit and may never end."""
+        with self._lock:
+            return [one for hold, one in self.running.items() if not hold.timed_out]
+
+    def is_empty(self) -> bool:
+        """Handlers that are past the time limit or abandoned do not count, since they may never end."""
+        with self._lock:
+            is_running = any(not hold.timed_out and not hold.is_abandoned for hold in self.running)
+            return not (is_running or self.ready or self.succeeded or self.is_polling)
+
+    def are_all_overrunning(self) -> bool:
+        with self._lock:
+            return len(self.running) >= self.slots and all(hold.timed_out for hold in self.running)
+
+    def abandon(self) -> list[Delivery]:
+        """Marks the handlers that still run, so that their ends are ignored."""
+        with self._lock:
+            left = [one for hold, one in self.running.items() if not hold.timed_out and not hold.ended]
+            for one in left:
+                one._hold.is_abandoned = one._hold.gone = True
+            return left
+
+    def time_out(self, began_before: float) -> tuple[list[Delivery], float]:
+        """Marks the handlers that have run since then. Also returns the next start among the others."""
+        late: list[Delivery] = []
+        with self._lock:
+            for hold, delivery in self.running.items():
+                if hold.timed_out or hold.ended:
+                    continue
+                if hold.began > began_before:
+                    return late, hold.began
+                hold.timed_out = True
+                late.append(delivery)
+        return late, time.monotonic()
