@@ -70,7 +70,7 @@ began "linting"
 "$TOOLS/ruff" check --no-cache . ../examples/python/example.py
 "$TOOLS/ruff" format --no-cache --check . ../examples/python/example.py
 "$TOOLS/mypy" --cache-dir "$MADE/mypy" src
-"$TOOLS/ruff" check --no-cache "$ROOT/node/tests/monitoring"
+"$TOOLS/ruff" check --no-cache "$ROOT/node/tests/monitoring" "$ROOT/bench/race"
 
 began "building"
 rm -rf -- "$MADE/dist"

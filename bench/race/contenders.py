@@ -1,0 +1,207 @@
+"""Who runs in the race, and how one run is measured.
+
+Every program takes a mode: `work`, `single`, `bulk` or `fill`. Its variables are ADDRESS, QUEUE, JOBS, SLOTS and
+JOB_MS, for which a producer pauses. A job is `[number, time of its enqueue in ms]`. The program prints `ready`, `warm`
+after a tenth of the jobs, and `done` with the sum of their numbers after the last. With TIMED, it prints `waited` and
+the ms for each job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import signal
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import narad
+import redis
+
+HERE = Path(__file__).parent
+#: Ends a run that hangs.
+RUN_MAX_S = 300
+#: How long a worker gets to connect and fall idle, and the pause between the jobs whose wait is timed.
+SETTLE_S = 0.7
+TIMED_PAUSE_MS = 5
+queue_numbers = itertools.count()
+
+
+@dataclass(frozen=True)
+class Server:
+    address: str
+    #: The same server, 1 ms away.
+    far: str
+    pids: list[int]
+    is_narad: bool
+    #: Its address for SQS.
+    http: str = ""
+
+
+@dataclass(frozen=True)
+class Contender:
+    name: str
+    producer: list[str]
+    worker: list[str]
+    variables: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Run:
+    contender: Contender
+    server: Server
+    #: `drain`, `wait`, `whole`, `single` or `bulk`.
+    what: str
+    jobs: int
+    slots: int = 10
+    job_ms: int = 0
+    topics: int = 1
+    is_far: bool = False
+
+
+@dataclass(frozen=True)
+class Result:
+    #: Jobs a second, or the median wait in ms.
+    figure: float
+    client_us: float = 0.0
+    server_us: float = 0.0
+
+
+def python(name: str, mode: str = "work", package: Path | None = None) -> Contender:
+    program = [sys.executable, str(HERE / "worker.py")]
+    return Contender(name, program, [*program, mode], {"PYTHONPATH": str(package)} if package else {})
+
+
+def rust(name: str, program: Path) -> Contender:
+    return Contender(name, python(name).producer, [str(program)])
+
+
+def bullmq(directory: Path) -> Contender:
+    program = ["node", str(directory / "bullmq.mjs")]
+    return Contender("BullMQ", program, [*program, "work"])
+
+
+def sidekiq() -> Contender:
+    file = str(HERE / "sidekiq.rb")
+    return Contender("Sidekiq", ["ruby", file], ["sh", "-c", 'exec sidekiq -r "$0" -q "$QUEUE" -c "$SLOTS"', file])
+
+
+def celery(name: str, sqs_address: str = "") -> Contender:
+    program = [sys.executable, str(HERE / "celery_app.py")]
+    variables = {"PYTHONWARNINGS": "ignore"}  # as root, it warns at each start
+    if sqs_address:
+        variables |= {
+            "ADDRESS": sqs_address,
+            "AWS_ENDPOINT_URL": f"http://{sqs_address}",
+            "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_ACCESS_KEY_ID": "any",
+            "AWS_SECRET_ACCESS_KEY": "any",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+    return Contender(name, program, [*program, "work"], variables)
+
+
+def processor_s(pids: list[int]) -> float:
+    """Of these processes and their children that still run."""
+    total_s = 0.0
+    for pid in pids:
+        with contextlib.suppress(OSError):  # it has just ended
+            # The id of the process's clock, as clock_getcpuclockid(3) makes it.
+            total_s += time.clock_gettime(~pid << 3 | 2)
+            children = Path(f"/proc/{pid}/task/{pid}/children").read_text()
+            total_s += processor_s(list(map(int, children.split())))
+    return total_s
+
+
+@contextlib.contextmanager
+def started(command: list[str], variables: dict[str, str]) -> Iterator[subprocess.Popen[str]]:
+    environment = {"PATH": os.environ["PATH"], "HOME": os.environ["RACE_DIR"], **variables}
+    with subprocess.Popen(
+        command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
+    ) as process:
+        deadline = threading.Timer(RUN_MAX_S, os.killpg, [process.pid, signal.SIGKILL])
+        deadline.start()
+        try:
+            yield process
+        finally:
+            deadline.cancel()
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def watch(process: subprocess.Popen[str], run: Run) -> Result:
+    """Times the last nine tenths of the jobs, and checks that each has run once."""
+    assert process.stdout
+    waits_ms = []
+    samples = []
+    for line in process.stdout:
+        word, _, rest = line.strip().partition(" ")
+        if word == "waited":
+            waits_ms.append(float(rest))
+        elif word in ("warm", "done"):
+            samples.append((time.monotonic(), processor_s([process.pid]), processor_s(run.server.pids)))
+        if word == "done":
+            break
+
+    if len(samples) != 2 or int(rest) != sum(range(run.jobs)):
+        sys.exit(f"{run.contender.name} has not run each of its {run.jobs} jobs once")
+    if waits_ms:
+        return Result(statistics.median(waits_ms[run.jobs // 10 :]))
+
+    timed = run.jobs - run.jobs // 10
+    wall_s, client_s, server_s = (last - first for first, last in zip(*samples, strict=False))
+    return Result(timed / wall_s, client_s / timed * 1e6, server_s / timed * 1e6)
+
+
+@contextlib.contextmanager
+def new_queues(run: Run) -> Iterator[str]:
+    names = [f"race-{next(queue_numbers)}" for _ in range(run.topics)]
+    if not run.server.is_narad:
+        yield names[0]
+        with redis.Redis.from_url(f"redis://{run.server.address}") as store:
+            store.flushall()
+        return
+
+    with narad.BlockingClient([run.server.address]) as client:
+        if "AWS_ENDPOINT_URL" not in run.contender.variables:  # Celery makes its own
+            for name in names:
+                client.create_topic(name, delete_acked=True)
+        yield ",".join(names)
+        for name in names:
+            client.delete_topic(name)
+
+
+def measure(run: Run) -> Result:
+    contender = run.contender
+
+    def variables(address: str, job_ms: int) -> dict[str, str]:
+        numbers = {"JOBS": run.jobs, "SLOTS": run.slots, "JOB_MS": job_ms}
+        named = {"ADDRESS": address, "REDIS_URL": f"redis://{address}", "QUEUE": queues}
+        return named | {name: str(number) for name, number in numbers.items()} | contender.variables
+
+    def produce(mode: str, pause_ms: int = 0) -> None:
+        with started([*contender.producer, mode], variables(run.server.address, pause_ms)) as producer:
+            producer.communicate()
+            if producer.returncode:
+                sys.exit(f"{contender.name} could not enqueue its jobs")
+
+    with new_queues(run) as queues:
+        own = variables(run.server.far if run.is_far else run.server.address, run.job_ms)
+        if run.what == "wait":
+            with started(contender.worker, own | {"TIMED": "1"}) as worker:
+                assert worker.stdout
+                worker.stdout.readline()
+                time.sleep(SETTLE_S)
+                produce("single", TIMED_PAUSE_MS)
+                return watch(worker, run)
+
+        if run.what == "drain":
+            produce("fill")
+        with started(contender.worker if run.what == "drain" else [*contender.producer, run.what], own) as process:
+            return watch(process, run)

@@ -1,0 +1,49 @@
+# Sidekiq in the race. contenders.py explains the variables and the output.
+require "sidekiq"
+
+$stdout.sync = true
+JOBS = Integer(ENV["JOBS"])
+JOB_S = Integer(ENV["JOB_MS"]) / 1000.0
+IS_TIMED = ENV.key?("TIMED")
+
+# By default it logs two lines for each job, which the others do not.
+Sidekiq.logger.level = Logger::WARN
+# Debian pairs it with a newer Redis library, which would warn at every fetch.
+Redis.silence_deprecations = true if Redis.respond_to?(:silence_deprecations=)
+Sidekiq.configure_server { |config| config.on(:startup) { puts "ready" } }
+
+class Job
+  include Sidekiq::Worker
+  sidekiq_options queue: ENV["QUEUE"]
+
+  LOCK = Mutex.new
+  @done = @sum = 0
+
+  def self.count(number)
+    LOCK.synchronize do
+      @sum += number
+      @done += 1
+      puts "warm" if @done == JOBS / 10
+      puts "done #{@sum}" if @done >= JOBS
+    end
+  end
+
+  def perform(number, enqueued_ms)
+    puts "waited #{Time.now.to_f * 1000 - enqueued_ms}" if IS_TIMED
+    sleep JOB_S if JOB_S > 0
+    Job.count(number)
+  end
+end
+
+unless Sidekiq.server?
+  puts "ready"
+  (0...JOBS).each_slice(ARGV[0] == "single" ? 1 : 1000) do |part|
+    if ARGV[0] == "single"
+      Job.perform_async(part[0], Time.now.to_f * 1000)
+    else
+      Job.perform_bulk(part.map { |number| [number, Time.now.to_f * 1000] })
+    end
+    part.each { |number| Job.count(number) }
+    sleep JOB_S if JOB_S > 0
+  end
+end
