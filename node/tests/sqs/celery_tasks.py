@@ -7,10 +7,8 @@ import time
 from celery import Task
 from configured import app
 
-# A task is leased while it runs. The rest keeps one process busy.
+# A task is leased while it runs, so that moves have leases to carry. Nothing here may change the worker's speed.
 app.conf.task_acks_late = True
-app.conf.worker_prefetch_multiplier = 100
-app.conf.broker_transport_options = {"polling_interval": 0.05}
 ATTEMPTS = os.open("attempts", os.O_WRONLY | os.O_APPEND)
 BEGUN = itertools.count(1)
 

@@ -20,7 +20,7 @@ TASKS = 10_000 if IS_LONG else 1_000
 TASKS_MAX = 50_000
 BATCH = 10
 STEP = 5 * BATCH
-# The worker is held so far behind the producer. It prefetches 100, so some tasks are leased and some wait.
+# The worker is held so far behind the producer. It prefetches a few, so some tasks are leased and some wait.
 AHEAD = 300
 TOPIC = "/v1/topics/celery"
 
