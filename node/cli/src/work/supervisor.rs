@@ -113,7 +113,7 @@ fn receive(orders: &UnixStream) -> Option<[OwnedFd; ORDER_FILES]> {
     // SAFETY: the message's buffers outlive the call. All signals are blocked, so none interrupts.
     let count =
         unsafe { libc::recvmsg(orders.as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) };
-    let is_whole = count == 1 && rights.header.cmsg_len as usize == size_of::<Rights>();
+    let is_whole = count == 1 && rights.header.cmsg_len == size_of::<Rights>();
 
     // SAFETY: the kernel has just opened these descriptors for this process.
     is_whole.then(|| rights.files.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }))
