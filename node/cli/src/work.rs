@@ -175,7 +175,7 @@ pub fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
     set_consumer_name(&args.name.clone().unwrap_or_else(default));
     crate::on_tokio(async {
         match run_until_cancelled(CliSession::open(global), run.wished(Wish::Finish)).await {
-            Some(session) => run.work(&session?, grace).await,
+            Some(session) => Box::pin(run.work(&session?, grace)).await,
             None => Err(CliError::interrupted("nothing was changed", "run it again")),
         }
     })

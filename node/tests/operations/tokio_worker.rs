@@ -93,9 +93,9 @@ fn ok_is_acked_and_errors_and_panics_become_reasons() {
 #[test]
 fn acks_go_with_the_next_poll_and_no_more_is_leased_than_can_run() {
     const JOBS: u64 = 200;
-    for concurrency in [1, 8] {
+    for (concurrency, ahead) in [(1, 0), (8, 0), (1, 256), (8, 256)] {
         let (cluster, client) = queue("worker-acks", "");
-        run(async {
+        let busy = run(async {
             produce(&client, &["job"; JOBS as usize]).await;
             let places = Arc::new(Semaphore::new(concurrency));
             let handler = move |task: Task| {
@@ -107,17 +107,25 @@ fn acks_go_with_the_next_poll_and_no_more_is_leased_than_can_run() {
                     Ok(())
                 }
             };
-            let options = counted(concurrency as u32, JOBS);
+            let mut options = counted(concurrency as u32, JOBS);
+            options.ahead = ahead;
+
+            let began = std::time::Instant::now();
             let worked = client.work("t", options, pending(), handler).await.unwrap();
+            let busy = began.elapsed();
             assert_eq!(
                 (worked.acknowledged, worked.failed, worked.unsettled),
                 (JOBS, 0, 0)
             );
             wait_in_flight(&client, 0).await;
+            busy
         });
         let acks = calls(&cluster, "Ack");
-        // Only the last jobs have no poll behind them.
-        assert!(acks <= 2 * concurrency as u64, "{acks} calls");
+
+        // The last jobs have no poll behind them, and J14 lets no ack wait long for one.
+        let overdue = busy.as_millis() as u64 / narad_wire::limits::WORKER_ACK_WAIT_MS;
+        let most = (2 + overdue) * concurrency as u64;
+        assert!(acks <= most, "{acks} calls in {busy:?}");
     }
 }
 

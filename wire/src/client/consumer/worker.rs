@@ -236,7 +236,8 @@ impl<R: Runtime> Client<R> {
     }
 }
 
-/// The result of `work`, or `None` if `end` comes first. `work` is looked at first.
+/// The result of `work`, or `None` if `end` comes first. `work` is looked at first. It holds each
+/// argument twice, so large ones are pinned by the caller.
 async fn until<T>(work: impl Future<Output = T>, end: impl Future) -> Option<T> {
     match select(pin!(work), pin!(end)).await {
         Either::Left((result, _)) => Some(result),
@@ -284,8 +285,9 @@ impl<R: Runtime> Worker<R> {
             self.enter(Phase::Over);
             pending::<std::convert::Infallible>().await
         };
-        let all = join3(fetching, working, self.run_long_polls());
-        let all = until(all, self.send_acks()).map(|all| all.expect("sending acks never ends"));
+        let all = Box::pin(join3(fetching, working, self.run_long_polls()));
+        let sending = Box::pin(self.send_acks());
+        let all = until(all, sending).map(|all| all.expect("sending acks never ends"));
         // Poll the stop signal first, so that no handler starts after it.
         let result = match select(pin!(stopping), pin!(all)).await {
             Either::Left((never, _)) => match never {},

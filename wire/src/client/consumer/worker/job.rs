@@ -42,9 +42,11 @@ impl<R: Runtime> Worker<R> {
             deliveries,
             state: state.clone(),
         };
-        let handling = self.handle(id, task, handler);
-        let keeping = self.keep_lease_alive(&job, &state.is_lost);
-        let handled = until(handling, keeping.then(|()| pending::<()>())).await;
+        let handled = {
+            let handling = pin!(self.handle(id, task, handler));
+            let keeping = self.keep_lease_alive(&job, &state.is_lost);
+            until(handling, pin!(keeping.then(|()| pending::<()>()))).await
+        };
         let handled = handled.expect("a lost lease does not end the handler");
         let has_begun = handled.is_some();
         let taken = match state.is_lost.load(Ordering::Relaxed) {
@@ -86,8 +88,12 @@ impl<R: Runtime> Worker<R> {
         }
 
         let began_s = self.created.elapsed().as_secs_f64();
-        let running = AssertUnwindSafe(self.run_in_time(task, handler)).catch_unwind();
-        let failure = match until(running, self.reached(Phase::Over)).await {
+        let ended = {
+            let running = pin!(self.run_in_time(task, handler));
+            let running = AssertUnwindSafe(running).catch_unwind();
+            until(running, self.reached(Phase::Over)).await
+        };
+        let failure = match ended {
             Some(Ok(Ok(()))) => {
                 let ended_s = self.created.elapsed().as_secs_f64();
                 self.window.borrow_mut().note_success(began_s, ended_s);
