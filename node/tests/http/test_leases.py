@@ -58,6 +58,37 @@ def test_a_consume_acks_the_job_before_through_any_node(pair: tuple[Node, Node],
     assert node.get(topic)["partitions"][0]["frontier"] == 4
 
 
+def test_leases_carry_acks_and_give_each_its_result(pair: tuple[Node, Node], name: str) -> None:
+    topic = pair[0].create(name)
+    pair[0].fill(topic, [{"payload": number} for number in range(500)])
+    done: list[str] = []
+    for node in pair:
+        handles = [one["receipt_handle"] for one in lines(node.http.post(f"{topic}/leases?max=200&wait=30s"))]
+        acks = ",".join([*handles, "9:0:1", *done[:1]])
+
+        for wrong in {"wait": "soon"}, {"ack": handles[0]}, {"status": "failed"}, {"acks": f"{acks},handle"}:
+            assert refusal(node.http.post(f"{topic}/leases", json={"acks": acks, **wrong})) == (400, "invalid")
+        assert refusal(node.http.post(f"{topic}/leases", json={"acks": ",".join([acks] * 5)})) == (413, "tooLarge")
+
+        # The topic has no such partition, and the acks are done all the same.
+        answer = node.http.post(f"{topic}/leases?partition=9", json={"acks": acks})
+        assert (lines(answer), answer.headers["narad-acks"]) == ([], "d" * 200 + "g" * (1 + len(done[:1])))
+        done += handles
+
+    assert node.get(topic)["partitions"][0].items() >= {"frontier": 400, "in_flight": 0}.items()
+    assert "narad-acks" not in node.http.post(f"{topic}/leases?acks=").headers
+
+
+def test_what_is_fetched_ahead_goes_back_unread(pair: tuple[Node, Node], name: str) -> None:
+    topic = pair[0].create(name)
+    pair[0].fill(topic, [{"payload": number} for number in range(300)])
+    for node in pair:
+        leased = lines(node.http.post(f"{topic}/leases?max=2&ahead=1000"))
+        assert [one["deliveries"] for one in leased] == [1] * 258
+        assert lines(node.http.post(f"{topic}/unread", json=leased)) == [{"ok": True}] * 258
+        assert refusal(node.http.post(f"{topic}/unread", json=leased)) == (410, "staleLease")
+
+
 def test_a_lease_that_cannot_stand_is_gone(pair: tuple[Node, Node], name: str) -> None:
     def are_gone(*handles: str) -> None:
         for node in pair:

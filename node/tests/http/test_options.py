@@ -45,7 +45,7 @@ def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
         for method, path in CONTRACT.routes()
     }
     # Other formats have these too, so they count only where they are taken.
-    common = {"reason", "state", "consumer"}
+    common = {"reason", "state", "consumer", "ahead"}
     known = set(PLANNED).union(["dry_run", "cancel", "headers"], *taken.values()) - common
     # A missing login is refused before any option is read.
     with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:

@@ -68,7 +68,8 @@ def test_another_origin_changes_nothing(node: Node, topic: str, headers: dict[st
         ("POST", "/produce", b"x", MIB),
         ("PATCH", "", b'{"max_leases":9}', MIB),
         ("POST", "/records", b'{"payload":1}', 8 * MIB),
-        ("POST", "/leases", b"", 4_096),
+        ("POST", "/leases", b"", MIB),
+        ("GET", "/consume", b"", 4_096),
     ],
 )
 def test_body_limits(node: Node, topic: str, method: str, rest: str, body: bytes, limit_bytes: int) -> None:

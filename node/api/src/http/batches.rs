@@ -1,10 +1,10 @@
 //! Batch routes that produce, lease or replay many records per request, as JSON lines.
 
-use super::bodies::{BatchRequestBody, JsonLinesResponse};
+use super::bodies::{BatchRequestBody, JsonLinesResponse, ResponseBody};
 use super::call::HttpCall;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::records::{self, Destination, LeaseParams, Message};
-use super::reply::HandlerResult;
+use super::reply::{HandlerResult, Problem, Reply};
 use narad_shard::placed::ProducedRecordOutcome;
 use narad_text::json::line::{DecodedJsonRecord, NewRecord};
 use schemars::JsonSchema;
@@ -61,19 +61,66 @@ pub(super) struct LeasesQuery {
     /// Most records to lease; capped at 10,000.
     #[serde(default = "default_max")]
     max: usize,
+    /// After `max` records, up to so many more (256 at most) for a worker that starts them within
+    /// milliseconds. Only first deliveries come so, and none to a call that had to wait.
+    #[serde(default)]
+    ahead: usize,
+    /// Up to 1,000 receipt handles to ack first, with commas between them. The response header
+    /// `Narad-Acks` has a letter for each: `d` for done, `g` for a lease that is gone, or `r` for
+    /// an ack to repeat. Without that header, repeat them all.
+    #[serde(default)]
+    acks: String,
+}
+
+/// The leased records, and the results of the acks that their request has carried.
+pub(super) struct LeasesResponse {
+    records: JsonLinesResponse<Message>,
+    acks: Option<String>,
+}
+
+impl ResponseBody for LeasesResponse {
+    fn into_reply(self) -> Reply {
+        let mut reply = self.records.into_reply();
+        if let Some(letters) = self.acks {
+            let value = letters.parse().expect("letters are printable");
+            reply.headers_mut().insert("narad-acks", value);
+        }
+        reply
+    }
+
+    fn responses(schemas: &mut schemars::SchemaGenerator) -> Vec<(u16, serde_json::Value)> {
+        JsonLinesResponse::<Message>::responses(schemas)
+    }
 }
 
 pub(super) async fn consume(
     call: &HttpCall<'_>,
     query: LeasesQuery,
     (): (),
-) -> HandlerResult<JsonLinesResponse<Message>> {
-    let leased = query.params.lease_records(call, query.max).await?;
-    Ok(JsonLinesResponse::serialize_items(
-        leased
-            .iter()
-            .map(|one| Message::from_leased_record(call.args[0], one)),
-    ))
+) -> HandlerResult<LeasesResponse> {
+    let mut request = query.params.request(call, query.max)?;
+    request.options.ahead = query.ahead;
+
+    let acks = match (query.acks.as_str(), query.params.ack()) {
+        ("", _) => None,
+        (handles, None) => Some(super::leases::ack_before_leases(call, handles).await?),
+        (_, Some(_)) => {
+            let hint = "put that handle into acks";
+            return Err(Problem::bad_request("ack is not taken beside acks", hint));
+        }
+    };
+
+    let leased = match query.params.lease_records(call, request).await {
+        // An error would hide the acks' results. The client's next request gets the error.
+        Err(_) if acks.is_some() => Vec::new(),
+        leased => leased?,
+    };
+
+    let messages = (leased.iter()).map(|one| Message::from_leased_record(call.args[0], one));
+    Ok(LeasesResponse {
+        records: JsonLinesResponse::serialize_items(messages),
+        acks,
+    })
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -72,8 +72,7 @@ impl HttpCall<'_> {
                 let (body, charge) = self.read(body, max_bytes).await?;
                 (body, Bytes::new(), charge)
             }
-            // Allow a larger body here, because the reason of a nack may be a whole traceback.
-            None if !is_small && takes.accepts_nack_reason() => {
+            None if !is_small && takes.has_long_parameter() => {
                 let (parameters, charge) = self.read(body, limits::JSON_BODY_MAX_BYTES).await?;
                 (Bytes::new(), parameters, charge)
             }

@@ -2,6 +2,7 @@
 
 use super::bodies::{BatchRequestBody, EmptyResponse};
 use super::call::HttpCall;
+use super::limits::CARRIED_ACKS_MAX;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::query::parse_lease_ms;
 use super::reply::{HandlerResult, Problem};
@@ -58,7 +59,11 @@ pub(super) struct Reject {
     reason: Option<String>,
 }
 
-/// A line of `acks`, `nacks`, `postpones`, `rejects` or `extends`.
+#[derive(Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(super) struct Unread {}
+
+/// A line of `acks`, `nacks`, `postpones`, `rejects`, `unread` or `extends`.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Line {
     receipt_handle: String,
@@ -141,6 +146,12 @@ impl SettleParams for Reject {
 
     fn reason(&self) -> &str {
         self.reason.as_deref().unwrap_or_default()
+    }
+}
+
+impl SettleParams for Unread {
+    fn how(&self) -> HandlerResult<Settle> {
+        Ok(Settle::Undeliver)
     }
 }
 
@@ -338,6 +349,27 @@ pub(super) async fn ack_before_consume(
     });
     // Count only a failed ack here. Otherwise the metrics count the call when it leases.
     acked.or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)))
+}
+
+/// Performs the acks that a request for leases carries. Returns a letter for each: `d` if it is
+/// done, `g` if its lease is gone, and `r` if it must be repeated.
+pub(super) async fn ack_before_leases(call: &HttpCall<'_>, handles: &str) -> HandlerResult<String> {
+    let count = handles.split(',').count();
+    narad_base::faults::check_size_limit("the number of acks", count, CARRIED_ACKS_MAX)?;
+    let leases = handles.split(',').map(lease);
+    let leases = leases.collect::<HandlerResult<Vec<_>>>()?;
+
+    let api = call.caller_api_session().await?;
+    let topic = call.args[0];
+    let acking = api.settle_or_extend_leases(topic, Settle::Ack.into(), leases, false, "");
+    let acked = (acking.await).or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)));
+
+    let letter = |one: Result<(), WireFault>| match one.map_err(|fault| gone(fault, topic).code) {
+        Ok(()) => 'd',
+        Err(ErrorCode::StaleLease) => 'g',
+        Err(_) => 'r',
+    };
+    Ok(acked?.into_iter().map(letter).collect())
 }
 
 pub(super) async fn many<V: SettleParams>(

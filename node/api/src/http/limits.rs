@@ -14,6 +14,8 @@ pub(super) const PARSE_ERROR_MAX_BYTES: usize = 1 << 10;
 pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 /// Largest body of a route which takes only parameters.
 pub(super) const PARAMETER_BODY_MAX_BYTES: usize = 4 << 10;
+/// Most acks that one request for leases carries. Their results are a header, which proxies bound.
+pub(super) const CARRIED_ACKS_MAX: usize = 1_000;
 /// Most parameters in a query or form. Each unknown one is compared with every option, also for a caller without a login.
 pub(super) const QUERY_PARAMETERS_MAX: usize = 100;
 /// How long a new connection may take to send its first request.

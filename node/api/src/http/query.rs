@@ -155,8 +155,13 @@ impl RouteInputs {
     }
 
     /// Whether the route gives leases back, with a reason.
-    pub(super) fn accepts_nack_reason(&self) -> bool {
+    fn accepts_nack_reason(&self) -> bool {
         self.query.accepts("reason")
+    }
+
+    /// A reason may be a whole traceback, and a worker may carry hundreds of acks.
+    pub(super) fn has_long_parameter(&self) -> bool {
+        self.accepts_nack_reason() || self.query.accepts("acks")
     }
 
     /// Collects the parameters from the query and `body`, which is empty if the route has a body
@@ -185,7 +190,8 @@ impl RouteInputs {
                 }
             }
         }
-        if all.get("ack").is_some_and(|handle| handle != "")
+        let is_given = |name| all.get(name).is_some_and(|handles| handles != "");
+        if (is_given("ack") || is_given("acks"))
             && let Some(name) = all.keys().find(|name| !self.query.accepts(name))
         {
             return Err(InputError::new(

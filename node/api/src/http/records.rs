@@ -314,12 +314,13 @@ pub(super) struct LeaseParams {
 }
 
 impl LeaseParams {
-    pub(super) async fn lease_records(
+    /// Checks the parameters, before anything is done.
+    pub(super) fn request(
         &self,
         call: &HttpCall<'_>,
         max_records: usize,
-    ) -> HandlerResult<Vec<DeliveredRecord>> {
-        let request = ConsumeCallParams {
+    ) -> HandlerResult<ConsumeCallParams> {
+        Ok(ConsumeCallParams {
             topic: call.args[0].into(),
             wait_ms: parse_duration_ms("wait", self.wait.as_deref())?,
             consumer: self.consumer.clone().unwrap_or_default(),
@@ -331,7 +332,14 @@ impl LeaseParams {
                 redrive: self.redrive.unwrap_or_default(),
                 ..LeaseRequest::default()
             },
-        };
+        })
+    }
+
+    pub(super) async fn lease_records(
+        &self,
+        call: &HttpCall<'_>,
+        request: ConsumeCallParams,
+    ) -> HandlerResult<Vec<DeliveredRecord>> {
         let api = call.caller_api_session().await?;
         if let Some(receipt_handle) = self.ack() {
             super::leases::ack_before_consume(call, receipt_handle).await?;
@@ -343,7 +351,7 @@ impl LeaseParams {
         }
     }
 
-    fn ack(&self) -> Option<&str> {
+    pub(super) fn ack(&self) -> Option<&str> {
         self.ack.as_deref().filter(|handle| !handle.is_empty())
     }
 
@@ -427,7 +435,7 @@ pub(super) async fn consume(
     let message = match (query.offset, query.params.partition) {
         (None, _) => query
             .params
-            .lease_records(call, 1)
+            .lease_records(call, query.params.request(call, 1)?)
             .await?
             .first()
             .map(|one| Message::from_leased_record(topic, one)),

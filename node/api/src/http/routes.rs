@@ -3,7 +3,7 @@
 use super::bodies::{Json, NoQuery, RequestBody};
 use super::call::{HttpCall, Input, is_cross_origin, joined_header_values};
 use super::connection::HttpConnection;
-use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
+use super::leases::{self, Ack, Extend, Nack, Postpone, Reject, Unread};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
@@ -67,6 +67,7 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/postpones" => leases::many::<Postpone>, "Postpone many leases";
     POST "/v1/topics/{topic}/reject" => leases::one::<Reject>, "Make a dead letter of one record in flight";
     POST "/v1/topics/{topic}/rejects" => leases::many::<Reject>, "Reject many leases";
+    POST "/v1/topics/{topic}/unread" => leases::many::<Unread>, "Give back many leases whose jobs have not run, at once and without counting their delivery";
     POST "/v1/topics/{topic}/cancel" => queues::cancel, "End the unfinished job that has a dedup id; 404 if there is none";
     GET "/v1/topics" => topics::list, "List topics";
     POST "/v1/topics" => topics::create, "Create a topic";

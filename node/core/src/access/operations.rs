@@ -66,7 +66,7 @@ operations! {
     Consume: RequiredPermission::Grant(Consume), [
         "consume", "ack", "nack", "extend", "postpone", "reject", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
-        "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
+        "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks", "POST /v1/topics/{topic}/unread",
         "POST /v1/topics/{topic}/nack", "POST /v1/topics/{topic}/nacks", "POST /v1/topics/{topic}/extend", "POST /v1/topics/{topic}/extends",
         "POST /v1/topics/{topic}/postpone", "POST /v1/topics/{topic}/postpones", "POST /v1/topics/{topic}/reject", "POST /v1/topics/{topic}/rejects",
         "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",

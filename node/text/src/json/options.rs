@@ -142,7 +142,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         SETTLING,
         &["unread"],
-        "postpone with delay=0 gives a record back without counting its delivery",
+        "POST /v1/topics/{topic}/unread, or postpone with delay=0, gives records back without counting their delivery",
     ),
     (
         SETTLING,
@@ -226,6 +226,7 @@ const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
 /// Cache busters, proxies and other formats use these names too, so they count only on the routes that take them.
 const COMMON: &[&str] = &[
     "adaptive",
+    "ahead",
     "consumer",
     "paused",
     "state",
@@ -242,6 +243,7 @@ const COMMON: &[&str] = &[
 
 /// Names excluded from typo matching, because everyday words such as `order_id` and `site` are one letter away.
 const NO_SLIPS: &[&str] = &[
+    "acks",
     "child",
     "contains",
     "count",
