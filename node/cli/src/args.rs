@@ -5,6 +5,7 @@
 
 use crate::children::FeedArgs;
 use crate::input::ProduceArgs;
+use crate::number::whole;
 use crate::queues::{CancelArgs, PurgeArgs, RecordLocationArgs};
 pub use crate::settings::TopicSettingArgs;
 use clap::{Args, Subcommand};
@@ -132,7 +133,7 @@ pub struct TopicCreateArgs {
     /// Name of the new topic
     pub name: String,
     /// Number of partitions (default: 3 or the parent's; 1 with a rate)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = whole::<u32>(1..))]
     pub partitions: Option<u32>,
     /// Topic that feeds this one
     #[arg(long, value_name = "TOPIC")]
@@ -151,7 +152,7 @@ pub struct TopicAlterArgs {
     /// The topic
     pub name: String,
     /// Grow to so many partitions; keys then hash over all of them
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = whole::<u32>(..))]
     pub partitions: Option<u32>,
     /// Set a retention or --feed-only even if that discards records now
     #[arg(long)]
@@ -167,7 +168,7 @@ pub struct ConsumeArgs {
     /// The topic
     pub topic: String,
     /// Stop after this many records
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
     /// Do not acknowledge: the records are given back at the end, so a partition yields --max-leases at most. The
     /// deliveries count, and a backoff applies
@@ -193,10 +194,10 @@ pub struct PeekArgs {
     /// The topic
     pub topic: String,
     /// Stop after this many records
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
     /// Only this partition
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
     /// Show the records that consumers hold instead, with their counts, holders and times
     #[arg(long, conflicts_with = "delayed")]
@@ -215,16 +216,16 @@ pub struct ReplayArgs {
     /// The topic
     pub topic: String,
     /// The partition (default: one after the other)
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
     /// First offset, in the partition that --partition names
-    #[arg(long, value_name = "N", requires = "partition")]
+    #[arg(long, value_name = "N", requires = "partition", value_parser = whole::<u64>(..))]
     pub from: Option<u64>,
     /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age)]
     pub from_time: Option<u64>,
     /// Offset before which to stop (default: the end as it is when reached)
-    #[arg(long, value_name = "M", requires = "partition")]
+    #[arg(long, value_name = "M", requires = "partition", value_parser = whole::<u64>(..))]
     pub to: Option<u64>,
 }
 
@@ -263,7 +264,7 @@ pub enum ClusterCommand {
         #[arg(long, conflicts_with = "accept_loss")]
         dry_run: bool,
         /// Only while it has been marked dead this many times, as --dry-run said
-        #[arg(long, requires = "accept_loss", value_name = "N")]
+        #[arg(long, requires = "accept_loss", value_name = "N", value_parser = whole::<u64>(..))]
         deaths: Option<u64>,
     },
     /// Confirm a node's clock after a jump, so that retention resumes there

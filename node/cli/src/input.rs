@@ -3,6 +3,7 @@
 use crate::LineNames;
 use crate::error::{CliError, CliResult};
 use crate::lines::InputLineBatch;
+use crate::number::whole;
 use clap::Args;
 use narad_core::ids::WallMs;
 use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
@@ -73,7 +74,7 @@ pub struct ProduceArgs {
     #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
     pub from_json: bool,
     /// Partition to append to; without it keys or the node decide
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
     /// A header of every record, also as 'Name: value'; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = crate::input::parse_header)]
@@ -91,7 +92,7 @@ pub struct ProduceArgs {
     #[arg(long, conflicts_with = "dedup_id")]
     pub auto_dedup: bool,
     /// Produce so many generated records instead of reading lines
-    #[arg(long, value_name = "N", requires = "size")]
+    #[arg(long, value_name = "N", requires = "size", value_parser = whole::<u64>(..))]
     pub count: Option<u64>,
     /// Bytes of each generated record, as in 1KiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count")]

@@ -34,6 +34,7 @@ mod input;
 pub mod interrupt;
 pub mod lines;
 pub mod moves;
+mod number;
 pub mod output;
 mod peek;
 mod pipe;

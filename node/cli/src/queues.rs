@@ -4,6 +4,7 @@
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::Interrupt;
+use crate::number::whole;
 use crate::output::{
     BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
 };
@@ -42,7 +43,7 @@ pub struct CancelArgs {
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     /// The partition, if the producer has named one
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     partition: Option<u32>,
 }
 
@@ -52,10 +53,10 @@ pub struct RecordLocationArgs {
     /// The topic
     name: String,
     /// The record's partition
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     partition: u32,
     /// The record's offset
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = whole::<u64>(..))]
     offset: u64,
 }
 

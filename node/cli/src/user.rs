@@ -2,6 +2,7 @@
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
+use crate::number::whole;
 use crate::output::{render_table, table_with_headers};
 use narad_core::access::{Grant, Secret};
 use narad_core::plural::count_with_noun;
@@ -35,7 +36,7 @@ pub enum UserCommand {
         /// The user
         name: String,
         /// Partitions of all topics that the user has created; 0 lifts the quota
-        #[arg(long, value_name = "N")]
+        #[arg(long, value_name = "N", value_parser = whole::<u32>(..))]
         partitions: u32,
     },
     /// Delete a user

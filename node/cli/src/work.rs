@@ -16,6 +16,7 @@ use crate::connect::CliSession;
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::run_until_cancelled;
+use crate::number::whole;
 use crate::pipe::reader_is_gone;
 use crate::remaining::{self, RemainingRecordCounts};
 use crate::totals::ThroughputTotals;
@@ -42,7 +43,7 @@ use supervisor::SIGTERM_GRACE;
 use tokio::sync::{Mutex, watch};
 
 /// Most concurrent child processes: each takes three file descriptors, and the usual limit is 1,024.
-const CONCURRENCY_MAX: i64 = 256;
+const CONCURRENCY_MAX: u64 = 256;
 /// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its standard error.
 const ENDING: Duration = SIGTERM_GRACE.saturating_mul(3);
 /// After a child process dies of a stop signal, how long the worker waits to get that signal too. Signals sent to many
@@ -61,28 +62,28 @@ pub struct WorkArgs {
     /// The topic, or several: urgent,normal in strict order, urgent=3,normal=1 by weight
     pub topic: String,
     /// Commands that run at a time, 256 at most
-    #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=CONCURRENCY_MAX))]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = whole::<u32>(1..=CONCURRENCY_MAX))]
     pub concurrency: u32,
     /// The most records to fetch beyond the running ones while commands are short; 0: none
-    #[arg(long, value_name = "N", default_value = "256", value_parser = clap::value_parser!(u32).range(..=i64::from(WORKER_AHEAD_MAX)))]
+    #[arg(long, value_name = "N", default_value = "256", value_parser = whole::<u32>(..=u64::from(WORKER_AHEAD_MAX)))]
     pub ahead: u32,
     /// End a command that runs longer, as in 5m, and retry its record
     #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
     pub time_limit: Option<Duration>,
     /// Exit codes that mean "not now": the record comes again, and its delivery does not count
-    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = whole::<u8>(1..))]
     pub postpone_on: Vec<u8>,
     /// How long a postponed record waits, as in 30s; 12h at most
     #[arg(long, value_name = "TIME", default_value = "5s", requires = "postpone_on", value_parser = parse_delay)]
     pub postpone_for: Duration,
     /// Exit codes that mean "never": the record becomes a dead letter at once
-    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = whole::<u8>(1..))]
     pub reject_on: Vec<u8>,
     /// How long commands may go on after SIGINT, SIGTERM or SIGHUP (default: 20s)
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub grace: Option<Duration>,
     /// Stop after so many records, failed and postponed ones included
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
     /// Stop when no command runs and no record is due, also under --max-rate; end with 1 if due records cannot be had
     #[arg(long)]

@@ -251,3 +251,14 @@ fn wide_contexts_and_secrets_are_named() {
         ends(fed(list.env("XDG_CONFIG_HOME", &cluster.dir), b""), 1, name);
     }
 }
+
+#[test]
+fn a_count_is_taken_in_every_notation() {
+    let refusal = |args: &[&str]| fails("127.0.0.1:1", 2, args);
+    for number in ["5e3", "5_000", "5,000"] {
+        for flag in ["--ahead", "--concurrency"] {
+            assert!(refusal(&["work", "t", flag, number, "--", "true"]).contains("5000 is not in"));
+        }
+    }
+    assert!(refusal(&["consume", "t", "--count", "5.000"]).contains("is ambiguous"));
+}
