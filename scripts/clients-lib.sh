@@ -39,3 +39,17 @@ trap finish EXIT
 trap 'exit 1' INT TERM
 
 began() { STEP="$1" && say "$1"; }
+
+# javascript_package TOOLS APP: packs schema/javascript in TOOLS, and installs it in the new project APP, as a user would.
+javascript_package() {
+  node_environment "$1" "$ROOT/schema/javascript"
+  rm -rf -- "$1"/{src,tests,dist,narad-*.tgz}
+  cp -r "$ROOT"/schema/javascript/{src,tests,package.json,tsconfig.json,biome.json,README.md} "$ROOT/LICENSE" "$1"
+  (cd "$1" && npm pack --no-update-notifier --loglevel error >&2)
+
+  rm -rf -- "$2"
+  mkdir -p "$2"
+  echo '{}' >"$2/package.json"
+  npm install --prefix "$2" --offline --no-audit --no-fund --no-update-notifier --loglevel error "$1"/narad-*.tgz >&2
+  cp "$ROOT"/schema/javascript/tests/* "$2"
+}

@@ -18,6 +18,7 @@ declare -A NAMES=(
   [bench/README.md]=benchmarks.md
   [schema/README.md]=rpc.md
   [schema/examples/README.md]=example-clients.md
+  [schema/javascript/README.md]=node-js.md
   [schema/python/README.md]=python.md
   [storage/FORMAT.md]=storage-format.md
   [wire/client/README.md]=rust.md

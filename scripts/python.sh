@@ -88,6 +88,12 @@ if [[ "${1:-}" == --jobs ]]; then
   "${INSTALL[@]}" redis==6.4.0 hiredis==3.2.1
 fi
 
+if [[ "${JOB[0]}" != bench* ]]; then
+  began "installing the worker for Node.js, which has the same table of cases"
+  export NARAD_TEST_NODE_PROJECT="$RUN/node"
+  javascript_package "$MADE/javascript" "$NARAD_TEST_NODE_PROJECT"
+fi
+
 began "starting a cluster"
 "$ROOT/scripts/cluster.sh" up "$NODES" "${SECURE[@]}" >/dev/null
 eval "$("$ROOT/scripts/cluster.sh" env)"

@@ -29,6 +29,8 @@ for commit in "${RELEASES[@]}"; do
 done
 began "running old and new nodes together"
 scripts/nextest.sh releases "$TESTS"
+began "running the worker for Node.js on both"
+scripts/javascript.sh --beside "$(scripts/release.sh "${RELEASES[0]}")"
 
 # The examples are compiled against the libraries of the test build: a package of their own would build them all again.
 began "preparing the examples"

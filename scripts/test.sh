@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # usage: scripts/test.sh
-# The tests of every crate, of the Python package and of the example clients. Needs Rust, a C compiler, git and apt, and
+# The tests of every crate, of the Python and Node.js packages and of the examples. Needs Rust, a C compiler, git and apt, and
 # installs what else is missing. NEXTEST_TEST_THREADS=N says how many tests run at once.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
@@ -11,5 +11,5 @@ unset NARAD
 
 step "tests" scripts/nextest.sh default
 step "examples in the documentation" cargo test --workspace --locked --doc
-step "clients" side_by_side python examples
+step "clients" side_by_side python examples javascript
 printf '\nall tests passed in %d s\n' "$SECONDS"

@@ -78,7 +78,7 @@ def blocks_of(page: Path, language: str) -> list[str]:
 
 
 def recipes() -> str:
-    """The examples that are no steps of a guide. Those in JavaScript run in node/tests/sqs."""
+    """The examples that are no steps of a guide."""
     page = DOCS / "guides/other-queues.md"
     [periodic] = blocks_of(page, "sh")
     test = "\n".join([*blocks_of(page, "python"), "test_enqueue()"])

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import json
 import os
 import re
 import signal
@@ -12,7 +13,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from support import PROGRAMS, Case
+from support import PROGRAMS, Case, run
 
 import narad
 
@@ -27,6 +28,7 @@ WORKERS = {
     "rust": [os.environ["NARAD_CASE_WORKER"]],
     "asyncio": [sys.executable, PROGRAMS / "case_worker.py", "asyncio"],
     "blocking": [sys.executable, PROGRAMS / "case_worker.py", "blocking"],
+    "node": ["node", Path(os.environ["NARAD_TEST_NODE_PROJECT"], "case-worker.mjs")],
 }
 #: Trials mostly wait, so several run at once.
 AT_ONCE = 8
@@ -265,3 +267,27 @@ class Rules(Case):
 
     async def test_blocking(self):
         await self.check("blocking")
+
+    async def test_node(self):
+        await self.check("node")
+
+
+class Languages(Case):
+    async def test_python_and_node_read_each_others_jobs(self):
+        values = ["123", 123, "007", {"to": ["é", None]}]
+        await self.client.produce(self.topic, [narad.Record(json.dumps(one).encode()) for one in values])
+
+        echo = """
+            const { Queue, Worker } = require(`${process.env.NARAD_TEST_NODE_PROJECT}/node_modules/narad`);
+            const queue = new Queue(process.argv[1]);
+            const worker = new Worker(queue.name, async (job) => {
+              await queue.add(job.data);
+              if (job.offset === 3) void worker.close();
+            });
+            worker.done.then(() => queue.add(Buffer.from([0, 255])));
+        """
+        await run("node", "-e", echo, self.topic)
+
+        while len(stored := await self.stored()) < 9:
+            await asyncio.sleep(0.05)
+        self.assertCountEqual([json.loads(one) for one in stored[4:] if one != b"\0\xff"], values)

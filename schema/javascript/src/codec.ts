@@ -1,0 +1,126 @@
+// Jobs as lines of JSON. Data is stored as its JSON text, which every language can read.
+
+import { isUint8Array } from "node:util/types";
+import { checkMs } from "./checks.js";
+import type { JobOptions } from "./types.js";
+
+/** Marks a value as bytes, since bytes can look like JSON. */
+const TYPE_HEADER = "content-type";
+const BYTES_TYPE = "application/octet-stream";
+
+type HeaderValue = string | { base64: string };
+
+/** A leased record as a node sends it. */
+export interface Message {
+  topic: string;
+  partition: number;
+  offset: number;
+  key?: string;
+  key_encoding?: "base64";
+  payload: string;
+  payload_encoding?: "base64";
+  timestamp_ms: number;
+  headers?: Record<string, HeaderValue>;
+  dedup_id?: string;
+  receipt_handle: string;
+  deliveries: number;
+  alone?: boolean;
+}
+
+function base64(bytes: Uint8Array): string {
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("base64");
+}
+
+function encodeText(name: string, value: string | Uint8Array): HeaderValue {
+  if (typeof value === "string") return value;
+  if (isUint8Array(value)) return { base64: base64(value) };
+
+  throw new TypeError(`${name} must be a string or bytes`);
+}
+
+function encodeData(data: unknown): string {
+  const text = JSON.stringify(data);
+
+  // JSON would drop these, or turn them into something else without a word.
+  const isLost = text === undefined || (text === "null" && data !== null);
+  const isEmptied = text === "{}" && Symbol.toStringTag in (data as object);
+  if (isLost || isEmptied) throw new TypeError("a job's data must be JSON, or a Uint8Array");
+
+  return text;
+}
+
+export function encodeJob(data: unknown, options: JobOptions, dedupId: string | undefined): string {
+  const isBytes = isUint8Array(data);
+  const line: Record<string, unknown> = isBytes
+    ? { payload: base64(data), payload_encoding: "base64" }
+    : { payload: encodeData(data) };
+
+  if (options.key !== undefined) {
+    const key = encodeText("key", options.key);
+    line.key = typeof key === "string" ? key : key.base64;
+    if (typeof key !== "string") line.key_encoding = "base64";
+  }
+
+  if (options.headers || isBytes) line.headers = encodeHeaders(options.headers ?? {}, isBytes);
+
+  const delayMs = checkMs("delayMs", options.delayMs) ?? 0;
+  if (delayMs > 0) line.delay_ms = Math.ceil(delayMs);
+
+  if (options.at !== undefined) {
+    const atMs = options.at instanceof Date ? options.at.getTime() : NaN;
+    if (Number.isNaN(atMs)) throw new TypeError("at must be a valid Date");
+    line.at_ms = atMs;
+  }
+
+  if (dedupId !== undefined) line.dedup_id = checkDedupId(dedupId);
+  return JSON.stringify(line);
+}
+
+/** A node would take an empty id for none. */
+export function checkDedupId(dedupId: string): string {
+  if (typeof dedupId === "string" && dedupId !== "") return dedupId;
+  throw new TypeError("dedupId must be a string that is not empty");
+}
+
+function encodeHeaders(headers: NonNullable<JobOptions["headers"]>, isBytes: boolean): unknown {
+  if (typeof headers !== "object" || Symbol.iterator in headers) {
+    throw new TypeError("headers must be a plain object");
+  }
+
+  const type = headers[TYPE_HEADER];
+  if (type !== undefined && (type === BYTES_TYPE) !== isBytes) {
+    throw new TypeError(`${TYPE_HEADER} is ${BYTES_TYPE} for bytes, and only for them`);
+  }
+
+  const all = Object.entries(isBytes ? { ...headers, [TYPE_HEADER]: BYTES_TYPE } : headers);
+  return all.map(([name, value]) => [name, encodeText(`the header ${name}`, value)]);
+}
+
+export function decodeBytes(message: Message): Buffer {
+  return Buffer.from(message.payload, message.payload_encoding ?? "utf8");
+}
+
+export function decodeData(message: Message): unknown {
+  const isBytes = message.payload_encoding || message.headers?.[TYPE_HEADER] === BYTES_TYPE;
+  if (isBytes) return decodeBytes(message);
+
+  try {
+    return JSON.parse(message.payload);
+  } catch {
+    return message.payload;
+  }
+}
+
+export function decodeKey({ key, key_encoding }: Message): string | Buffer | undefined {
+  return key !== undefined && key_encoding ? Buffer.from(key, key_encoding) : key;
+}
+
+export function decodeHeaders(message: Message): Record<string, string | Buffer> {
+  const own = Object.entries(message.headers ?? {}).filter(
+    ([name, value]) => name !== TYPE_HEADER || value !== BYTES_TYPE,
+  );
+
+  const decode = (value: HeaderValue): string | Buffer =>
+    typeof value === "string" ? value : Buffer.from(value.base64, "base64");
+  return Object.fromEntries(own.map(([name, value]) => [name, decode(value)]));
+}

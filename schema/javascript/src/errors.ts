@@ -1,0 +1,101 @@
+import { checkMs, checkNames } from "./checks.js";
+import type { Added } from "./types.js";
+
+/** A call has failed. `code` is one of those of Narad's HTTP interface. */
+export class NaradError extends Error {
+  override name = "NaradError";
+  readonly code: string;
+  /** What to do next. */
+  readonly hint: string;
+
+  constructor(code: string, message: string, hint: string, options?: { cause?: unknown }) {
+    super(`${message}; ${hint}`, options);
+    this.code = code;
+    this.hint = hint;
+  }
+}
+
+/** The call may or may not have taken effect. */
+export class UnknownOutcomeError extends NaradError {
+  override name = "UnknownOutcomeError";
+
+  constructor(message: string, options?: { cause?: unknown }) {
+    super("unknownOutcome", message, "it may or may not have happened", options);
+  }
+}
+
+/** Some jobs of `addBulk` were not stored, or may not be. */
+export class BulkError extends NaradError {
+  override name = "BulkError";
+  /** One for each job, in order. */
+  readonly results: (Added | NaradError)[];
+
+  constructor(results: (Added | NaradError)[], first: NaradError) {
+    const failed = results.filter((result) => result instanceof NaradError).length;
+    const message = `${failed} of ${results.length} jobs have failed, the first with: ${first.message}`;
+
+    super(first.code, message, "see results for each job", { cause: first });
+    this.results = results;
+  }
+}
+
+/** Throw it to fail a job, with `delayMs` in place of the topic's backoff. */
+export class Retry extends Error {
+  override name = "Retry";
+  readonly delayMs: number | undefined;
+
+  constructor(reason: string, options: { delayMs?: number | undefined } = {}) {
+    super(reason);
+    checkNames("Retry", options, ["delayMs"]);
+    this.delayMs = checkMs("delayMs", options.delayMs);
+  }
+}
+
+/** Throw it to run a job later, without counting this delivery. */
+export class Postpone extends Error {
+  override name = "Postpone";
+  readonly delayMs: number;
+
+  constructor(delayMs = 5_000) {
+    super("postponed");
+    checkMs("delayMs", delayMs);
+    this.delayMs = delayMs;
+  }
+}
+
+/** Throw it to make a job a dead letter at once. */
+export class Reject extends Error {
+  override name = "Reject";
+}
+
+const NOT_DONE_YET = new Set([
+  ...["busy", "unavailable", "frozen", "diskFull", "notOwner", "notLeader", "notReady"],
+  ...["shuttingDown", "notMember", "dead", "tooManyLogins"],
+]);
+const PERHAPS_DONE = new Set(["unknownOutcome", "timeout", "closed", "internal"]);
+
+export function mayHaveHappened(error: NaradError): boolean {
+  return PERHAPS_DONE.has(error.code);
+}
+
+/** Whether the same call can succeed later, or at another node. */
+export function isTransient(error: NaradError): boolean {
+  return NOT_DONE_YET.has(error.code) || mayHaveHappened(error);
+}
+
+/** The error in a node's JSON. */
+export interface Problem {
+  code: string;
+  message: string;
+  hint: string;
+}
+
+export function errorOf(problem: Problem): NaradError {
+  return new NaradError(problem.code, problem.message, problem.hint);
+}
+
+/** Turns a rejection into a value, unless it is a bug. */
+export function asValue(error: unknown): NaradError {
+  if (error instanceof NaradError) return error;
+  throw error;
+}

@@ -1,0 +1,15 @@
+export { BulkError, NaradError, Postpone, Reject, Retry, UnknownOutcomeError } from "./errors.js";
+export { Queue } from "./queue.js";
+export type {
+  Added,
+  BulkJob,
+  ConnectionOptions,
+  Handler,
+  Job,
+  JobOptions,
+  QueueOptions,
+  TopicSettings,
+  Topics,
+  WorkerOptions,
+} from "./types.js";
+export { Worker } from "./worker/worker.js";

@@ -1,0 +1,122 @@
+import { randomUUID } from "node:crypto";
+import { checkNames, checkTimer, checkTopic } from "./checks.js";
+import { type Cluster, clusterOf } from "./cluster.js";
+import { checkDedupId, encodeJob } from "./codec.js";
+import type { Answer } from "./endpoint.js";
+import { asValue, BulkError, NaradError } from "./errors.js";
+import { type NewLine, Outbox } from "./outbox.js";
+import type { Added, BulkJob, JobOptions, QueueOptions, TopicSettings } from "./types.js";
+
+const JOB_OPTIONS = ["key", "headers", "delayMs", "at", "dedupId"];
+const ADD_OPTIONS = [...JOB_OPTIONS, "signal"];
+const BULK_FIELDS = ["data", ...JOB_OPTIONS];
+const SETTINGS = [
+  ...["partitions", "deleteAcked", "maxDeliveries", "deadLetter", "retryBackoff", "maxRate"],
+  ...["ordered", "dedupUntilDone", "dedupWindowMs", "visibilityMs", "retentionMs"],
+  ...["retentionBytes", "quotaBytes", "maxRecordBytes", "maxLeases"],
+];
+
+interface Abortable {
+  signal?: AbortSignal | undefined;
+}
+
+/** Adds jobs to a topic. It needs no closing, since idle connections keep no process alive. */
+export class Queue<Data = unknown> {
+  readonly name: string;
+  readonly #path: string;
+  readonly #cluster: Cluster;
+  readonly #outbox: Outbox;
+  readonly #giveUpMs: number;
+  readonly #drawsIds: boolean;
+
+  constructor(name: string, options: QueueOptions = {}) {
+    checkNames("Queue", options, ["connection", "giveUpMs", "dedupIds"]);
+
+    this.name = checkTopic(name);
+    this.#path = `/v1/topics/${name}`;
+    this.#cluster = clusterOf(options.connection);
+    this.#giveUpMs = checkTimer("giveUpMs", options.giveUpMs ?? 60_000);
+    this.#drawsIds = options.dedupIds ?? false;
+    this.#outbox = new Outbox(this.#cluster, this.#path, this.#giveUpMs);
+  }
+
+  /** Creates the topic. One that exists keeps its settings, and needs no `create` grant. */
+  async create(settings: TopicSettings = {}): Promise<void> {
+    checkNames("create", settings, SETTINGS);
+
+    const found = await this.#call("GET", this.#path).catch(asValue);
+    if (!(found instanceof NaradError)) return;
+    if (found.code !== "unknownTopic") throw found;
+
+    const fields = Object.entries(settings).map(([name, value]) => [snakeCase(name), value]);
+    const body = JSON.stringify({ name: this.name, ...Object.fromEntries(fields) });
+    const made = await this.#call("POST", "/v1/topics", body).catch(asValue);
+    if (made instanceof NaradError && made.code !== "topicExists") throw made;
+  }
+
+  /** Resolves when the job is on disk. Concurrent calls share a request. */
+  async add(data: Data, options: JobOptions & Abortable = {}): Promise<Added> {
+    checkNames("add(data, options)", options, ADD_OPTIONS);
+    options.signal?.throwIfAborted();
+
+    const [result] = await this.#outbox.add([this.#encode(data, options)], options.signal);
+    if (result instanceof NaradError) throw result.code === "aborted" ? result.cause : result;
+
+    return result as Added;
+  }
+
+  /** Resolves when all jobs are on disk. Otherwise a `BulkError` tells which are. */
+  async addBulk(jobs: readonly BulkJob<Data>[], options: Abortable = {}): Promise<Added[]> {
+    checkNames("addBulk", options, ["signal"]);
+    options.signal?.throwIfAborted();
+    if (!Array.isArray(jobs)) throw new TypeError("addBulk takes a list, as in [{ data }]");
+    if (jobs.length === 0) return [];
+
+    const lines = Array.from(jobs, (job: BulkJob<Data>) => {
+      checkNames("a job of addBulk", job, BULK_FIELDS);
+      return this.#encode(job.data, job);
+    });
+    const results = await this.#outbox.add(lines, options.signal);
+
+    const first = results.find((result) => result instanceof NaradError);
+    if (first) throw new BulkError(results, first);
+    return results as Added[];
+  }
+
+  /**
+   * Ends the unfinished job with this dedup id and key, in a topic with `dedupUntilDone`. Resolves
+   * to its state, or to undefined if there is none. A running job is not interrupted.
+   */
+  async cancel(
+    dedupId: string,
+    options: Pick<JobOptions, "key"> = {},
+  ): Promise<"waiting" | "running" | undefined> {
+    checkNames("cancel", options, ["key"]);
+    const query = `dedup_id=${escaped(checkDedupId(dedupId))}&key=${escaped(options.key ?? "")}`;
+
+    // A repeat after a lost answer could end a later job with the same id.
+    const request = { method: "POST", path: `${this.#path}/cancel?${query}` } as const;
+    const answer = await this.#cluster.call(request, this.#giveUpMs, false).catch(asValue);
+
+    if (!(answer instanceof NaradError)) return (answer.lines[0] as { outcome: "waiting" }).outcome;
+    if (answer.code === "unknownJob") return undefined;
+    throw answer;
+  }
+
+  #call(method: "GET" | "POST", path: string, body = ""): Promise<Answer> {
+    return this.#cluster.call({ method, path, body }, this.#giveUpMs, true);
+  }
+
+  #encode(data: Data, options: JobOptions): NewLine {
+    const dedupId = options.dedupId ?? (this.#drawsIds ? randomUUID() : undefined);
+    return { text: encodeJob(data, options, dedupId), hasDedupId: dedupId !== undefined };
+  }
+}
+
+function snakeCase(name: string): string {
+  return name.replace(/[A-Z]/g, "_$&").toLowerCase();
+}
+
+function escaped(value: string | Uint8Array): string {
+  return Buffer.from(value).toString("hex").replace(/../g, "%$&");
+}

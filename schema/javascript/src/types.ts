@@ -1,0 +1,125 @@
+// What users pass and get. Nothing here names a type of Node.js, so users need no `@types/node`.
+
+/** Each option defaults to its variable: NARAD_SERVER, NARAD_CERTS_DIR, NARAD_USER and so on. */
+export interface ConnectionOptions {
+  /** URLs of HTTP ports or load balancers. `host:port` names a client port, with HTTP two above. */
+  servers?: readonly string[] | undefined;
+  /** The directory of `ca.crt`, which turns TLS on. */
+  certsDir?: string | undefined;
+  /** Logs in with the password, or else with `user.NAME.crt` of `certsDir`. */
+  user?: string | undefined;
+  password?: string | undefined;
+  passwordFile?: string | undefined;
+  token?: string | undefined;
+  tokenFile?: string | undefined;
+  /** `false` sends even secrets in clear text. */
+  tls?: boolean | undefined;
+  /** How long a node may stay silent beyond a long poll's wait. Default: 10,000. */
+  callMs?: number | undefined;
+}
+
+export interface QueueOptions {
+  /** Queues and workers that are given the same object share their connections. */
+  connection?: ConnectionOptions | undefined;
+  /** How long calls are retried through restarts and moves. Default: 60,000. */
+  giveUpMs?: number | undefined;
+  /** Gives each job without a dedup id a random one, so that retries store nothing twice. */
+  dedupIds?: boolean | undefined;
+}
+
+/** The settings of a topic, as in Narad's manual. */
+export interface TopicSettings {
+  partitions?: number | undefined;
+  /** Deletes finished jobs, which are otherwise kept. */
+  deleteAcked?: boolean | undefined;
+  /** The deliveries after which a job moves to `deadLetter`. Default: no limit. */
+  maxDeliveries?: number | undefined;
+  /** The name of an existing topic. */
+  deadLetter?: string | undefined;
+  /** As in `1s..10m`. */
+  retryBackoff?: string | undefined;
+  /** As in `100/s`. */
+  maxRate?: string | undefined;
+  /** Runs the jobs of a key one after another. */
+  ordered?: boolean | undefined;
+  /** Keeps a dedup id until its job is done, so that the job can be cancelled. */
+  dedupUntilDone?: boolean | undefined;
+  dedupWindowMs?: number | undefined;
+  visibilityMs?: number | undefined;
+  retentionMs?: number | undefined;
+  retentionBytes?: number | undefined;
+  quotaBytes?: number | undefined;
+  maxRecordBytes?: number | undefined;
+  maxLeases?: number | undefined;
+}
+
+export interface JobOptions {
+  /** Jobs of one key go to one partition. */
+  key?: string | Uint8Array | undefined;
+  headers?: Readonly<Record<string, string | Uint8Array>> | undefined;
+  /** The job is not delivered before this time has passed. */
+  delayMs?: number | undefined;
+  /** The job is not delivered before this moment. */
+  at?: Date | undefined;
+  /** A repeat of this id and key is dropped. */
+  dedupId?: string | undefined;
+}
+
+export interface BulkJob<Data> extends JobOptions {
+  data: Data;
+}
+
+/** A job that is on disk. */
+export interface Added {
+  /** Undefined while the job is on its way to its owner, as is `offset`. */
+  partition: number | undefined;
+  offset: number | undefined;
+  /** Its dedup id is known to have been stored before. */
+  duplicate: boolean;
+  /** It has no dedup id and was sent again after a lost answer, so it may be stored twice. */
+  maybeTwice: boolean;
+}
+
+export interface Job<Data = unknown> {
+  /** What was added. A value that is no JSON comes as a string, or as bytes if it is no text. */
+  readonly data: Data;
+  /** The stored value, unparsed. */
+  readonly bytes: Uint8Array;
+  readonly topic: string;
+  readonly partition: number;
+  readonly offset: number;
+  /** Text, or bytes that are no UTF-8. So are the values of headers. */
+  readonly key: string | Uint8Array | undefined;
+  readonly headers: Record<string, string | Uint8Array>;
+  readonly dedupId: string | undefined;
+  /** When the job was added, in ms since 1970. */
+  readonly timestampMs: number;
+  /** The deliveries so far, this one included. */
+  readonly deliveries: number;
+  /** The job was cancelled, or may run elsewhere. A long handler should return then. */
+  readonly leaseLost: boolean;
+  /** Aborts at the time limit, and at a forced close. */
+  readonly signal: AbortSignal;
+}
+
+/** Returning acks the job. Throwing retries it; see also `Retry`, `Postpone` and `Reject`. */
+export type Handler<Data> = (job: Job<Data>) => unknown;
+
+/** One topic, a list in order of priority, or weights. `"a,b"` and `"a=3,b=1"` work too. */
+export type Topics = string | readonly string[] | Readonly<Record<string, number>>;
+
+export interface WorkerOptions {
+  connection?: ConnectionOptions | undefined;
+  /** Handlers that run at a time, up to 10,000. Default: 1. */
+  concurrency?: number | undefined;
+  /** A job that runs longer is retried. Its handler should end when `job.signal` aborts. */
+  timeLimitMs?: number | undefined;
+  /** How long a lease lasts without an extension. Default: the topic's setting. */
+  visibilityMs?: number | undefined;
+  /** The most jobs that are fetched beyond the free slots while jobs are short. Default: 256. */
+  ahead?: number | undefined;
+  /** Closes the worker, in place of SIGINT, SIGTERM and SIGHUP. */
+  signal?: AbortSignal | undefined;
+  /** Reports failures and outages. `error` is what a handler threw. Default: standard error. */
+  log?: ((message: string, error?: unknown) => void) | undefined;
+}

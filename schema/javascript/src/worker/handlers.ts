@@ -1,0 +1,139 @@
+// Runs a handler within its time limit. One that cannot be stopped keeps its slot.
+
+import { NaradError } from "../errors.js";
+import type { Handler } from "../types.js";
+import type { Acks } from "./acks.js";
+import type { Failures } from "./failures.js";
+import { LeasedJob } from "./job.js";
+import type { Leases } from "./leases.js";
+import type { Lease, Setup, State } from "./state.js";
+import { formatDuration } from "./text.js";
+
+/** A worker whose slots all overrun waits so many limits, since a handler may only be slow. */
+const HUNG_LIMITS = 10;
+/** The most that it waits, since no job runs meanwhile. */
+const HUNG_MAX_MS = 60_000;
+/** How long a handler may take to heed its signal before it is reported. */
+const HEED_MS = 100;
+
+export interface Parts {
+  state: State;
+  acks: Acks;
+  leases: Leases;
+  failures: Failures;
+  stopWith: (error: NaradError) => void;
+}
+
+export class Handlers<Data> {
+  readonly #setup: Setup;
+  readonly #parts: Parts;
+  readonly #handler: Handler<Data>;
+
+  constructor(setup: Setup, parts: Parts, handler: Handler<Data>) {
+    this.#setup = setup;
+    this.#parts = parts;
+    this.#handler = handler;
+  }
+
+  /** Takes a slot at once, and keeps the lease until it is settled. */
+  async run(lease: Lease): Promise<void> {
+    const { state, acks, leases, failures } = this.#parts;
+    state.occupySlot(lease);
+
+    if (lease.message.alone || lease.source.settings?.ordered) {
+      await state.until(() => state.isStopping || this.#isTurnOf(lease));
+      if (lease.isLost) return state.release(lease);
+      if (state.isStopping) return await leases.giveBack([lease]);
+    }
+
+    const beganMs = performance.now();
+    try {
+      await this.#handle(lease);
+    } catch (error) {
+      lease.interrupt = undefined;
+      return await failures.settle(lease, error);
+    }
+
+    this.#setup.window.noteSuccess(beganMs, performance.now());
+    lease.interrupt = undefined;
+    lease.hasEnded = true;
+    if (lease.isLost) return state.release(lease);
+
+    // A job that must run alone is acked before the next one is leased.
+    acks.push(lease);
+    if (lease.message.alone) acks.sendQueued();
+    else state.freeSlot(lease);
+  }
+
+  /** An owner delivers one job of a key at a time, but a handler may outlast its lease. */
+  #isTurnOf(lease: Lease): boolean {
+    const { held, longPolls } = this.#parts.state;
+    const { key, alone } = lease.message;
+    if (alone) return held.size === 1 && longPolls === 0;
+    if (key === undefined) return true;
+
+    for (const earlier of held) {
+      if (earlier === lease) break;
+
+      const isRunning = !earlier.hasEnded && !earlier.isLost;
+      if (isRunning && earlier.source === lease.source && earlier.message.key === key) return false;
+    }
+    return true;
+  }
+
+  #handle(lease: Lease): Promise<unknown> {
+    const job = new LeasedJob<Data>(lease);
+    const { timeLimitMs } = this.#setup;
+
+    return new Promise((resolve, reject) => {
+      const interrupt = (why: Error): void => {
+        clearTimeout(timer);
+        reject(why);
+        job.abort(why);
+      };
+      const timeOut = (limitMs: number): void => {
+        interrupt(new Error(`ran longer than ${formatDuration(limitMs)}`));
+        void this.#awaitOverrun(lease, running, limitMs);
+      };
+
+      lease.interrupt = interrupt;
+      const timer = timeLimitMs ? setTimeout(timeOut, timeLimitMs, timeLimitMs) : undefined;
+
+      const handler = this.#handler;
+      const running = new Promise((done) => done(handler(job))).then(resolve, reject);
+      if (timer) void running.then(() => clearTimeout(timer));
+    });
+  }
+
+  async #awaitOverrun(lease: Lease, running: Promise<void>, limitMs: number): Promise<void> {
+    const { state, stopWith } = this.#parts;
+    const { concurrency, log } = this.#setup;
+
+    let hasEnded = false;
+    state.overrunning += 1;
+    void running.then(() => {
+      hasEnded = true;
+      state.overrunning -= 1;
+      state.notify();
+    });
+
+    await state.until(() => hasEnded || state.isStopping, HEED_MS);
+    if (hasEnded || state.isStopping) return;
+
+    const fact = "its handler cannot be stopped, and keeps its slot until it ends";
+    log(`${lease} is past its time limit, but ${fact}`);
+
+    let isResolved = false;
+    const isOver = (): boolean => {
+      isResolved ||= state.isStopping || state.overrunning < concurrency;
+      return isResolved;
+    };
+    await state.until(isOver, Math.min(limitMs * HUNG_LIMITS, HUNG_MAX_MS));
+    if (isOver()) return;
+
+    const message =
+      "every slot is held by a handler that is past its time limit and cannot be stopped";
+    const hint = "restart the process, and pass job.signal to the handler's calls";
+    stopWith(new NaradError("handlersHung", message, hint));
+  }
+}

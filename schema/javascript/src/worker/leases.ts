@@ -1,0 +1,184 @@
+// Extends and settles leases, through restarts and moves.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { pauseMs } from "../cluster.js";
+import { asValue, errorOf, isTransient, NaradError, type Problem } from "../errors.js";
+import type { Lease, Setup, State } from "./state.js";
+
+/** How long an ack or nack is repeated: longer than a restart. */
+const PATIENCE_MS = 120_000;
+/** The same for a stopping worker: within the 30 s after which Kubernetes kills. */
+const STOP_PATIENCE_MS = 20_000;
+/** A lease is extended when a third of it has passed, and at least so often, to notice a cancel. */
+const EXTENSION_MAX_MS = 10_000;
+/** The most time between two looks for leases to extend. */
+const LOOK_MAX_MS = 250;
+
+/** A route below the topic, with its query. */
+export type Route = string;
+
+export function byPartition(leases: Iterable<Lease>): Iterable<Lease[]> {
+  const groups = new Map<string, Lease[]>();
+  for (const lease of leases) {
+    const place = `${lease.source.name}/${lease.message.partition}/${lease.visibilityMs}`;
+    const group = groups.get(place) ?? [];
+    group.push(lease);
+    groups.set(place, group);
+  }
+  return groups.values();
+}
+
+export class Leases {
+  readonly #setup: Setup;
+  readonly #state: State;
+
+  constructor(setup: Setup, state: State) {
+    this.#setup = setup;
+    this.#state = state;
+  }
+
+  /** Sends leases of one partition until each has a final answer. Returns those that failed. */
+  async settle(
+    route: Route,
+    leases: Lease[],
+    mayRepeat: (error: NaradError) => boolean = () => true,
+  ): Promise<Map<Lease, NaradError>> {
+    const failed = new Map<Lease, NaradError>();
+    const beganMs = performance.now();
+
+    for (let open = leases, failures = 0; ; failures++) {
+      const errors = await this.#send(route, open);
+      const { isStopping, isForced } = this.#state;
+      const endMs = beganMs + (isStopping ? STOP_PATIENCE_MS : PATIENCE_MS);
+      const isLate = isForced || performance.now() >= endMs;
+
+      open = open.filter((lease, index) => {
+        const error = errors[index];
+        if (error && isTransient(error) && !isLate && mayRepeat(error)) return true;
+
+        if (error) failed.set(lease, error);
+        return false;
+      });
+
+      if (open.length === 0) return failed;
+      await sleep(pauseMs(failures));
+    }
+  }
+
+  async #send(route: Route, leases: Lease[]): Promise<(NaradError | undefined)[]> {
+    const errors: (NaradError | undefined)[] = [];
+
+    while (errors.length < leases.length) {
+      const rest = leases.slice(errors.length);
+      const handles = rest.map(({ message }) => ({ receipt_handle: message.receipt_handle }));
+      const path = `${rest[0]?.source.path}/${route}`;
+      const request = { method: "POST", path, body: JSON.stringify(handles) } as const;
+      const answer = await this.#setup.cluster.send(request).catch(asValue);
+
+      // When all lines are refused, the answer is only the first one's error.
+      if (answer instanceof NaradError && answer.code === "staleLease") {
+        errors.push(answer);
+        continue;
+      }
+
+      for (const index of rest.keys()) {
+        if (answer instanceof NaradError) errors.push(answer);
+        else errors.push(errorOfLine(answer.lines[index]));
+      }
+    }
+    return errors;
+  }
+
+  /** Ends leases, with the error of each that was not settled. */
+  release(leases: Lease[], failed: Map<Lease, NaradError>): void {
+    for (const lease of leases) {
+      const error = failed.get(lease);
+      if (error?.code === "staleLease") {
+        this.reportGone(lease);
+      } else if (error) {
+        this.#setup.log(`${lease} is not settled, and may be delivered again: ${error.message}`);
+      }
+      this.#state.release(lease);
+    }
+  }
+
+  /** It may mean success: the repeat after a lost answer finds the lease settled. */
+  reportGone(lease: Lease): void {
+    const why = "it ran out, or an operator, a cancel or an earlier try has ended it";
+    this.#setup.log(`${lease} has no lease any more: ${why}`);
+  }
+
+  /** Makes jobs due at once, without counting their delivery. */
+  async giveBack(leases: Lease[]): Promise<void> {
+    for (const lease of leases) {
+      lease.hasEnded = true;
+      this.#state.held.add(lease);
+    }
+
+    const returning = Array.from(byPartition(leases), async (group) => {
+      let failed = await this.settle("unread", group);
+      if ([...failed.values()].some((error) => error.code === "tooOld")) {
+        failed = await this.settle("postpones?delay=0", [...failed.keys()]);
+      }
+      this.release(group, failed);
+    });
+    await Promise.all(returning);
+  }
+
+  /** Extends the running jobs' leases, until the returned function is called. */
+  keepAlive(): () => void {
+    const { sources, visibilityMs } = this.#setup;
+    let timer: NodeJS.Timeout;
+
+    const look = (): void => {
+      const nowMs = performance.now();
+      const due = [...this.#state.held].filter((lease) => {
+        const everyMs = Math.min(lease.visibilityMs / 3, EXTENSION_MAX_MS);
+        return !lease.hasEnded && !lease.isLost && nowMs >= lease.renewedMs + everyMs;
+      });
+      for (const group of byPartition(due)) void this.#extend(group);
+
+      const lengths = sources.map((one) => visibilityMs ?? one.settings?.visibility_ms ?? 100);
+      timer = setTimeout(look, Math.min(LOOK_MAX_MS, Math.min(...lengths) / 6));
+    };
+
+    look();
+    return () => clearTimeout(timer);
+  }
+
+  async #extend(leases: Lease[]): Promise<void> {
+    const [first] = leases as [Lease];
+    const route = `extends?visibility=${first.visibilityMs}ms&consumer=${this.#setup.consumer}`;
+    const beganMs = performance.now();
+    for (const lease of leases) lease.renewedMs = Infinity;
+
+    let hasWarned = false;
+    const failed = await this.settle(route, leases, (error) => {
+      const running = leases.find((lease) => !lease.hasEnded);
+      if (running && !hasWarned) {
+        this.#setup.log(
+          `${running} cannot have its lease extended, still trying: ${error.message}`,
+        );
+      }
+      hasWarned = true;
+      return running !== undefined;
+    });
+
+    for (const lease of leases) {
+      lease.renewedMs = beganMs;
+      if (lease.hasEnded || failed.get(lease)?.code !== "staleLease") continue;
+
+      const why = "it ran out, or an operator or a cancel has ended it";
+      this.#setup.log(`${lease} has lost its lease: ${why}`);
+      lease.isLost = true;
+      this.#state.notify();
+    }
+  }
+}
+
+function errorOfLine(line: unknown): NaradError | undefined {
+  if (!line) return new NaradError("internal", "the answer lacks this lease", "send it again");
+
+  const { error } = line as { error?: Problem };
+  return error && errorOf(error);
+}

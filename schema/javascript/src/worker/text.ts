@@ -1,0 +1,66 @@
+// The words of reasons and of the log.
+
+import { inspect } from "node:util";
+import { Reject, Retry } from "../errors.js";
+
+/** What a node keeps of a reason. */
+const REASON_MAX_BYTES = 512;
+/** Causes can form a circle. */
+const CAUSES_MAX = 3;
+/** A terminal's colours, its strings such as links, and its other sequences. */
+// biome-ignore lint/suspicious/noControlCharactersInRegex: it is there to find them.
+const ESCAPES = /\x1b(?:\[[ -?]*[@-~]?|[\]PX^_][^\x07\x1b]*\x07?|[ -/]*[0-~]?)/g;
+
+export function plainLine(text: string): string {
+  const uncoloured = text.replace(ESCAPES, "");
+  return uncoloured.replace(/\p{Cc}/gu, " ").trim();
+}
+
+function describe(error: unknown, depth: number): string {
+  if (typeof error === "string") return error;
+  if (!(error instanceof Error)) return inspect(error, { breakLength: Infinity });
+
+  const isPlain = error.name === "Error" || error instanceof Retry || error instanceof Reject;
+  const own = [isPlain ? "" : error.name, error.message].filter(Boolean).join(": ");
+
+  // `fetch failed` says why only in its cause, and a refused connection in its list of errors.
+  const cause = error instanceof AggregateError ? error.errors[0] : error.cause;
+  if (cause === undefined || depth === CAUSES_MAX) return own || error.name;
+  return `${own}: ${describe(cause, depth + 1)}`;
+}
+
+/** One line of plain text, whatever was thrown. */
+export function reasonOf(error: unknown): string {
+  let text = "the handler threw something unreadable";
+  try {
+    text = describe(error, 0);
+  } catch {
+    // A getter of the error has thrown too.
+  }
+
+  // Encoding also replaces half a surrogate pair, which no URL can hold.
+  const bytes = Buffer.from(plainLine(text)).subarray(0, REASON_MAX_BYTES);
+  return bytes.toString().replace(/\ufffd$/, "");
+}
+
+export function formatDuration(ms: number): string {
+  const parts = {
+    h: Math.floor(ms / 3_600_000),
+    m: Math.floor(ms / 60_000) % 60,
+    s: Math.floor(ms / 1_000) % 60,
+    ms: ms % 1_000,
+  };
+
+  const shown = Object.entries(parts).filter(([, count]) => count > 0);
+  return shown.map(([unit, count]) => `${count}${unit}`).join(" ");
+}
+
+/** Adds the calls that led to an unexpected error. */
+export function logToStandardError(message: string, error?: unknown): void {
+  const isExpected = error instanceof Retry || error instanceof Reject;
+  const stack = error instanceof Error && !isExpected ? String(error.stack) : "";
+  const calls = stack.split("\n").filter((line) => line.startsWith("    at "));
+
+  const lines = [`narad: ${plainLine(message)}`, ...calls.map((call) => `    ${plainLine(call)}`)];
+  console.error("%s", lines.join("\n"));
+}

@@ -1,0 +1,144 @@
+// A worker's topics, and the order in which it polls them.
+
+import { checkTopic, checkWhole } from "../checks.js";
+import type { Cluster } from "../cluster.js";
+import { NaradError } from "../errors.js";
+import type { Topics } from "../types.js";
+
+/** A job from the last topic costs one poll of each earlier topic. */
+const TOPICS_MAX = 64;
+/** A higher weight would act like strict priority. */
+const WEIGHT_MAX = 1_000_000;
+
+interface Settings {
+  visibility_ms: number;
+  max_deliveries: number;
+  retry_backoff: string;
+  ordered: boolean;
+  paused: boolean;
+  dedup_until_done?: boolean;
+}
+
+export class Source {
+  readonly name: string;
+  readonly path: string;
+  readonly weight: number | undefined;
+  settings: Settings | undefined;
+  describedMs = -Infinity;
+  /** Each job advances it by the inverse of the weight, and the earliest topic is asked first. */
+  virtualTime = 0;
+  isCutOff = false;
+  hasLongPoll = false;
+  /** Until this time, its polls do not wait for slow owners. */
+  hurryUntilMs = 0;
+  #describing: Promise<Settings> | undefined;
+
+  constructor(name: string, weight: number | undefined) {
+    this.name = checkTopic(name);
+    this.path = `/v1/topics/${name}`;
+    this.weight = weight;
+  }
+
+  /** Reads the settings anew. Concurrent callers share the request. */
+  describe(cluster: Cluster): Promise<Settings> {
+    this.#describing ??= this.#readSettings(cluster).finally(() => {
+      this.#describing = undefined;
+    });
+    return this.#describing;
+  }
+
+  async #readSettings(cluster: Cluster): Promise<Settings> {
+    this.describedMs = performance.now();
+    const { lines } = await cluster.send({ method: "GET", path: this.path });
+
+    const settings = (lines[0] as { settings?: Settings } | undefined)?.settings;
+    if (settings?.dedup_until_done === undefined) {
+      throw new NaradError("tooOld", "the node is too old", "upgrade it to 0.12.0 or newer");
+    }
+
+    this.settings = settings;
+    return settings;
+  }
+}
+
+function entriesOf(topics: Topics): [string, (number | string)?][] {
+  if (Array.isArray(topics)) return topics.map((name) => [name]);
+  if (typeof topics !== "string") return Object.entries(topics ?? {});
+
+  return topics.split(",").map((entry) => {
+    const [name = "", ...weight] = entry.split("=").map((part) => part.trim());
+    const text = weight.join("=");
+    return weight.length === 0 ? [name] : [name, /^\+?\d+$/.test(text) ? Number(text) : text];
+  });
+}
+
+export function parseTopics(topics: Topics): Source[] {
+  const entries = entriesOf(topics);
+  if (entries.length < 1 || entries.length > TOPICS_MAX) {
+    throw new RangeError(`a worker takes 1 to ${TOPICS_MAX} topics`);
+  }
+
+  return entries.map(([name, weight], index) => {
+    if (name === "") throw new TypeError("a topic's name is empty");
+    if (entries.findIndex(([other]) => other === name) < index) {
+      throw new TypeError(`the topic ${name} is named twice`);
+    }
+
+    if (weight !== undefined) checkWhole(`the weight of ${name}`, weight as number, 1, WEIGHT_MAX);
+    return new Source(name, weight as number | undefined);
+  });
+}
+
+/** One poll of a round: its slots if all earlier topics are empty, and its part of the window. */
+export interface Turn {
+  source: Source;
+  room: number;
+  ahead: number;
+}
+
+function weightOf(source: Source): number {
+  return source.weight ?? 1;
+}
+
+/** Shares jobs among weighted topics by stride scheduling. Other lists keep their order. */
+export class Schedule {
+  readonly #sources: Source[];
+  readonly #totalWeight: number;
+  readonly hasWeights: boolean;
+
+  constructor(sources: Source[]) {
+    this.#sources = sources;
+    this.#totalWeight = sources.reduce((sum, source) => sum + weightOf(source), 0);
+    this.hasWeights = sources.some((source) => source.weight !== undefined);
+
+    // It begins at a random place, so that workers of a few jobs keep the shares too.
+    let lot = Math.random() * this.#totalWeight;
+    for (const source of sources) {
+      const isFirst = 0 <= lot && lot < weightOf(source);
+      source.virtualTime = isFirst ? 0 : Math.random() / weightOf(source);
+      lot -= weightOf(source);
+    }
+  }
+
+  pollOrder(room: number, ahead: number): Turn[] {
+    if (!this.hasWeights) return this.#sources.map((source) => ({ source, room, ahead }));
+
+    const heaviest = Math.max(...this.#sources.map(weightOf));
+    const ordered = [...this.#sources].sort((one, other) => one.virtualTime - other.virtualTime);
+
+    let weightLeft = this.#totalWeight;
+    return ordered.map((source) => {
+      const weight = weightOf(source);
+      const share = Math.ceil((room * weight) / weightLeft);
+      weightLeft -= weight;
+      return { source, room: share, ahead: Math.floor((ahead * weight) / heaviest) };
+    });
+  }
+
+  /** A topic earns no credit while it is empty. */
+  charge(source: Source, jobs: number): void {
+    const now = source.virtualTime;
+    for (const one of this.#sources) one.virtualTime = Math.max(one.virtualTime - now, 0);
+    source.virtualTime = jobs / weightOf(source);
+  }
+}

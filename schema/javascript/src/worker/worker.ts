@@ -1,0 +1,135 @@
+import { hostname } from "node:os";
+import { checkNames, checkTimer, checkWhole } from "../checks.js";
+import { clusterOf } from "../cluster.js";
+import type { Handler, Topics, WorkerOptions } from "../types.js";
+import { Acks } from "./acks.js";
+import { Failures, Stopped } from "./failures.js";
+import { Handlers } from "./handlers.js";
+import { Leases } from "./leases.js";
+import { Polls } from "./polls.js";
+import { closeOnSignals } from "./signals.js";
+import { type Setup, State } from "./state.js";
+import { logToStandardError } from "./text.js";
+import { parseTopics } from "./topics.js";
+import { Window } from "./window.js";
+
+const OPTIONS = [
+  ...["connection", "concurrency", "timeLimitMs", "visibilityMs"],
+  ...["ahead", "signal", "log"],
+];
+/** The node's limits for one poll and one lease. */
+const CONCURRENCY_MAX = 10_000;
+const AHEAD_MAX = 256;
+const VISIBILITY_MAX_MS = 12 * 3_600_000;
+
+function setUp(topics: Topics, options: WorkerOptions): Setup {
+  checkNames("Worker", options, OPTIONS);
+  const { timeLimitMs, visibilityMs, log = logToStandardError } = options;
+  const concurrency = checkWhole("concurrency", options.concurrency ?? 1, 1, CONCURRENCY_MAX);
+  const ahead = checkWhole("ahead", options.ahead ?? AHEAD_MAX, 0, AHEAD_MAX);
+
+  if (timeLimitMs !== undefined) checkTimer("timeLimitMs", timeLimitMs);
+  if (visibilityMs !== undefined) checkWhole("visibilityMs", visibilityMs, 1, VISIBILITY_MAX_MS);
+  if (typeof log !== "function") throw new TypeError("log must be a function");
+
+  const host = hostname().replace(/[^\w.-]/g, "");
+  return {
+    sources: parseTopics(topics),
+    cluster: clusterOf(options.connection),
+    window: new Window(concurrency, ahead),
+    concurrency,
+    timeLimitMs,
+    visibilityMs,
+    consumer: `${host.slice(0, 40)}-${process.pid}`,
+    log: (message, error) => {
+      try {
+        log(message, error);
+      } catch {
+        // A job must be settled even if its failure cannot be logged.
+      }
+    },
+  };
+}
+
+/** Runs a handler for each job of its topics, from now until it is closed. It outlives outages. */
+export class Worker<Data = unknown> {
+  /**
+   * Resolves when the worker is closed and its jobs are settled. Rejects if it ends for a cause
+   * that needs a person, such as an unknown topic; unless you catch that, it ends the process.
+   */
+  readonly done: Promise<void>;
+  readonly #setup: Setup;
+  readonly #state: State;
+  #obstacle: unknown;
+
+  constructor(topics: Topics, handler: Handler<Data>, options: WorkerOptions = {}) {
+    // Calling a generator runs nothing, which would ack every job.
+    if (typeof handler !== "function" || /Generator/.test(handler.constructor.name)) {
+      throw new TypeError("the handler must be a function, and no generator");
+    }
+
+    this.#setup = setUp(topics, options);
+    this.#state = new State(this.#setup.concurrency);
+
+    const stopListening = this.#listen(options.signal);
+    this.done = this.#run(handler).finally(stopListening);
+  }
+
+  /**
+   * Takes no more jobs, and waits for the running ones; so do not await it in a handler. With
+   * `force`, it aborts their signals instead, and gives them back uncounted.
+   */
+  close(force = false): Promise<void> {
+    this.#stop(force);
+    return this.done;
+  }
+
+  #listen(signal: AbortSignal | undefined): () => void {
+    if (!signal) return closeOnSignals((force) => this.#stop(force));
+
+    const stop = (): void => this.#stop(false);
+    signal.addEventListener("abort", stop);
+    if (signal.aborted) stop();
+    return () => signal.removeEventListener("abort", stop);
+  }
+
+  #stop(force: boolean): void {
+    const state = this.#state;
+    state.isForced ||= force;
+    state.isStopping = true;
+    state.notify();
+
+    if (!force) return;
+    for (const lease of state.held) lease.interrupt?.(new Stopped("the worker was stopped"));
+  }
+
+  #stopWith(error: unknown): void {
+    if (this.#state.held.size > 0) {
+      this.#setup.log(`stopping when the running jobs have ended: ${(error as Error).message}`);
+    }
+
+    this.#obstacle ??= error;
+    this.#stop(false);
+  }
+
+  async #run(handler: Handler<Data>): Promise<void> {
+    const setup = this.#setup;
+    const state = this.#state;
+    const stopWith = (error: unknown): void => this.#stopWith(error);
+
+    const leases = new Leases(setup, state);
+    const acks = new Acks(leases, state);
+    const failures = new Failures(setup, state, leases);
+    const handlers = new Handlers(setup, { state, acks, leases, failures, stopWith }, handler);
+    const polls = new Polls(setup, state, acks, leases, (lease) => void handlers.run(lease));
+
+    const stopExtending = leases.keepAlive();
+    await polls.fetch().catch(stopWith);
+
+    acks.expectPoll(false);
+    await state.until(() => state.held.size === 0 && state.longPolls === 0);
+    stopExtending();
+
+    if (this.#obstacle) throw this.#obstacle;
+  }
+}

@@ -1,0 +1,87 @@
+import assert from "node:assert/strict";
+import { readFileSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { Queue, Worker } from "narad";
+import { Balancer, Nodes, numbered, start, until } from "./support.mjs";
+
+const JOBS = process.env.NARAD_LONG === "1" ? 100_000 : 20_000;
+
+test("no job is lost through a killed worker, a restart and a drain", async (t) => {
+  const nodes = await Nodes.start(t, "3", "--secure");
+  await nodes.script(["add"]);
+
+  // Everybody knows only the node that is drained.
+  const servers = nodes.connection.servers.slice(0, 1);
+  const env = { ...nodes.env, NARAD_SERVER: servers[0] };
+  const queue = new Queue("ledger", { connection: { ...nodes.connection, servers } });
+  await queue.create({ partitions: 4, visibilityMs: 3_000 });
+
+  writeFileSync("ledger", "");
+  const runs = () => readFileSync("ledger", "utf8").split("\n").slice(0, -1);
+  const work = () => start(t, ["ledger-worker.mjs", "ledger"], env);
+  let worker = work();
+
+  const faults = [
+    () => {
+      worker.child.kill("SIGKILL");
+      worker = work();
+    },
+    () => nodes.script(["restart", "n1"]),
+    () => nodes.script(["kill", "n2"]).then(() => nodes.script(["restart", "n2"])),
+    () => nodes.narad("narad cluster decommission n1 --wait"),
+    () => nodes.script(["kill", "n1"]).catch(() => "it has ended by itself"),
+  ];
+
+  let added = 0;
+  const add = (count) => {
+    added += count;
+    return queue.addBulk(numbered(count, added - count));
+  };
+
+  for (const fault of faults) {
+    const ran = runs().length;
+    const adding = add(JOBS / faults.length);
+    await until(() => runs().length > ran);
+
+    let isOver = false;
+    const failing = Promise.resolve(fault()).finally(() => {
+      isOver = true;
+    });
+    while (!isOver) await add(10);
+    await Promise.all([adding, failing]);
+  }
+
+  await add(10);
+  await until(() => new Set(runs()).size === added);
+  t.diagnostic(`jobs: ${added}, lost: 0, repeated: ${runs().length - added}`);
+
+  worker.child.kill("SIGTERM");
+  assert.deepEqual(await worker.ended, [0, null], worker.errors);
+});
+
+test("a node that hangs or dies holds up no other", async (t) => {
+  const nodes = await Nodes.start(t, "3");
+  const balancer = await Balancer.start(t, [nodes.url("n1"), nodes.url("n2"), nodes.url("n3")]);
+  await nodes.narad("narad topic create t --partitions 1 --visibility-ms 2000");
+
+  const [{ owner }] = JSON.parse(await nodes.narad("narad topic describe t --json")).partitions;
+  const away = ["n1", "n2"].find((id) => id !== owner);
+  const direct = { servers: [nodes.url(away), nodes.url(owner)], callMs: 2_000 };
+
+  let added = 0;
+  for (const [fault, connection] of [
+    ["pause", direct],
+    ["kill", balancer.connection],
+  ]) {
+    const seen = new Set();
+    const worker = new Worker("t", (job) => seen.add(job.data), { connection, log: () => {} });
+    const queue = new Queue("t", { connection, dedupIds: true });
+    await queue.add(added++);
+    await nodes.script([fault, away]);
+
+    const first = added;
+    for (; added < first + 100; added += 20) await queue.addBulk(numbered(20, added));
+    await until(() => numbered(100, first).every(({ data }) => seen.has(data)));
+    await worker.close();
+  }
+});

@@ -1,0 +1,188 @@
+import assert from "node:assert/strict";
+import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { BulkError, NaradError, Queue, UnknownOutcomeError, Worker } from "narad";
+import { Balancer, Nodes, numbered, run, until } from "./support.mjs";
+
+async function take(topic, count, connection) {
+  const jobs = [];
+  const handle = (job) => jobs.push(job) === count && void worker.close();
+  const worker = new Worker(topic, handle, { connection });
+  await worker.done;
+  return jobs;
+}
+
+test("producing", async (t) => {
+  const nodes = await Nodes.start(t, "1");
+  const balancer = await Balancer.start(t, [nodes.url("n1")]);
+  const { connection } = balancer;
+
+  async function created(name, settings, options) {
+    const queue = new Queue(name, { connection, ...options });
+    await queue.create({ partitions: 1, ...settings });
+    return queue;
+  }
+
+  await t.test("data comes back with its type", async () => {
+    const values = ["123", 123, "007", "", "null", null, false, '"a"', "\ud83d", { a: [1.5, "é"] }];
+    values.push(...["123", "", "{}"].map((text) => Buffer.from(text)), Buffer.from([255, 0]));
+    const queue = await created("types");
+    await queue.addBulk(values.map((data) => ({ data })));
+    await queue.add(new Uint8Array([9, 49, 9]).subarray(1, 2));
+    await nodes.narad(`printf '%s\\n' '{"a":1}' 007 ann | narad produce types`);
+
+    const wanted = [...values, Buffer.from("1"), { a: 1 }, "007", "ann"];
+    const jobs = await take("types", wanted.length, connection);
+    assert.deepEqual(
+      jobs.map((job) => [job.data, job.headers]),
+      wanted.map((data) => [data, {}]),
+    );
+    assert.deepEqual(jobs[0].bytes, Buffer.from('"123"'));
+  });
+
+  await t.test("a job keeps its options", async () => {
+    const queue = await created("options", { dedupUntilDone: true });
+    const key = Buffer.from([255]);
+    const headers = { a: "1", b: Buffer.from([254]) };
+    assert.equal((await queue.add(1, { key, headers, dedupId: "é &" })).duplicate, false);
+    assert.equal((await queue.add(2, { key, dedupId: "é &" })).duplicate, true);
+
+    await queue.add(3, { delayMs: 3_600_000.5, key, dedupId: "a+b" });
+    await queue.add(4, { at: new Date(Date.now() + 3_600_000) });
+    assert.equal(await nodes.sum("options", "scheduled"), 2);
+    assert.equal(await queue.cancel("a+b"), undefined);
+    assert.equal(await queue.cancel("a+b", { key }), "waiting");
+
+    const [job] = await take("options", 1, connection);
+    assert.deepEqual([job.data, job.key, job.headers, job.dedupId], [1, key, headers, "é &"]);
+  });
+
+  await t.test("what would be lost or ignored is refused by name", async () => {
+    const queue = await created("wrong");
+    for (const data of [undefined, NaN, () => 1, new Map([[1, 2]]), new ArrayBuffer(1), 1n]) {
+      await assert.rejects(queue.add(data), TypeError);
+    }
+
+    await assert.rejects(queue.add("name", { to: "ann" }), /add\(data, options\) .* "to"/);
+    await assert.rejects(queue.add(1, { delay: 5 }), /write delayMs/);
+    await assert.rejects(queue.add(1, { dedupId: "" }), /not empty/);
+    await assert.rejects(queue.create({ maxDeliverys: 1 }), /maxDeliverys/);
+    await assert.rejects(new Queue("typo", { connection }).add(1), { code: "unknownTopic" });
+    assert.throws(() => new Queue("a/pause"), /a topic's name/);
+    assert.equal(await nodes.sum("wrong", "hwm"), 0);
+  });
+
+  await t.test("concurrent calls share requests, and a refused job fails alone", async () => {
+    const queue = await created("shared", { maxRecordBytes: 100 });
+    const before = balancer.count(/shared\/records/);
+    await Promise.all(numbered(1_000).map(({ data }) => queue.add(data)));
+    assert.equal(balancer.count(/shared\/records/) - before, 1);
+
+    // The node refuses the first in its line, and the others with their whole request.
+    for (const bad of [{ data: "x".repeat(200) }, { data: 1, key: "\ud83d" }]) {
+      const error = await queue.addBulk([...numbered(5), bad, ...numbered(5)]).catch((why) => why);
+      assert.ok(error instanceof BulkError);
+
+      const failed = error.results.map((result) => result instanceof NaradError);
+      assert.deepEqual([failed.indexOf(true), failed.lastIndexOf(true)], [5, 5]);
+    }
+    await assert.rejects(queue.add("x".repeat(9 << 20)), { code: "tooLarge" });
+    assert.equal(await nodes.sum("shared", "hwm"), 1_020);
+  });
+
+  await t.test("a bulk of any size keeps its order", async () => {
+    const queue = await created("bulk");
+    const large = Array.from({ length: 12 }, () => ({ data: "é".repeat(400_000) }));
+    const added = await queue.addBulk([...numbered(12_000), ...large]);
+    assert.ok(added.every((one, at) => one.offset === at));
+  });
+
+  await t.test("a lost answer is never silent", async () => {
+    balancer.lossy = /records|cancel/;
+    const queue = await created("lost", { dedupUntilDone: true });
+    balancer.losses = 1;
+    assert.equal((await queue.add(1)).maybeTwice, true);
+
+    balancer.losses = 1;
+    await new Queue("lost", { connection, dedupIds: true }).add(2);
+    assert.equal(await nodes.sum("lost", "hwm"), 3);
+
+    balancer.losses = Infinity;
+    await assert.rejects(queue.cancel("a"), UnknownOutcomeError);
+    const hasty = new Queue("lost", { connection, giveUpMs: 1_000 });
+    await assert.rejects(hasty.add(3), UnknownOutcomeError);
+
+    const controller = new AbortController();
+    const adding = queue.add(4, { signal: controller.signal });
+    const requests = balancer.paths.length;
+    await until(() => balancer.paths.length > requests + 2);
+    controller.abort();
+    await assert.rejects(adding, UnknownOutcomeError);
+    balancer.losses = 0;
+  });
+
+  await t.test("a job that was never sent is not in doubt", async () => {
+    const away = { servers: ["http://127.0.0.1:1"] };
+    await assert.rejects(new Queue("t", { connection: away, giveUpMs: 300 }).add(1), {
+      code: "unavailable",
+    });
+
+    const signal = AbortSignal.timeout(300);
+    const adding = new Queue("t", { connection: away }).add(1, { signal });
+    await assert.rejects(adding, { name: "TimeoutError" });
+  });
+});
+
+test("logins", async (t) => {
+  const nodes = await Nodes.start(t, "1", "--secure");
+  const { servers, certsDir, tokenFile } = nodes.connection;
+  const add = async (options) =>
+    await new Queue("t", { connection: { servers, certsDir, ...options } }).add(1);
+
+  await nodes.narad("narad topic create t && narad --certs-dir other cert ca");
+  await nodes.narad("echo 'a good: password' | narad user add ann produce:t");
+  await nodes.narad("narad cert user ann");
+
+  await t.test("the variables serve a program that requires the package, and ends", async () => {
+    const program = 'new (require("narad").Queue)("t").add(1).then(() => console.log("added"))';
+    assert.equal(await run(process.execPath, ["-e", program], { env: nodes.env }), "added\n");
+  });
+
+  await t.test("by password, by certificate, and with files as editors save them", async () => {
+    await add({ user: "ann", password: "a good: password" });
+    await add({ user: "ann" });
+    await new Queue("t", { connection: { servers, certsDir, user: "ann" } }).create();
+
+    mkdirSync("saved");
+    for (const encoding of ["utf8", "utf16le"]) {
+      const saved = (path) => `\ufeff${readFileSync(path, "utf8").replaceAll("\n", "\r\n")}`;
+      writeFileSync("saved/ca.crt", saved(`${certsDir}/ca.crt`), encoding);
+      writeFileSync("saved/token", saved(tokenFile), encoding);
+      await add({ certsDir: "saved", tokenFile: "saved/token" });
+    }
+  });
+
+  await t.test("a rotated secret is read again", async () => {
+    writeFileSync("token", "stale");
+    const queue = new Queue("t", { connection: { servers, certsDir, tokenFile: "token" } });
+    await assert.rejects(queue.add(1), { code: "wrongSecret" });
+
+    copyFileSync(tokenFile, "token");
+    await queue.add(1);
+  });
+
+  await t.test("a refusal names its cause", async () => {
+    await assert.rejects(add({}), { code: "noLogin" });
+    await assert.rejects(add({ user: "ann", password: "wrong" }), { code: "wrongSecret" });
+    await assert.rejects(add({ certsDir: "other" }), /certificate.*NARAD_CERTS_DIR/);
+    await assert.rejects(add({ certsDir: "none" }), /cannot read none\/ca.crt/);
+    await assert.rejects(add({ certsDir: undefined }), { code: "tlsRequired" });
+    await assert.rejects(add({ certsDir: undefined, tokenFile }), /has no TLS/);
+
+    const atClientPort = { certsDir: undefined, servers: [`http://${servers[0]}`] };
+    await assert.rejects(add(atClientPort), /the node's HTTP port/);
+
+    const connection = { servers, certsDir, user: "ann" };
+    await assert.rejects(new Worker("t", () => {}, { connection }).done, { code: "missingGrant" });
+  });
+});

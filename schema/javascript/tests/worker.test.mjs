@@ -1,0 +1,116 @@
+// What is particular to this worker. The rules that all workers share are in the table of cases.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Queue, Worker } from "narad";
+import { Balancer, Nodes, numbered, start, until } from "./support.mjs";
+
+test("working", async (t) => {
+  const nodes = await Nodes.start(t, "1");
+  const balancer = await Balancer.start(t, [nodes.url("n1")]);
+  const { connection } = balancer;
+  const quiet = { connection, log: () => {} };
+
+  async function filled(name, jobs, settings) {
+    const queue = new Queue(name, { connection });
+    await queue.create({ partitions: 1, ...settings });
+    await queue.addBulk(jobs);
+  }
+
+  await t.test("many short jobs share a request", async () => {
+    await filled("short", numbered(5_000));
+    let runs = 0;
+    const worker = new Worker("short", () => ++runs === 5_000 && void worker.close(), quiet);
+    await worker.done;
+
+    assert.equal(await nodes.sum("short", "frontier"), 5_000);
+    assert.ok(balancer.count(/short/) < 1_000, `${balancer.count(/short/)} requests`);
+  });
+
+  await t.test("acks whose answer is lost are sent again", async () => {
+    await filled("lost", numbered(300), { visibilityMs: 1_000 });
+    balancer.lossy = /lost\/(leases|acks)/;
+    const handle = ({ data, deliveries }) => {
+      if (data === 100 && deliveries === 1) balancer.losses = 3;
+    };
+
+    const worker = new Worker("lost", handle, quiet);
+    await until(async () => (await nodes.sum("lost", "frontier")) === 300);
+    await worker.close();
+    assert.equal(balancer.losses, 0);
+  });
+
+  await t.test("a long job keeps its lease", async () => {
+    await filled("long", numbered(1), { visibilityMs: 3_000 });
+    let runs = 0;
+    const handle = () => ++runs && until(() => balancer.count(/long\/extends/) >= 4);
+
+    const worker = new Worker("long", handle, { connection, concurrency: 2 });
+    await until(async () => (await nodes.sum("long", "frontier")) === 1);
+    await worker.close();
+    assert.equal(runs, 1);
+  });
+
+  await t.test("whatever is thrown becomes a reason", async () => {
+    const circle = new TypeError("a", { cause: new Error("b") });
+    circle.cause.cause = circle;
+    const thrown = [undefined, "text", { status: 500 }, circle, new Error("\ud83d")];
+    await filled("thrown", numbered(thrown.length), { retryBackoff: "1h" });
+
+    const worker = new Worker("thrown", ({ data }) => Promise.reject(thrown[data]), quiet);
+    await until(async () => (await nodes.sum("thrown", "delayed")) === thrown.length);
+    await worker.close();
+
+    const listed = await nodes.narad("narad peek thrown --delayed --json");
+    for (const reason of ["undefined", "text", "{ status: 500 }", "TypeError: a: b: TypeError"]) {
+      assert.ok(listed.includes(`"reason":"${reason}`), listed);
+    }
+  });
+
+  await t.test("a forced close aborts the handler, and costs no delivery", async () => {
+    await filled("forced", numbered(1));
+    const jobs = [];
+    const handle = (job) => jobs.push(job) && sleep(3_600_000, null, { signal: job.signal });
+
+    for (const count of [1, 2]) {
+      const worker = new Worker("forced", handle, quiet);
+      await until(() => jobs.length === count);
+      await worker.close(true);
+    }
+    assert.ok(jobs.every((job) => job.signal.aborted && job.deliveries === 1));
+  });
+
+  await t.test("an AbortSignal takes the place of the process's signals", async () => {
+    const controller = new AbortController();
+    const listeners = process.listenerCount("SIGTERM");
+    const worker = new Worker("long", () => {}, { connection, signal: controller.signal });
+    assert.equal(process.listenerCount("SIGTERM"), listeners);
+
+    controller.abort();
+    await worker.done;
+  });
+
+  await t.test("a server beside the worker still ends at SIGTERM, after the job", async (t) => {
+    await filled("served", numbered(1));
+    const source = `
+      require("node:http").createServer().listen(0, "127.0.0.1");
+      new (require("narad").Worker)("served", () => new Promise((done) => {
+        process.kill(process.pid, "SIGTERM");
+        setTimeout(done, 300);
+      }));`;
+
+    const program = start(t, ["-e", source], nodes.env);
+    assert.deepEqual(await program.ended, [null, "SIGTERM"]);
+    assert.equal(await nodes.sum("served", "frontier"), 1);
+  });
+
+  await t.test("a wrong worker ends the process with its cause", async (t) => {
+    const program = start(t, ["-e", 'new (require("narad").Worker)("typo", () => {})'], nodes.env);
+    assert.deepEqual(await program.ended, [1, null]);
+    assert.match(program.errors, /there is no topic typo/);
+
+    assert.throws(() => new Worker("long", async function* () {}), /generator/);
+    assert.throws(() => new Worker("long", () => {}, { concurrency: "4" }), /not "4"/);
+    assert.throws(() => new Worker("long", () => {}, { limiter: {} }), /maxRate/);
+  });
+});
