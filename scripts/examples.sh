@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The example clients of schema/examples, in Python, C++ and JavaScript, against a secure cluster: each produces,
+# The example clients of schema/examples, in Python, C++, JavaScript and Go, against a secure cluster: each produces,
 # consumes and acks, and checks every record by its content. Installs what is missing, ends and removes what it
 # started; the exit code is 0 only when every example has succeeded.
 set -Eeuo pipefail
@@ -14,7 +14,7 @@ LANGUAGES=()
 
 usage() {
   cat <<USAGE
-usage: scripts/examples.sh [--records N] [python] [cpp] [javascript]
+usage: scripts/examples.sh [--records N] [python] [cpp] [javascript] [go]
 
   --records N   how many records each example produces at least (default: $RECORDS)
 
@@ -31,7 +31,7 @@ while (($#)); do
     RECORDS="$2"
     shift
     ;;
-  python | cpp | javascript) LANGUAGES+=("$1") ;;
+  python | cpp | javascript | go) LANGUAGES+=("$1") ;;
   -h | --help)
     usage
     exit 0
@@ -40,7 +40,7 @@ while (($#)); do
   esac
   shift
 done
-((${#LANGUAGES[@]})) || LANGUAGES=(python cpp javascript)
+((${#LANGUAGES[@]})) || LANGUAGES=(python cpp javascript go)
 
 exec </dev/null
 cd "$ROOT"
@@ -73,11 +73,23 @@ javascript_prepare() {
 
 javascript_run() { timeout "$EXAMPLE_SECONDS" node "$MADE/javascript/example.js" "$1" "$RECORDS"; }
 
+go_prepare() {
+  ensure_packages go=golang-go
+  local -x GOCACHE="$MADE/go-cache" GOPATH="$MADE/go-path" CGO_ENABLED=0
+  (cd "$EXAMPLES/go" && gofmt -d . | (! grep .) && go vet ./... && go build -buildvcs=false -o "$MADE/go" ./example)
+}
+
+# Nothing listens at its first address.
+go_run() {
+  "$NARAD" topic create go-jobs >/dev/null
+  NARAD_SERVER="127.0.0.1:1,$1" timeout "$EXAMPLE_SECONDS" "$MADE/go" "$RECORDS"
+}
+
 # refused WORDS: each example that takes all kinds of credentials must fail in this environment, and say so.
 refused() {
   local language said
   for language in "${LANGUAGES[@]}"; do
-    [[ "$language" != javascript ]] || continue
+    [[ "$language" == python || "$language" == cpp ]] || continue
     if said="$("${language}_run" "$NARAD_SERVER" 2>&1)" || [[ "$said" != *FAILED*"$1"* ]]; then
       die "the example in $language should have failed with '$1'" "it said: $said"
     fi

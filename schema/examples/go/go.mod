@@ -1,0 +1,3 @@
+module narad
+
+go 1.19

@@ -1,0 +1,353 @@
+// Package narad adds jobs to a Narad queue and runs them, over HTTP. Copy this file into your
+// project; it needs Go 1.19 and nothing else. The program in example/ shows its use.
+package narad
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// How long a node may stay silent, and how long a call is repeated at the others.
+	callTimeout = 10 * time.Second
+	giveUpAfter = time.Minute
+	// A stop waits for the last poll, since an answer that is cut off would cost a delivery.
+	pollWait = time.Second
+	// Below the 5 s for which a restarted node keeps its leases.
+	pauseMax = time.Second
+	// A node's answers are smaller, and it keeps no more of a reason.
+	answerMaxBytes = 16 << 20
+	reasonMaxBytes = 512
+)
+
+// ErrUnknownOutcome wraps the error of a call that may have taken effect.
+var ErrUnknownOutcome = errors.New("it may or may not have happened")
+
+// Error is a node's refusal. Narad's manual lists the codes.
+type Error struct {
+	Status              int
+	Code, Message, Hint string
+}
+
+func (e *Error) Error() string { return fmt.Sprintf("%s (%s); %s", e.Message, e.Code, e.Hint) }
+
+// Client can be shared by goroutines.
+type Client struct {
+	URLs  []string // of the nodes' HTTP ports, or of a load balancer
+	Token string
+	// How long a lease lasts if the worker dies. It is extended after a third of that.
+	Visibility time.Duration
+	HTTP       *http.Client
+	current    atomic.Uint32
+}
+
+// FromEnv reads NARAD_SERVER, NARAD_CERTS_DIR, and NARAD_TOKEN or NARAD_TOKEN_FILE. A server is a
+// URL, or the host:port of a client port, with HTTP two ports higher.
+func FromEnv() (*Client, error) {
+	transport := &http.Transport{MaxIdleConnsPerHost: 1024, IdleConnTimeout: 30 * time.Second}
+	client := &Client{Token: os.Getenv("NARAD_TOKEN"), HTTP: &http.Client{Transport: transport}}
+	client.Visibility = 30 * time.Second
+
+	if path := os.Getenv("NARAD_TOKEN_FILE"); path != "" {
+		token, err := os.ReadFile(path)
+		if err != nil {
+			return nil, err
+		}
+		client.Token = strings.Trim(string(token), "\ufeff \r\n")
+	}
+
+	scheme := "http://"
+	if dir := os.Getenv("NARAD_CERTS_DIR"); dir != "" {
+		roots := x509.NewCertPool()
+		pem, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
+		if err != nil || !roots.AppendCertsFromPEM(bytes.TrimPrefix(pem, []byte("\ufeff"))) {
+			return nil, fmt.Errorf("no certificate: cannot read PEM from %s/ca.crt", dir)
+		}
+		// Every node's certificate has this name, whatever its address.
+		transport.TLSClientConfig = &tls.Config{RootCAs: roots, ServerName: "node.narad.internal"}
+		scheme = "https://"
+	}
+
+	servers := os.Getenv("NARAD_SERVER")
+	if servers == "" {
+		servers = "127.0.0.1:7420"
+	}
+	for _, server := range strings.Split(servers, ",") {
+		if err := client.addServer(strings.TrimSpace(server), scheme); err != nil {
+			return nil, err
+		}
+	}
+	return client, nil
+}
+
+func (c *Client) addServer(server, scheme string) error {
+	if !strings.Contains(server, "://") {
+		host, port, _ := net.SplitHostPort(server)
+		number, err := strconv.Atoi(port)
+		if err != nil {
+			return fmt.Errorf("the server %q is neither host:port nor a URL", server)
+		}
+		server = scheme + net.JoinHostPort(host, strconv.Itoa(number+2))
+	}
+
+	if c.Token != "" && !strings.HasPrefix(server, "https://") && os.Getenv("NARAD_TLS") != "off" {
+		return errors.New("a login needs TLS; set NARAD_CERTS_DIR, or NARAD_TLS=off")
+	}
+	c.URLs = append(c.URLs, strings.TrimSuffix(server, "/"))
+	return nil
+}
+
+// Produce returns when the job is on disk. Its options are those of the route `produce`, such as
+// key, delay and dedup_id, or nil. Without a dedup_id, a lost answer can store the job twice.
+func (c *Client) Produce(ctx context.Context, topic string, value []byte, options url.Values) error {
+	_, err := c.call(ctx, topic, "produce", options, value)
+	return err
+}
+
+// Job is what a handler gets.
+type Job struct {
+	Value      []byte `json:"-"`
+	Partition  int    `json:"partition"`
+	Offset     uint64 `json:"offset"`
+	Deliveries int    `json:"deliveries"`
+}
+
+type lease struct {
+	Job
+	Payload  string `json:"payload"`
+	Encoding string `json:"payload_encoding"`
+	Handle   string `json:"receipt_handle"`
+}
+
+// Handler returns nil to ack its job. After an error or a panic the job is retried, so give the
+// topic a retry backoff. Its context ends if the lease is lost, and not at the worker's stop.
+type Handler func(ctx context.Context, job Job) error
+
+// Work runs jobs until ctx ends, and then waits for the running ones. It outlives outages, and
+// returns an error only for what needs a person, such as an unknown topic.
+func (c *Client) Work(ctx context.Context, topic string, concurrency int, handle Handler) error {
+	if concurrency < 1 {
+		return errors.New("the concurrency must be at least 1")
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+
+	ends := make(chan error)
+	for slot := 0; slot < concurrency; slot++ {
+		go func() { ends <- c.workInSlot(ctx, topic, handle) }()
+	}
+
+	var first error
+	for slot := 0; slot < concurrency; slot++ {
+		if err := <-ends; err != nil && first == nil {
+			first = err
+			stop()
+		}
+	}
+	return first
+}
+
+func (c *Client) workInSlot(ctx context.Context, topic string, handle Handler) error {
+	poll := url.Values{"max": {"1"}, "wait": {pollWait.String()}}
+	poll.Set("visibility", c.Visibility.String())
+
+	for ctx.Err() == nil {
+		answer, err := c.attempt(context.Background(), topic, "leases", poll, nil)
+		if err != nil && !isTransient(err) {
+			return err
+		}
+		if err != nil {
+			log.Printf("cannot consume %s, still trying: %v", topic, err)
+			pause(ctx, pauseMax)
+		}
+		if len(answer) == 0 {
+			continue
+		}
+
+		leased, err := parseLease(answer)
+		if err != nil {
+			return err
+		}
+		c.run(ctx, topic, leased, handle)
+	}
+	return nil
+}
+
+func parseLease(answer []byte) (leased lease, err error) {
+	if err = json.Unmarshal(answer, &leased); err != nil {
+		return leased, fmt.Errorf("the answer is not a node's: %w", err)
+	}
+
+	leased.Value = []byte(leased.Payload)
+	if leased.Encoding == "base64" {
+		leased.Value, err = base64.StdEncoding.DecodeString(leased.Payload)
+	}
+	return leased, err
+}
+
+// run settles a job as its handler ends. A job that a stop has met goes back uncounted.
+func (c *Client) run(worker context.Context, topic string, leased lease, handle Handler) {
+	name := fmt.Sprintf("%s/%d@%d", topic, leased.Partition, leased.Offset)
+	ctx, end := context.WithCancel(context.Background())
+	go c.keepAlive(ctx, end, topic, leased.Handle)
+
+	failure := worker.Err()
+	if failure == nil {
+		failure = callHandler(ctx, handle, leased.Job)
+	}
+	end()
+
+	route, query := "ack", url.Values{"receipt_handle": {leased.Handle}}
+	if failure != nil && worker.Err() != nil {
+		route = "postpone"
+		query.Set("delay", "0")
+	} else if failure != nil {
+		route = "nack"
+		query.Set("reason", fmt.Sprintf("%.*s", reasonMaxBytes, failure))
+		log.Printf("%s failed in delivery %d: %q", name, leased.Deliveries, failure)
+	}
+
+	if _, err := c.call(context.Background(), topic, route, query, nil); err != nil {
+		log.Printf("%s may be delivered again: %v", name, err)
+	}
+}
+
+func callHandler(ctx context.Context, handle Handler, job Job) (err error) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("the handler panicked: %v", cause)
+		}
+	}()
+	return handle(ctx, job)
+}
+
+func (c *Client) keepAlive(ctx context.Context, lose func(), topic, handle string) {
+	query := url.Values{"receipt_handle": {handle}, "visibility": {c.Visibility.String()}}
+
+	for pause(ctx, c.Visibility/3) {
+		var refusal *Error
+		_, err := c.call(ctx, topic, "extend", query, nil)
+		if errors.As(err, &refusal) && refusal.Code == "staleLease" {
+			lose()
+		}
+	}
+}
+
+// call repeats a request through restarts and moves.
+func (c *Client) call(ctx context.Context, topic, route string, query url.Values, body []byte) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, giveUpAfter)
+	defer cancel()
+
+	isInDoubt := false
+	for wait := 10 * time.Millisecond; ; wait *= 2 {
+		answer, err := c.attempt(ctx, topic, route, query, body)
+		if err == nil {
+			return answer, nil
+		}
+
+		isInDoubt = isInDoubt || mayHaveHappened(err)
+		if wait > pauseMax {
+			wait = pauseMax
+		}
+		if isTransient(err) && pause(ctx, wait) {
+			continue
+		}
+
+		if isInDoubt && isTransient(err) {
+			err = fmt.Errorf("%w: %v", ErrUnknownOutcome, err)
+		}
+		return nil, err
+	}
+}
+
+// attempt asks the current node, and makes the next one current if that fails.
+func (c *Client) attempt(ctx context.Context, topic, route string, query url.Values, body []byte) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	at := c.current.Load()
+	path := "/v1/topics/" + url.PathEscape(topic) + "/" + route + "?" + query.Encode()
+	answer, err := c.post(ctx, c.URLs[at]+path, body)
+
+	if err != nil && isTransient(err) {
+		c.current.CompareAndSwap(at, (at+1)%uint32(len(c.URLs)))
+	}
+	return answer, err
+}
+
+func (c *Client) post(ctx context.Context, address string, body []byte) ([]byte, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, address, bytes.NewReader(body))
+	if err != nil {
+		return nil, &Error{Code: "invalid", Message: err.Error(), Hint: "check the URL"}
+	}
+	if c.Token != "" {
+		request.Header.Set("Authorization", "Bearer "+c.Token)
+	}
+
+	response, err := c.HTTP.Do(request)
+	if err != nil && strings.Contains(err.Error(), "x509: ") {
+		return nil, &Error{Code: "refused", Message: err.Error(), Hint: "check NARAD_CERTS_DIR"}
+	} else if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+
+	answer, err := io.ReadAll(io.LimitReader(response.Body, answerMaxBytes))
+	if err != nil {
+		return nil, err
+	}
+	if response.StatusCode < 300 {
+		return answer, nil
+	}
+
+	// A proxy's answer is no JSON, and keeps these words.
+	failure := struct{ Error Error }{Error{Code: "proxy", Message: response.Status, Hint: "check it"}}
+	_ = json.Unmarshal(answer, &failure)
+	failure.Error.Status = response.StatusCode
+	return nil, &failure.Error
+}
+
+func isTransient(err error) bool {
+	var refusal *Error
+	return !errors.As(err, &refusal) || refusal.Status >= 500 || refusal.Code == "notMember"
+}
+
+func mayHaveHappened(err error) bool {
+	var refusal *Error
+	if errors.As(err, &refusal) {
+		return refusal.Status >= 500 && (refusal.Status != 503 || refusal.Code == "closed")
+	}
+
+	var failure *net.OpError
+	return !errors.As(err, &failure) || failure.Op != "dial"
+}
+
+// pause returns false if ctx ends first.
+func pause(ctx context.Context, length time.Duration) bool {
+	timer := time.NewTimer(length)
+	defer timer.Stop()
+
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+		return true
+	}
+}
