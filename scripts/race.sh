@@ -62,7 +62,9 @@ ensure_packages redis-server=redis-server sidekiq=ruby-sidekiq setpriv=util-linu
 python_environment "$MADE/python" bench/race/requirements.txt
 install_python_packages "$MADE/python" --reinstall-package narad ./schema/python
 node_environment "$MADE/node" bench/race
-cp bench/race/bullmq.mjs "$MADE/node"
+javascript_package "$MADE/javascript" "$MADE/project"
+cp bench/race/{bullmq,jobs}.mjs "$MADE/node"
+cp bench/race/{narad,jobs}.mjs "$MADE/project"
 
 # with_script COMMAND...: becomes a process that ends with this script.
 with_script() { exec setpriv --pdeathsig KILL "$@"; }
@@ -73,11 +75,13 @@ start_link() { read -r FAR < <(with_script "$NARAD_EXAMPLES/race_link" "$1"); }
 # start_nodes DIR N VARIABLE: exports the first node's addresses, and the processes of all.
 start_nodes() {
   NARAD_CLUSTER="$1" scripts/cluster.sh up "$2" >/dev/null
-  local listen http
+  local listen http far
   listen="$(sed -n 's/^listen=//p' "$1/nodes/n1/ports")"
   http="$(sed -n 's/^http=//p' "$1/nodes/n1/ports")"
   start_link "$listen"
-  export "$3=$listen $FAR $http $(cut -d ' ' -f 1 "$1"/nodes/*/pid | xargs)"
+  far="$FAR"
+  start_link "$http"
+  export "$3=$listen $far $http $FAR $(cut -d ' ' -f 1 "$1"/nodes/*/pid | xargs)"
 }
 
 began "starting the servers"
@@ -96,8 +100,8 @@ until grep -q "Ready to accept" "$RUN/redis.log"; do
   sleep 0.1
 done
 start_link "127.0.0.1:$PORT"
-export REDIS="127.0.0.1:$PORT $FAR - $REDIS_PID"
+export REDIS="127.0.0.1:$PORT $FAR - - $REDIS_PID"
 
 began "racing"
 RACE_DIR="$RUN" "$MADE/python/bin/python" -B bench/race/race.py --modules "$MADE/node" \
-  --worker "$NARAD_EXAMPLES/race_worker" "${OPTIONS[@]}"
+  --project "$MADE/project" --worker "$NARAD_EXAMPLES/race_worker" "${OPTIONS[@]}"

@@ -40,8 +40,9 @@ class Server:
     far: str
     pids: list[int]
     is_narad: bool
-    #: Its address for SQS.
+    #: Its HTTP port, and that 1 ms away.
     http: str = ""
+    far_http: str = ""
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,7 @@ class Contender:
     producer: list[str]
     worker: list[str]
     variables: dict[str, str] = field(default_factory=dict)
+    speaks_http: bool = False
 
 
 @dataclass(frozen=True)
@@ -82,9 +84,9 @@ def rust(name: str, program: Path) -> Contender:
     return Contender(name, python(name).producer, [str(program)])
 
 
-def bullmq(directory: Path) -> Contender:
-    program = ["node", str(directory / "bullmq.mjs")]
-    return Contender("BullMQ", program, [*program, "work"])
+def on_node(name: str, file: Path, *, speaks_http: bool = False) -> Contender:
+    program = ["node", str(file)]
+    return Contender(name, program, [*program, "work"], speaks_http=speaks_http)
 
 
 def sidekiq() -> Contender:
@@ -179,6 +181,8 @@ def new_queues(run: Run) -> Iterator[str]:
 
 def measure(run: Run) -> Result:
     contender = run.contender
+    server = run.server
+    near, far = (server.http, server.far_http) if contender.speaks_http else (server.address, server.far)
 
     def variables(address: str, job_ms: int) -> dict[str, str]:
         numbers = {"JOBS": run.jobs, "SLOTS": run.slots, "JOB_MS": job_ms}
@@ -186,13 +190,13 @@ def measure(run: Run) -> Result:
         return named | {name: str(number) for name, number in numbers.items()} | contender.variables
 
     def produce(mode: str, pause_ms: int = 0) -> None:
-        with started([*contender.producer, mode], variables(run.server.address, pause_ms)) as producer:
+        with started([*contender.producer, mode], variables(near, pause_ms)) as producer:
             producer.communicate()
             if producer.returncode:
                 sys.exit(f"{contender.name} could not enqueue its jobs")
 
     with new_queues(run) as queues:
-        own = variables(run.server.far if run.is_far else run.server.address, run.job_ms)
+        own = variables(far if run.is_far else near, run.job_ms)
         if run.what == "wait":
             with started(contender.worker, own | {"TIMED": "1"}) as worker:
                 assert worker.stdout

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import redis
 
-from contenders import Result, Run, Server, bullmq, celery, measure, python, rust, sidekiq
+from contenders import Result, Run, Server, celery, measure, on_node, python, rust, sidekiq
 
 #: A run has so many seconds of work, going by the one before.
 RUN_S = 1.0
@@ -37,8 +37,8 @@ class Bar(NamedTuple):
 
 
 def server(name: str, *, is_narad: bool) -> Server:
-    address, far, http, *pids = os.environ[name].split()
-    return Server(address, far, list(map(int, pids)), is_narad, http)
+    address, far, http, far_http, *pids = os.environ[name].split()
+    return Server(address, far, list(map(int, pids)), is_narad, http, far_http)
 
 
 def narad_runs(label: str, package: Path | None, program: Path) -> dict[str, Run]:
@@ -74,16 +74,20 @@ def all_runs(options: argparse.Namespace) -> dict[str, Run]:
         runs |= narad_runs(", before", old / "schema/python/src", old / "target/release/examples/race_worker")
 
     ours = runs["drain: Python"]
+    in_node = replace(ours, contender=on_node("Node.js", options.project / "narad.mjs", speaks_http=True))
+    runs["three nodes: Node.js"] = replace(in_node, server=server("THREE_NODES", is_narad=True))
+
+    bullmq = on_node("BullMQ", options.modules / "bullmq.mjs")
     store = server("REDIS", is_narad=False)
-    peers = [Run(peer, store, "drain", JOBS_FIRST) for peer in (bullmq(options.modules), sidekiq())]
-    for run in peers:
+    peers = [Run(peer, store, "drain", JOBS_FIRST) for peer in (bullmq, sidekiq())]
+    for run in in_node, *peers:
         name = run.contender.name
         runs[f"drain: {name}"] = run
         runs[f"drain, 1 ms: {name}"] = replace(run, is_far=True)
         runs[f"jobs of 5 ms, 1 ms: {name}"] = replace(run, is_far=True, job_ms=5)
         runs[f"ms to start: {name}"] = replace(run, what="wait", jobs=150)
 
-    for run in ours, *peers:
+    for run in ours, in_node, *peers:
         name = run.contender.name
         runs[f"enqueue singly: {name}"] = replace(run, what="single")
         runs[f"enqueue singly, 1 ms: {name}"] = replace(run, what="single", is_far=True)
@@ -109,6 +113,10 @@ def bars() -> list[Bar]:
         Bar("three nodes: Python", ["drain: Python"], 0.8),
         Bar("three nodes: Rust", ["drain: Rust"], 0.8),
         Bar("two topics: Python", ["drain: Python"], 0.85),
+        Bar("drain: Node.js", ["drain: BullMQ"], 5),
+        Bar("drain, 1 ms: Node.js", ["drain, 1 ms: BullMQ"], 5),
+        Bar("three nodes: Node.js", ["drain: Node.js"], 0.8),
+        Bar("enqueue in bulk: Node.js", ["enqueue in bulk: BullMQ"], 5),
         Bar("Celery: on Narad", ["Celery: on Redis"], 0.5),
         *(Bar(name, [f"{name}, before"], LEVEL) for name in unchanged),
     ]
@@ -194,7 +202,7 @@ def main() -> None:
     parser.add_argument("--check", action="store_true")
     parser.add_argument("--turns", type=int, default=9)
     parser.add_argument("--only", default="")
-    for name in "--baseline", "--worker", "--modules":
+    for name in "--baseline", "--worker", "--modules", "--project":
         parser.add_argument(name, type=Path)
     options = parser.parse_args()
 
