@@ -11,13 +11,13 @@ from typing import Any
 from nodes import PATIENCE_S, ROOT, Node
 from queues import ANY_KEY, REGION, Key
 
-GUIDES = ROOT / "node/docs/guides"
+PAGE = ROOT / "node/docs/guides/sqs.md"
 PAGE_ADDRESS = "127.0.0.1:7422"
 
 
-def blocks(heading: str, language: str, node: Node, page: str = "sqs.md") -> list[str]:
+def blocks(heading: str, language: str, node: Node) -> list[str]:
     """The blocks of code below a heading, with the node's address in place of the page's."""
-    section = re.split(r"^#+ ", (GUIDES / page).read_text().split(f"# {heading}\n", 1)[1], flags=re.MULTILINE)[0]
+    section = re.split(r"^#+ ", PAGE.read_text().split(f"# {heading}\n", 1)[1], flags=re.MULTILINE)[0]
     found = re.findall(rf"^```{language}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert found, f"the page has no {language} below {heading}"
     return [block.replace(PAGE_ADDRESS, f"127.0.0.1:{node.http_port}") for block in found]

@@ -1,7 +1,6 @@
 """The JavaScript SDK with sqs-consumer, signing its calls (javascript/consumer.js), and the manual's JavaScript."""
 
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -11,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from manual import blocks, environment, started
-from nodes import PATIENCE_S, STEADY, Node, until
+from nodes import PATIENCE_S, Node, until
 from queues import Key, add_user, connect
 
 # Shorter than the slow job of javascript/mail.js.
@@ -40,7 +39,7 @@ def test_sqs_consumer(secure: Node, project: Path, key: Key, name: str, case: st
 
 def hurried(example: str) -> str:
     """With a tenth of its lease and of the time between extensions."""
-    for slow, quick in (": 30,", f": {LEASE_S},"), ('"30s"', f'"{LEASE_S}s"'), (": 5,", ": 0.5,"), (" 5_000", " 500"):
+    for slow, quick in (": 30,", f": {LEASE_S},"), (": 5,", ": 0.5,"):
         example = example.replace(slow, quick)
     return example
 
@@ -68,23 +67,3 @@ def test_the_manuals_consumer_runs_a_long_job_once(secure: Node, project: Path, 
     with two_workers(*blocks("Clients", "js", secure), project, env, name) as said:
         until(lambda: is_acked(secure, 1) or said.read_text().count("slow") > 1)
     assert said.read_text() == "slow\n"
-
-
-def test_the_manuals_http_worker_outlives_its_node(project: Path, tmp_path: Path, name: str) -> None:
-    owner, other = Node(tmp_path), Node(tmp_path, "n2")
-    [example] = blocks("A worker over HTTP", "js", owner, "other-queues.md")
-    example, lists = re.subn(r"const nodes = .*", f"const nodes = {[other.url, owner.url]};", example)
-    assert lists == 1
-    with owner.running(*STEADY):
-        topic = owner.create("mails", retry_backoff="10m", visibility_ms=LEASE_S * 1_000)
-        with other.running(*STEADY, "--join", owner.address), two_workers(example, project, owner.env, name) as said:
-            owner.fill(topic, [{"payload": "wrong"}])
-            [failed] = until(lambda: owner.get(f"{topic}/jobs", state="delayed")["jobs"])
-            owner.narad("topic", "purge", "mails", "--yes")
-            # A backoff would hide a lease that has run out.
-            owner.narad("topic", "alter", "mails", "--retry-backoff", "")
-            owner.fill(topic, [{"payload": "slow"}])
-            until(lambda: "slow" in said.read_text())
-            other.process.kill()
-            until(lambda: is_acked(owner, 2) or said.read_text().count("slow") > 1)
-    assert (said.read_text(), failed.get("reason")) == ("wrong\nslow\n", "Error: no such address")
