@@ -326,7 +326,13 @@ func (c *Client) post(ctx context.Context, address string, body []byte) ([]byte,
 
 func isTransient(err error) bool {
 	var refusal *Error
-	return !errors.As(err, &refusal) || refusal.Status >= 500 || refusal.Code == "notMember"
+	if !errors.As(err, &refusal) {
+		return true
+	}
+
+	// A proxy without a backend may answer anything, even 404.
+	isProxy := refusal.Code == "proxy" && refusal.Status != http.StatusRequestEntityTooLarge
+	return isProxy || refusal.Status >= 500 || refusal.Code == "notMember"
 }
 
 func mayHaveHappened(err error) bool {

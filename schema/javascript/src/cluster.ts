@@ -8,11 +8,15 @@ import type { ConnectionOptions } from "./types.js";
 
 /** How often the members are listed while requests are made. A drain mostly takes longer. */
 const MEMBERS_AGE_MS = 10_000;
+/** What an attempt gets even when the time is nearly over. */
+const LAST_ATTEMPT_MS = 500;
 /** Below the 5 s for which a restarted node keeps its leases. */
 const PAUSE_MAX_MS = 1_000;
 
-const DEFAULT_OPTIONS: ConnectionOptions = {};
-const clusters = new WeakMap<ConnectionOptions, Cluster>();
+/** Programs make a queue for each request, so equal settings share connections. */
+const clusters = new Map<string, Cluster>();
+/** Beyond so many, the oldest is no longer shared. */
+const CLUSTERS_MAX = 256;
 
 interface Member {
   addr: string;
@@ -25,9 +29,13 @@ export function pauseMs(failures: number): number {
   return Math.min(5 * 2 ** failures, PAUSE_MAX_MS) * (0.5 + Math.random() / 2);
 }
 
-export function clusterOf(options = DEFAULT_OPTIONS): Cluster {
-  const cluster = clusters.get(options) ?? new Cluster(readSettings(options));
-  clusters.set(options, cluster);
+export function clusterOf(options: ConnectionOptions = {}): Cluster {
+  const settings = readSettings(options);
+  const key = JSON.stringify(settings);
+  const cluster = clusters.get(key) ?? new Cluster(settings);
+
+  clusters.set(key, cluster);
+  if (clusters.size > CLUSTERS_MAX) clusters.delete(clusters.keys().next().value as string);
   return cluster;
 }
 
@@ -70,7 +78,8 @@ export class Cluster {
     const endMs = performance.now() + giveUpMs;
 
     for (let failures = 0; ; failures++) {
-      const answer = await this.send(request).catch(asValue);
+      const limitMs = Math.ceil(Math.max(endMs - performance.now(), LAST_ATTEMPT_MS));
+      const answer = await this.send({ ...request, limitMs }).catch(asValue);
       if (!(answer instanceof Error)) return answer;
 
       if (!isTransient(answer)) throw answer;

@@ -43,8 +43,10 @@ function encodeData(data: unknown): string {
 
   // JSON would drop these, or turn them into something else without a word.
   const isLost = text === undefined || (text === "null" && data !== null);
-  const isEmptied = text === "{}" && Symbol.toStringTag in (data as object);
-  if (isLost || isEmptied) throw new TypeError("a job's data must be JSON, or a Uint8Array");
+  const isEmptied =
+    text === "{}" && (Symbol.toStringTag in (data as object) || data instanceof Error);
+  if (isLost || isEmptied || ArrayBuffer.isView(data))
+    throw new TypeError("a job's data must be JSON, or a Uint8Array");
 
   return text;
 }
@@ -57,6 +59,9 @@ export function encodeJob(data: unknown, options: JobOptions, dedupId: string | 
 
   if (options.key !== undefined) {
     const key = encodeText("key", options.key);
+    // HTTP could not name such a key in a cancel.
+    if (options.key.length === 0) throw new TypeError("key cannot be empty; leave it out");
+
     line.key = typeof key === "string" ? key : key.base64;
     if (typeof key !== "string") line.key_encoding = "base64";
   }

@@ -23,6 +23,8 @@ export interface Request {
   body?: string;
   /** How long the node may hold a long poll. */
   waitMs?: number;
+  /** The caller's own bound on a silence. */
+  limitMs?: number;
 }
 
 export interface Answer {
@@ -40,6 +42,7 @@ export class Endpoint {
     maxSockets: CONNECTIONS_MAX,
   });
   #credentials: Credentials | undefined;
+  #hasReachedNode = false;
 
   constructor(address: Address, settings: Settings) {
     this.address = address;
@@ -88,6 +91,7 @@ export class Endpoint {
     const { url } = this.address;
     const headers = { host: url.host, ...(authorization ? { authorization } : {}) };
     const path = url.pathname.replace(/\/$/, "") + request.path;
+    const callMs = Math.min(this.#settings.callMs, request.limitMs ?? Infinity);
     let isSent = false;
 
     const exchanged = new Promise<[http.IncomingMessage, string]>((resolve, reject) => {
@@ -95,13 +99,13 @@ export class Endpoint {
       const silence = new Silence((error) => outgoing.destroy(error));
       const connected = (): void => {
         isSent = true;
-        silence.allow(this.#settings.callMs + (request.waitMs ?? 0));
+        silence.allow(callMs + (request.waitMs ?? 0));
       };
 
       outgoing.on("socket", (socket) => {
         if (!socket.connecting) return connected();
 
-        silence.allow(Math.min(CONNECT_MS, this.#settings.callMs));
+        silence.allow(Math.min(CONNECT_MS, callMs));
         socket.once(socket instanceof tls.TLSSocket ? "secureConnect" : "connect", connected);
       });
       outgoing.on("response", (incoming) => readBody(incoming, silence).then(resolve, reject));
@@ -120,7 +124,10 @@ export class Endpoint {
     const status = incoming.statusCode ?? 0;
     const lines = parseLines(text);
     const isJson = /^application\/(json|x-ndjson)/.test(incoming.headers["content-type"] ?? "");
-    if (status < 300 && isJson && lines) return { headers: incoming.headers, lines };
+    if (status < 300 && isJson && lines) {
+      this.#hasReachedNode = true;
+      return { headers: incoming.headers, lines };
+    }
 
     const { origin } = this.address.url;
     const problem = (lines?.[0] as { error?: NaradError } | undefined)?.error;
@@ -134,7 +141,9 @@ export class Endpoint {
     const message = `${origin} answers with status ${status}, and not as a node does`;
     if (status >= 500 || status === 408) throw new UnknownOutcomeError(message);
 
-    const code = status === 413 ? "tooLarge" : status === 429 ? "busy" : "refused";
+    // Where a node has answered before, this is a proxy without a backend, and will pass.
+    const isOutage = this.#hasReachedNode || status === 429;
+    const code = status === 413 ? "tooLarge" : isOutage ? "unavailable" : "refused";
     throw new NaradError(code, message, "check the address, and the proxy's settings");
   }
 

@@ -1,7 +1,7 @@
 import { checkMs, checkNames } from "./checks.js";
 import type { Added } from "./types.js";
 
-/** A call has failed. `code` is one of those of Narad's HTTP interface. */
+/** `code` is one of Narad's HTTP interface, or else `tooOld`, `handlersHung` or `aborted`. */
 export class NaradError extends Error {
   override name = "NaradError";
   readonly code: string;
@@ -46,6 +46,7 @@ export class Retry extends Error {
 
   constructor(reason: string, options: { delayMs?: number | undefined } = {}) {
     super(reason);
+    if (typeof reason === "object") throw new TypeError("write new Retry(reason, { delayMs })");
     checkNames("Retry", options, ["delayMs"]);
     this.delayMs = checkMs("delayMs", options.delayMs);
   }

@@ -1,5 +1,6 @@
 // Sends a topic's new jobs in order. One request is under way, and the next takes all that waits.
 
+import { setMaxListeners } from "node:events";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, pauseMs } from "./cluster.js";
 import {
@@ -19,14 +20,10 @@ const REQUEST_MAX_CHARS = 1 << 20;
 /** Bounds the memory of a program that adds faster than the nodes store. */
 const WAITING_MAX_CHARS = 256 << 20;
 
-export interface NewLine {
-  text: string;
-  hasDedupId: boolean;
-}
-
 export type Result = Added | NaradError;
 
-interface Line extends NewLine {
+interface Line {
+  text: string;
   result: Result | undefined;
   isUnderWay: boolean;
   /** An earlier attempt may have stored it. */
@@ -57,8 +54,8 @@ export class Outbox {
   }
 
   /** Gives up after a time in which none of these jobs got its result, or at the signal. */
-  add(jobs: NewLine[], signal: AbortSignal | undefined): Promise<Result[]> {
-    const chars = jobs.reduce((sum, job) => sum + job.text.length, 0);
+  add(jobs: string[], signal: AbortSignal | undefined): Promise<Result[]> {
+    const chars = jobs.reduce((sum, job) => sum + job.length, 0);
     if (this.#waitingChars + chars > WAITING_MAX_CHARS) {
       throw new NaradError("busy", "over 256 MiB of jobs would wait", "await earlier ones first");
     }
@@ -74,9 +71,9 @@ export class Outbox {
         resolve(lines.map((line) => line.result as Result));
       };
 
-      const lines = jobs.map(({ text, hasDedupId }): Line => {
+      const lines = jobs.map((text): Line => {
         const result = undefined;
-        return { text, hasDedupId, result, isUnderWay: false, isInDoubt: false, onResult };
+        return { text, result, isUnderWay: false, isInDoubt: false, onResult };
       });
 
       const abort = (): void => {
@@ -87,6 +84,9 @@ export class Outbox {
         if (open === openBefore) giveUp(lines, this.#lastError ?? this.#timedOut());
         openBefore = open;
       }, this.#giveUpMs);
+
+      // Many calls may share a signal, and each removes its listener.
+      if (signal) setMaxListeners(0, signal);
       signal?.addEventListener("abort", abort);
 
       for (const line of lines) this.#waiting.push(line);
@@ -180,7 +180,7 @@ function resultOf(line: Line, outcome: Outcome | undefined): Result {
     partition: outcome.partition,
     offset: outcome.offset,
     duplicate: outcome.duplicate === true,
-    maybeTwice: line.isInDoubt && !line.hasDedupId,
+    resent: line.isInDoubt,
   };
 }
 

@@ -4,7 +4,7 @@ import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
 import type { Answer } from "./endpoint.js";
 import { asValue, BulkError, NaradError } from "./errors.js";
-import { type NewLine, Outbox } from "./outbox.js";
+import { Outbox } from "./outbox.js";
 import type { Added, BulkJob, JobOptions, QueueOptions, TopicSettings } from "./types.js";
 
 const JOB_OPTIONS = ["key", "headers", "delayMs", "at", "dedupId"];
@@ -37,6 +37,8 @@ export class Queue<Data = unknown> {
     this.#cluster = clusterOf(options.connection);
     this.#giveUpMs = checkTimer("giveUpMs", options.giveUpMs ?? 60_000);
     this.#drawsIds = options.dedupIds ?? false;
+    if (typeof this.#drawsIds !== "boolean") throw new TypeError("dedupIds must be true or false");
+
     this.#outbox = new Outbox(this.#cluster, this.#path, this.#giveUpMs);
   }
 
@@ -55,7 +57,8 @@ export class Queue<Data = unknown> {
   }
 
   /** Resolves when the job is on disk. Concurrent calls share a request. */
-  async add(data: Data, options: JobOptions & Abortable = {}): Promise<Added> {
+  async add(data: Data, options: JobOptions & Abortable = {}, ...more: []): Promise<Added> {
+    if (more.length > 0) throw new TypeError("write add(data, options), since jobs have no name");
     checkNames("add(data, options)", options, ADD_OPTIONS);
     options.signal?.throwIfAborted();
 
@@ -107,9 +110,9 @@ export class Queue<Data = unknown> {
     return this.#cluster.call({ method, path, body }, this.#giveUpMs, true);
   }
 
-  #encode(data: Data, options: JobOptions): NewLine {
+  #encode(data: Data, options: JobOptions): string {
     const dedupId = options.dedupId ?? (this.#drawsIds ? randomUUID() : undefined);
-    return { text: encodeJob(data, options, dedupId), hasDedupId: dedupId !== undefined };
+    return encodeJob(data, options, dedupId);
   }
 }
 

@@ -19,7 +19,7 @@ export interface ConnectionOptions {
 }
 
 export interface QueueOptions {
-  /** Queues and workers that are given the same object share their connections. */
+  /** Queues and workers with equal options share their connections. */
   connection?: ConnectionOptions | undefined;
   /** How long calls are retried through restarts and moves. Default: 60,000. */
   giveUpMs?: number | undefined;
@@ -54,7 +54,7 @@ export interface TopicSettings {
 }
 
 export interface JobOptions {
-  /** Jobs of one key go to one partition. */
+  /** Jobs of one key go to one partition. It cannot be empty. */
   key?: string | Uint8Array | undefined;
   headers?: Readonly<Record<string, string | Uint8Array>> | undefined;
   /** The job is not delivered before this time has passed. */
@@ -76,8 +76,8 @@ export interface Added {
   offset: number | undefined;
   /** Its dedup id is known to have been stored before. */
   duplicate: boolean;
-  /** It has no dedup id and was sent again after a lost answer, so it may be stored twice. */
-  maybeTwice: boolean;
+  /** It was sent again after a lost answer. Without a dedup id it is then likely stored twice. */
+  resent: boolean;
 }
 
 export interface Job<Data = unknown> {

@@ -59,11 +59,21 @@ test("producing", async (t) => {
 
   await t.test("what would be lost or ignored is refused by name", async () => {
     const queue = await created("wrong");
-    for (const data of [undefined, NaN, () => 1, new Map([[1, 2]]), new ArrayBuffer(1), 1n]) {
+    for (const data of [
+      undefined,
+      NaN,
+      () => 1,
+      new Map([[1, 2]]),
+      new Error("a"),
+      new Uint16Array(1),
+      1n,
+    ]) {
       await assert.rejects(queue.add(data), TypeError);
     }
 
     await assert.rejects(queue.add("name", { to: "ann" }), /add\(data, options\) .* "to"/);
+    await assert.rejects(queue.add("name", {}, { delay: 5 }), /jobs have no name/);
+    await assert.rejects(queue.add(1, { key: "" }), /cannot be empty/);
     await assert.rejects(queue.add(1, { delay: 5 }), /write delayMs/);
     await assert.rejects(queue.add(1, { dedupId: "" }), /not empty/);
     await assert.rejects(queue.create({ maxDeliverys: 1 }), /maxDeliverys/);
@@ -101,7 +111,7 @@ test("producing", async (t) => {
     balancer.lossy = /records|cancel/;
     const queue = await created("lost", { dedupUntilDone: true });
     balancer.losses = 1;
-    assert.equal((await queue.add(1)).maybeTwice, true);
+    assert.equal((await queue.add(1)).resent, true);
 
     balancer.losses = 1;
     await new Queue("lost", { connection, dedupIds: true }).add(2);

@@ -89,6 +89,8 @@ export class Balancer {
   /** The answers to so many requests that match `lossy` are lost. */
   losses = 0;
   lossy = /./;
+  /** So many requests get 404, as from a proxy without a backend. */
+  refusals = 0;
   #turn = 0;
 
   static async start(t, urls) {
@@ -108,6 +110,11 @@ export class Balancer {
   #pass(incoming, outgoing, urls) {
     const { method, headers, url: path } = incoming;
     this.paths.push(path);
+    if (this.refusals > 0) {
+      this.refusals -= 1;
+      return outgoing.writeHead(404).end("404 page not found");
+    }
+
     const isLost = this.lossy.test(path) && this.losses > 0;
     if (isLost) this.losses -= 1;
 

@@ -1,5 +1,6 @@
 // What is particular to this worker. The rules that all workers share are in the table of cases.
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
@@ -9,7 +10,7 @@ test("working", async (t) => {
   const nodes = await Nodes.start(t, "1");
   const balancer = await Balancer.start(t, [nodes.url("n1")]);
   const { connection } = balancer;
-  const quiet = { connection, log: () => {} };
+  const quiet = { connection, log: () => Promise.reject(new Error("even the log fails")) };
 
   async function filled(name, jobs, settings) {
     const queue = new Queue(name, { connection });
@@ -38,6 +39,32 @@ test("working", async (t) => {
     await until(async () => (await nodes.sum("lost", "frontier")) === 300);
     await worker.close();
     assert.equal(balancer.losses, 0);
+  });
+
+  await t.test("a proxy that has no backend for a while is an outage", async () => {
+    await filled("proxied", numbered(1));
+    let runs = 0;
+    const worker = new Worker("proxied", () => runs++, quiet);
+    await until(() => runs === 1);
+
+    balancer.refusals = 5;
+    await new Queue("proxied", { connection }).add(1);
+    await until(() => runs === 2 && balancer.refusals === 0);
+    await worker.close();
+  });
+
+  await t.test("a job's context does not reach the next", async () => {
+    await filled("context", numbered(100));
+    const storage = new AsyncLocalStorage();
+    const found = [];
+    const handle = (job) => {
+      if (found.push(storage.getStore()) === 100) void worker.close();
+      storage.enterWith(job.data);
+    };
+
+    const worker = new Worker("context", handle, { connection, concurrency: 4 });
+    await worker.done;
+    assert.deepEqual(new Set(found), new Set([undefined]));
   });
 
   await t.test("a long job keeps its lease", async () => {

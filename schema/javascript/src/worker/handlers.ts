@@ -1,5 +1,6 @@
 // Runs a handler within its time limit. One that cannot be stopped keeps its slot.
 
+import { AsyncResource } from "node:async_hooks";
 import { NaradError } from "../errors.js";
 import type { Handler } from "../types.js";
 import type { Acks } from "./acks.js";
@@ -99,8 +100,10 @@ export class Handlers<Data> {
       lease.interrupt = interrupt;
       const timer = timeLimitMs ? setTimeout(timeOut, timeLimitMs, timeLimitMs) : undefined;
 
-      const handler = this.#handler;
-      const running = new Promise((done) => done(handler(job))).then(resolve, reject);
+      // In a scope of its own, a job's `AsyncLocalStorage` does not reach the next job.
+      const scope = new AsyncResource("narad.job");
+      const call = (): unknown => scope.runInAsyncScope(this.#handler, undefined, job);
+      const running = new Promise((done) => done(call())).then(resolve, reject);
       if (timer) void running.then(() => clearTimeout(timer));
     });
   }

@@ -10,6 +10,7 @@ type Close = (force: boolean) => void;
 
 const workers = new Set<Close>();
 let firstMs: number | undefined;
+let isForced = false;
 /** A signal that would have ended the process, had no worker listened. */
 let deferred: NodeJS.Signals | undefined;
 
@@ -17,8 +18,9 @@ function onSignal(signal: NodeJS.Signals): void {
   const nowMs = performance.now();
   if (firstMs === undefined && process.listenerCount(signal) === 1) deferred = signal;
   firstMs ??= nowMs;
+  isForced = nowMs > firstMs + REPEAT_MS;
 
-  for (const close of workers) close(nowMs > firstMs + REPEAT_MS);
+  for (const close of workers) close(isForced);
 }
 
 /** Returns the function to call when the worker has ended. */
@@ -34,7 +36,8 @@ export function closeOnSignals(close: Close): () => void {
     for (const name of SIGNALS) process.off(name, onSignal);
 
     // A server in the same process would otherwise outlive its stop.
-    if (deferred) setTimeout(process.kill, CLEANUP_MS, process.pid, deferred).unref();
+    const cleanupMs = isForced ? 0 : CLEANUP_MS;
+    if (deferred) setTimeout(process.kill, cleanupMs, process.pid, deferred).unref();
     deferred = undefined;
     firstMs = undefined;
   };

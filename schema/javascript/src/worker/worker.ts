@@ -21,6 +21,8 @@ const OPTIONS = [
 const CONCURRENCY_MAX = 10_000;
 const AHEAD_MAX = 256;
 const VISIBILITY_MAX_MS = 12 * 3_600_000;
+/** How long a forced close waits for a node: longer than the last poll. */
+const FORCED_WAIT_MS = 3_000;
 
 function setUp(topics: Topics, options: WorkerOptions): Setup {
   checkNames("Worker", options, OPTIONS);
@@ -42,11 +44,9 @@ function setUp(topics: Topics, options: WorkerOptions): Setup {
     visibilityMs,
     consumer: `${host.slice(0, 40)}-${process.pid}`,
     log: (message, error) => {
-      try {
-        log(message, error);
-      } catch {
+      new Promise((done) => done(log(message, error))).catch(() => {
         // A job must be settled even if its failure cannot be logged.
-      }
+      });
     },
   };
 }
@@ -77,7 +77,7 @@ export class Worker<Data = unknown> {
 
   /**
    * Takes no more jobs, and waits for the running ones; so do not await it in a handler. With
-   * `force`, it aborts their signals instead, and gives them back uncounted.
+   * `force`, it aborts their signals instead, and gives them back uncounted. It returns `done`.
    */
   close(force = false): Promise<void> {
     this.#stop(force);
@@ -124,10 +124,19 @@ export class Worker<Data = unknown> {
     const polls = new Polls(setup, state, acks, leases, (lease) => void handlers.run(lease));
 
     const stopExtending = leases.keepAlive();
-    await polls.fetch().catch(stopWith);
+    let isFetching = true;
+    void polls
+      .fetch()
+      .catch(stopWith)
+      .then(() => {
+        isFetching = false;
+        acks.expectPoll(false);
+        state.notify();
+      });
 
-    acks.expectPoll(false);
-    await state.until(() => state.held.size === 0 && state.longPolls === 0);
+    const isOver = (): boolean => !isFetching && state.held.size === 0 && state.longPolls === 0;
+    await state.until(() => isOver() || state.isForced);
+    await state.until(isOver, FORCED_WAIT_MS);
     stopExtending();
 
     if (this.#obstacle) throw this.#obstacle;
