@@ -85,7 +85,8 @@ class Ahead(Case):
         with mock.patch.object(Worker, "look", autospec=True, side_effect=Worker.look) as looks:
             await self.client.work(self.topic, handle, stop=stop)
 
-        self.assertEqual([(lease.offset, count) for lease, count in runs], [(at, 1) for at in range(1_000)])
+        # A poll can overtake a record that is on its way back.
+        self.assertEqual(sorted((lease.offset, count) for lease, count in runs), [(at, 1) for at in range(1_000)])
         self.assertTrue(held and not set(held) & {lease for lease, _ in runs})
 
     async def test_an_urgent_job_waits_for_one_window_at_most(self):

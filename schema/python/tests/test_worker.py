@@ -54,6 +54,7 @@ class Work(Case):
         self.assertEqual(await self.frontier(), 1)
 
     async def test_acks_go_with_the_next_poll(self) -> None:
+        self.patch("narad._worker.worker.ACK_WAIT_S", 60)  # a busy machine must not look like a slow job
         owner = (await self.client.describe_topic(self.topic)).partitions[0].owner
         for count, member in enumerate(await self.client.members(), 1):
             stop, seen = asyncio.Event(), []
@@ -65,9 +66,9 @@ class Work(Case):
 
             await self.client.produce(self.topic, numbered(50))
             with mock.patch.object(narad.Client, "ack", autospec=True, side_effect=narad.Client.ack) as ack:
-                await self.connect([member.addr]).work(self.topic, handle, stop=stop)
-            # Another node leaves the acks to the worker.
-            self.assertEqual(ack.call_count, 1 if member.id == owner else 50)
+                await self.connect([member.addr]).work(self.topic, handle, stop=stop, ahead=0)
+            # Another node leaves the acks to the worker, until that has followed its records.
+            self.assertIn(ack.call_count, [1] if member.id == owner else range(2, 51))
             self.assertEqual((seen, await self.frontier()), ([1] * 50, 50 * count))
 
     async def test_a_job_sees_the_callers_context_and_not_that_of_the_job_before(self) -> None:

@@ -165,6 +165,9 @@ class Connection:
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
             raise_if_foreign(cause)
             raise TypeError(f"an argument does not fit: {words(cause)}") from None
+        if not isinstance(question, Question):  # the released example makes its own answers
+            return read(await question)
+
         deadline = self._deadlines[question] = time.monotonic() + limit_s
         if deadline < self._timer_at and not self.channel.is_lent:
             self._set_timer(deadline)
