@@ -12,6 +12,7 @@ import contextlib
 import math
 import selectors
 import sys
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from queue import Empty
@@ -132,13 +133,16 @@ class Background:
                 unanswered.append(None)
                 self.loop.call_soon_threadsafe(unanswered.clear)
 
-    def serve(self) -> None:
+    def start(self) -> None:
+        # The thread's argument is freed after its last frame, which would keep every module alive.
+        token: set[None] = set()
+        self._token = weakref.ref(token, self._ended.put)
+        green.start_native_thread(self._serve, (token,))
+
+    def _serve(self, _token: object) -> None:
         self._thread_id = green.native_thread_id()
-        try:
-            self.loop.run_forever()
-            _close(self.loop)
-        finally:
-            self._ended.put(None)
+        self.loop.run_forever()
+        _close(self.loop)
 
     def end(self) -> None:
         self.loop.call_soon_threadsafe(self.loop.stop)
@@ -162,7 +166,7 @@ def background() -> Background:
 
     new = Background()
     try:
-        green.start_native_thread(new.serve, ())
+        new.start()
     except RuntimeError:
         new.loop.close()
         raise
