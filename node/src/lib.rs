@@ -1,4 +1,4 @@
-//! The `narad` node: a thin I/O shell that feeds time, disk and network events to the pure logic in [`narad_core`],
+//! The `narad` node: a thin I/O shell that feeds time, disk and network events to the pure logic in `narad-core`,
 //! and executes its decisions.
 //!
 //! Invariants: executors share nothing but the values in [`NodeContext`] and communicate over bounded channels; a
