@@ -41,6 +41,7 @@ pub(crate) use dirs::{
     available_bytes, create_dir, exists, list_dir, list_dir_blocking, read_small,
     read_small_blocking, remove_file, rename, rename_if, replace_file, sync_dir,
 };
+pub use flush::Flush;
 pub(crate) use flush::sync_together;
 pub(crate) use low_priority::{LowPriority, flush_file};
 pub use names::change_names;

@@ -40,8 +40,8 @@ pub use affinity::unpin_thread;
 pub use block::{block_bytes, has_volatile_cache};
 pub use direct::read_durable;
 pub use disk::{
-    change_names, prepare_executor, share_disk, take_write_progress, wait_for_priority_writes,
-    wake_copies, with_low_priority, with_write_priority,
+    Flush, change_names, prepare_executor, share_disk, take_write_progress,
+    wait_for_priority_writes, wake_copies, with_low_priority, with_write_priority,
 };
 pub use error::{AppendError, StageError, StorageError};
 pub use files::{more_open_files_than, open_files};

@@ -1,11 +1,12 @@
-//! One flush of the disk's cache for several files: the groups of several logs, or the end state of a move.
+//! One flush of the disk's cache for several files: the groups or saves of several logs, or the
+//! end state of a move.
 //!
 //! A direct write over blocks whose allocation is durable changes no metadata that a read needs. Once it has ended, only
 //! the disk's cache can lose it, and on ext4 a sync of any file that was written flushes that whole cache. Other file
 //! systems get a sync for each file: on XFS a `cp --reflink` turns the next overwrite into an allocation.
 //!
 //! Invariants: a write is answered by a flush that began after the write had ended. A failed flush fails all its
-//! writes. A log has one group in flight, which bounds the waiters.
+//! writes. A log has one group and one save in flight, which bounds the waiters.
 
 use super::{DiskFile, Result, system_error};
 use crate::block;
@@ -13,6 +14,7 @@ use crate::error::StorageError;
 use crate::fault::{self, Op};
 use futures::channel::oneshot;
 use futures::future::join_all;
+use glommio::io::DmaBuffer;
 use nix::errno::Errno;
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
 use std::cell::{Cell, RefCell};
@@ -20,6 +22,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::rc::Rc;
+
+/// How a small write becomes durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flush {
+    /// With a sync of its own, which is the faster way for a single log.
+    Own,
+    /// With a flush that other logs wait for too, where that is safe and saves requests.
+    Shared,
+}
 
 type Waiter = oneshot::Sender<std::result::Result<(), Errno>>;
 
@@ -108,6 +119,33 @@ impl DiskFile {
         self.flusher
             .get_or_init(|| Flusher::of(&self.file))
             .as_ref()
+    }
+
+    /// Whether the file is open with O_DSYNC.
+    pub(crate) const fn syncs_each_write(&self) -> bool {
+        self.dsync
+    }
+
+    /// Whether overwrites of this file can share a flush, and that pays on its disk.
+    pub(crate) fn shares_flushes(&self) -> bool {
+        self.flusher()
+            .is_some_and(|flusher| fault::shares_flushes(flusher.pays))
+    }
+
+    /// Writes durably. [`Flush::Shared`] is only for space that was written and synced before, and
+    /// saves nothing on a file with O_DSYNC.
+    pub(crate) async fn write_and_flush(
+        self: &Rc<Self>,
+        buffer: Rc<DmaBuffer>,
+        pos: u64,
+        flush: Flush,
+    ) -> Result<()> {
+        if flush == Flush::Own {
+            return self.write_durably(buffer, pos).await;
+        }
+
+        self.write(buffer, pos).await?;
+        self.sync_overwrites().await
     }
 
     /// Makes the writes durable that have ended, and lie in space that was written and synced before.

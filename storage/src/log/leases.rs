@@ -4,6 +4,7 @@
 //! that could not be saved is owed again.
 
 use super::Log;
+use crate::disk::Flush;
 use crate::error::StorageError;
 use crate::format::journal::Frame;
 use crate::format::update::{decode_update, encode_update};
@@ -82,6 +83,21 @@ impl Log {
         pinned: bool,
         clock: impl Fn() -> (MonoMs, WallMs),
     ) -> Result<Saved, StorageError> {
+        self.save_leases_with(table, pinned, clock, Flush::Own)
+            .await
+    }
+
+    /// As [`Self::save_leases`]. Logs that are saved at the same time ask for [`Flush::Shared`].
+    ///
+    /// # Errors
+    /// As [`Self::persist_meta`].
+    pub async fn save_leases_with(
+        &self,
+        table: &RefCell<LeaseTable>,
+        pinned: bool,
+        clock: impl Fn() -> (MonoMs, WallMs),
+        flush: Flush,
+    ) -> Result<Saved, StorageError> {
         let store = &self.0;
         let Ok(_permit) = store.journal_lock.acquire_permit(1).await else {
             unreachable!("the journal lock is never closed");
@@ -113,7 +129,7 @@ impl Log {
                 time,
                 update: encode_update(&update),
             };
-            appended = store.append_journal(frame, whole, pinned).await;
+            appended = store.append_journal(frame, whole, pinned, flush).await;
         }
         if appended.is_err() {
             table
@@ -121,7 +137,7 @@ impl Log {
                 .mark_last_update_unsent(LeaseUpdateReceiver::Journal);
         }
         if self.meta_dirty() {
-            store.persist_meta().await?;
+            store.persist_meta_with(flush).await?;
         }
         appended.map(|()| Saved { whole, more })
     }

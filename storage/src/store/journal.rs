@@ -9,10 +9,10 @@
 
 use super::Store;
 use super::report::RecoveryReport;
-use crate::disk::{self, DiskFile};
+use crate::disk::{self, DiskFile, Flush};
 use crate::error::StorageError;
 use crate::format::journal::{Content, FILES, Frame};
-use crate::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES};
+use crate::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES, PAGE_BYTES};
 use narad_core::ids::Offset;
 use std::path::PathBuf;
 
@@ -24,6 +24,9 @@ pub(crate) struct Journal {
     end: u64,
     /// The file's length.
     len: u64,
+    /// This open log has written and synced the file from `end` to `len`. A recovered file may
+    /// have holes there.
+    is_zeroed: bool,
     /// See [`Content::whole_at`].
     pub(crate) whole_at: Option<u64>,
     has_older_file: bool,
@@ -42,6 +45,11 @@ impl Journal {
             let has_grown = self.end > 2 * whole_at + JOURNAL_SLACK_BYTES;
             self.end > JOURNAL_MAX_BYTES as u64 / 2 || (!pinned && (has_grown || self.is_damaged))
         })
+    }
+
+    /// Whether a frame of this length replaces synced zeros. No sector is larger than a page.
+    const fn fits_in_zeros(&self, bytes: usize) -> bool {
+        self.is_zeroed && self.end.next_multiple_of(PAGE_BYTES) + bytes as u64 <= self.len
     }
 }
 
@@ -192,27 +200,39 @@ impl Store {
         mut frame: Frame,
         whole: bool,
         pinned: bool,
+        wanted: Flush,
     ) -> Result<(), StorageError> {
         if self.state.borrow().journal.is_none() {
             self.begin_journal_file().await?;
         }
         let mut journal = self.state.borrow().journal.unwrap_or_default();
         if journal.covered < frame.hwm || self.state.borrow().meta.is_dirty() {
-            self.persist_meta().await?;
+            self.persist_meta_with(wanted).await?;
             journal.covered = frame.hwm;
         }
-        // Most partitions seldom need this file, so it is not kept open.
-        let file = DiskFile::create_synced(&self.journal_path(journal.generation)).await?;
+
         frame.generation = journal.generation;
         let mut bytes = frame.encode();
+        let is_overwrite = journal.fits_in_zeros(bytes.len());
+        let flush = self.state.borrow().meta.flush_for(wanted, is_overwrite);
+
+        // Most partitions seldom need this file, so it is not kept open.
+        let path = self.journal_path(journal.generation);
+        let file = match flush {
+            Flush::Own => DiskFile::create_synced(&path).await?,
+            Flush::Shared => DiskFile::create(&path).await?,
+        };
+
         let at = journal.end.next_multiple_of(file.sector());
         journal.end = at + bytes.len() as u64;
         if journal.end > journal.len {
             journal.len = journal.end.next_multiple_of(JOURNAL_GROWTH_BYTES);
             bytes.resize((journal.len - at) as usize, 0);
+            journal.is_zeroed = true;
         }
         let buffer = disk::buffer_of(&bytes, file.sector());
-        file.write_durably(buffer, at).await?;
+        file.write_and_flush(buffer, at, flush).await?;
+
         journal.whole_at = journal.whole_at.or(whole.then_some(journal.end));
         if whole && journal.has_older_file && !pinned {
             disk::remove_file(&self.journal_path(journal.generation + 1)).await?;

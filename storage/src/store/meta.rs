@@ -1,10 +1,10 @@
 //! What the two-slot meta file holds, and its writing.
 //!
-//! Invariants: one write runs at a time, to the slot that does not hold the newest intact generation. Appends never
-//! wait for it.
+//! Invariants: one write runs at a time, to the slot that does not hold the newest intact generation. It is durable
+//! before the next begins, also if it shares a flush. Appends never wait for it.
 
 use super::Store;
-use crate::disk::{self, DiskFile};
+use crate::disk::{self, DiskFile, Flush};
 use crate::error::StorageError;
 use crate::format::meta::{FORMAT, Meta};
 use crate::layout::META_FILE;
@@ -31,6 +31,11 @@ pub(crate) struct MetaState {
     /// The generation of the newest slot; 0 without one.
     generation: u64,
     is_dirty: bool,
+    /// Which slots this open log has synced. Nothing is known of the others: their space may be
+    /// only reserved, or a hole that a copy has left.
+    is_slot_synced: [bool; 2],
+    /// Whether the log's disk shares flushes; known after the first save.
+    shares_flushes: Option<bool>,
 }
 
 impl MetaState {
@@ -63,7 +68,7 @@ impl MetaState {
                 .map(|one| one.truncated_to(hwm))
                 .collect(),
             generation: saved.generation,
-            is_dirty: false,
+            ..Self::default()
         }
     }
 
@@ -105,6 +110,30 @@ impl MetaState {
 
     pub(super) const fn mark_dirty(&mut self) {
         self.is_dirty = true;
+    }
+
+    /// The `wanted` flush if it is safe and pays for this write to `meta` or the journal.
+    pub(super) fn flush_for(&self, wanted: Flush, is_overwrite: bool) -> Flush {
+        match is_overwrite && self.shares_flushes == Some(true) {
+            true => wanted,
+            false => Flush::Own,
+        }
+    }
+
+    const fn next_slot(&self) -> usize {
+        ((self.generation + 1) % 2) as usize
+    }
+
+    /// Ends the write of the next slot. After a failure the same slot is written again.
+    fn end_save(&mut self, file: &DiskFile, is_durable: bool) {
+        self.is_slot_synced[self.next_slot()] = is_durable;
+        self.shares_flushes
+            .get_or_insert_with(|| file.shares_flushes());
+
+        match is_durable {
+            true => self.generation += 1,
+            false => self.is_dirty = true,
+        }
     }
 
     /// Moves the durable end to `end`, and lifts a fence that it passes.
@@ -169,14 +198,46 @@ impl Store {
         Ok(file)
     }
 
+    /// The meta file without O_DSYNC. It replaces the open one, so that a log keeps one handle.
+    async fn open_meta_file_for_sharing(&self) -> Result<Rc<DiskFile>, StorageError> {
+        let open = self.meta_file.borrow().clone();
+        if let Some(file) = open.filter(|file| !file.syncs_each_write()) {
+            return Ok(file);
+        }
+
+        // If the file is gone, the next save makes a new one.
+        let forget_slots = |_: &_| self.state.borrow_mut().meta.is_slot_synced = [false; 2];
+        let opened = DiskFile::open(&self.dir.join(META_FILE)).await;
+        let file = opened.inspect_err(forget_slots)?;
+        *self.meta_file.borrow_mut() = Some(file.clone());
+        Ok(file)
+    }
+
     /// Makes frontier, cursors, start, fence, install mark and durable end durable. A failure leaves the
     /// old slot intact, and the call may be repeated.
     pub(crate) fn persist_meta(&self) -> LocalBoxFuture<'_, Result<(), StorageError>> {
+        self.persist_meta_with(Flush::Own)
+    }
+
+    /// As [`Self::persist_meta`], with a flush of the `wanted` kind where the slot allows it.
+    pub(crate) fn persist_meta_with(
+        &self,
+        wanted: Flush,
+    ) -> LocalBoxFuture<'_, Result<(), StorageError>> {
         Box::pin(async move {
             let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
                 unreachable!("the meta lock is never closed");
             };
-            let file = self.open_meta_file().await?;
+
+            let flush = {
+                let meta = &self.state.borrow().meta;
+                meta.flush_for(wanted, meta.is_slot_synced[meta.next_slot()])
+            };
+            let file = match flush {
+                Flush::Own => self.open_meta_file().await?,
+                Flush::Shared => self.open_meta_file_for_sharing().await?,
+            };
+
             let meta = {
                 let mut state = self.state.borrow_mut();
                 state.meta.is_dirty = false;
@@ -194,12 +255,13 @@ impl Store {
                     has_journal: state.journal.is_some(),
                 }
             };
-            let result = file.write_slot(&FORMAT, &meta.encode()).await;
-            let mut state = self.state.borrow_mut();
-            match result {
-                Ok(()) => state.meta.generation = meta.generation,
-                Err(_) => state.meta.is_dirty = true,
-            }
+
+            let slot = meta.encode();
+            let buffer = disk::buffer_of(&slot, file.block());
+            let result = file
+                .write_and_flush(buffer, FORMAT.position(&slot), flush)
+                .await;
+            self.state.borrow_mut().meta.end_save(&file, result.is_ok());
             result
         })
     }

@@ -76,6 +76,10 @@ impl Overwrites {
     fn before(&mut self, op: &Op<'_>) {
         match *op {
             Op::Write { path, pos, bytes } => {
+                // A slot is written again and again, and no flush covers it for an earlier write.
+                for earlier in [&mut self.ended, &mut self.flushing] {
+                    earlier.retain(|(file, at)| (file.as_path(), *at) != (path, pos));
+                }
                 let mapped = self.mapped.entry(path.into()).or_default();
                 if sectors(pos, bytes).all(|sector| mapped.contains(&sector)) {
                     self.begun.insert((path.into(), pos));

@@ -33,6 +33,7 @@ mod recovery_cost;
 mod retention;
 mod segment_order;
 mod shared_flush;
+mod shared_saves;
 mod slot_files;
 mod staging;
 mod wal;
