@@ -360,7 +360,7 @@ impl Shard {
                 .entry(topic)
                 .or_default()
                 .clone(),
-            flush: self.deliver.flush.clone(),
+            saves: self.deliver.saves.clone(),
             deadlines: self.deliver.deadlines.clone(),
             opens: self.logs.opens.clone(),
             metadata: self.metadata.clone(),

@@ -12,7 +12,7 @@ pub(crate) mod feeders;
 mod memory;
 pub mod read_failures;
 pub(crate) mod readiness;
-mod saving;
+pub(crate) mod saving;
 pub(crate) mod scheduling;
 pub(crate) mod source;
 pub mod stall;
@@ -38,13 +38,13 @@ use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
 use narad_core::retention::SizeLimit;
 use narad_storage::Log;
 use narad_wire::error::WireFault;
-use saving::TableSaving;
+use saving::{SaveQueue, TableSaving};
 use source::MoveSource;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 
 /// The shard's signals and counters that an open partition uses.
 #[derive(Clone)]
@@ -53,8 +53,7 @@ pub(crate) struct SharedShardHandles {
     pub(crate) flow: Rc<narad_base::metrics::TopicEventCounts>,
     pub(crate) topic: Rc<readiness::TopicSignals>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
-    /// Wakes the task that saves the partitions' ack positions to disk.
-    pub(crate) flush: Rc<Notify>,
+    pub(crate) saves: Rc<SaveQueue>,
     pub(crate) deadlines: Rc<LeaseExpiryTimers>,
     pub(crate) opens: Rc<Semaphore>,
     pub(crate) metadata: Rc<crate::metadata::ShardMetadataCache>,

@@ -293,9 +293,7 @@ impl Feeder {
         }
         let cursor = Cursor { next, ..cursor };
         self.partition.log.set_cursor(cursor);
-        if self.partition.log.meta_dirty() {
-            self.partition.signals.flush.notify_one();
-        }
+        self.partition.request_meta_save();
         cursor
     }
 

@@ -20,6 +20,7 @@ pub(crate) use requests::handle_delivery_request;
 use crate::Shard;
 use crate::partition::deadlines::LeaseExpiryTimers;
 use crate::partition::readiness::TopicSignals;
+use crate::partition::saving::SaveQueue;
 use children::ChildBatchPermits;
 use narad_core::consumers::ConsumerActivityTable;
 use narad_core::ids::TopicId;
@@ -33,8 +34,7 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub struct ShardDeliveryState {
     pub deadlines: Rc<LeaseExpiryTimers>,
-    /// Wakes the task that saves the partitions' ack positions to disk.
-    pub(super) flush: Rc<Notify>,
+    pub(super) saves: Rc<SaveQueue>,
     feed_permits: ChildBatchPermits,
     pub consumers: RefCell<ConsumerActivityTable>,
     topics: RefCell<BTreeMap<TopicId, Rc<TopicSignals>>>,

@@ -1,15 +1,16 @@
 //! Writes lease tables and frontiers to the disk.
 //!
-//! Invariants: an idle shard writes nothing; a change is in the next round of saves, unless its table has very many;
-//! saves run concurrently, so one partition's slow write does not delay the rest of its round; the
-//! log's frontier follows the acks and never runs ahead of them.
+//! Invariants: an idle shard writes nothing. A change is in the next round of saves, unless its
+//! table has very many. A round visits only the partitions that have asked for it. Its saves run
+//! concurrently, so one slow write does not delay the others, and they share flushes. The log's
+//! frontier follows the acks and never runs ahead of them.
 
 use crate::limits::{CONCURRENT_LEASE_SAVES_MAX, LEASE_SAVE_INTERVAL_MS, LEASE_SAVES_PER_ROUND};
 use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
 use futures::stream::{self, StreamExt};
 use narad_core::leases::LeaseUpdateReceiver;
-use narad_storage::StorageError;
+use narad_storage::{Flush, StorageError};
 use std::rc::Rc;
 
 impl Partition {
@@ -27,7 +28,14 @@ impl Partition {
 
     pub(crate) fn request_lease_table_save(&self) {
         self.saving.mark_dirty();
-        self.signals.flush.notify_one();
+        self.signals.saves.add(self.key());
+    }
+
+    /// Call after a change of the log's cursors.
+    pub(super) fn request_meta_save(&self) {
+        if self.log.meta_dirty() {
+            self.signals.saves.add(self.key());
+        }
     }
 }
 
@@ -38,14 +46,23 @@ impl Shard {
         partition: &Partition,
         updates: usize,
     ) -> Result<bool, StorageError> {
+        self.save_leases_with(partition, updates, Flush::Own).await
+    }
+
+    async fn save_leases_with(
+        &self,
+        partition: &Partition,
+        updates: usize,
+        flush: Flush,
+    ) -> Result<bool, StorageError> {
         let Partition { log, leases, .. } = partition;
         for _ in 0..updates {
             leases
                 .borrow_mut()
                 .set_clock(self.ctx.clock.time_for_lease_table());
             let pinned = self.upkeep.journal_pins.get() > 0;
-            let saved = log.save_leases(leases, pinned, || self.ctx.clock.mono_and_trusted_wall());
-            let saved = saved.await;
+            let clock = || self.ctx.clock.mono_and_trusted_wall();
+            let saved = log.save_leases_with(leases, pinned, clock, flush).await;
             // A failed save of the lease table must not block the removal of the partition's previous owner.
             let is_over = !leases.borrow().awaits_handover();
             if saved.as_ref().map_or(is_over, |saved| saved.whole) {
@@ -58,11 +75,12 @@ impl Shard {
         Ok(true)
     }
 
-    async fn flush_partition(&self, partition: Rc<Partition>) {
+    async fn flush_partition(&self, partition: Rc<Partition>, flush: Flush) {
         let flushing = partition.saving.begin_flush();
-        match self.save_leases(&partition, LEASE_SAVES_PER_ROUND).await {
+        let saving = self.save_leases_with(&partition, LEASE_SAVES_PER_ROUND, flush);
+        match saving.await {
             Ok(false) => flushing.mark_durable(),
-            Ok(true) => self.deliver.flush.notify_one(),
+            Ok(true) => self.deliver.saves.add(partition.key()),
             // Closing a log writes its state, if the disk allows.
             Err(StorageError::Closed { reason, .. }) => {
                 tracing::debug!(copy = %partition.copy, reason, "the delivery state of a closed log");
@@ -71,23 +89,39 @@ impl Shard {
                 if partition.saving.record_failure() {
                     tracing::warn!(copy = %partition.copy, %error, "the delivery state is not written; tried again");
                 }
-                return self.deliver.flush.notify_one();
+                return self.deliver.saves.add(partition.key());
             }
         }
         partition.saving.clear_failure();
+    }
+
+    /// Takes the partitions that have asked for a save, and still need one. A closed one has saved
+    /// itself, and a stopped one asks again when it is reopened.
+    fn take_unsaved_partitions(&self) -> Vec<Rc<Partition>> {
+        let keys = self.deliver.saves.take();
+        keys.into_iter()
+            .filter_map(|key| self.existing_partition_slot(key)?.partition_if_open())
+            .filter(|one| one.log.meta_dirty() || one.saving.is_dirty())
+            .filter(|one| one.log.failed().is_none())
+            .collect()
     }
 }
 
 /// The background loop that saves changed lease tables to disk.
 pub(crate) async fn run_lease_save_loop(shard: Rc<Shard>) {
     loop {
-        shard.deliver.flush.notified().await;
+        shard.deliver.saves.wait().await;
         sleep_ms(LEASE_SAVE_INTERVAL_MS).await;
-        let mut dirty = shard.all_open_partitions();
-        dirty.retain(|one| one.log.meta_dirty() || one.saving.is_dirty());
-        dirty.retain(|one| one.log.failed().is_none());
-        stream::iter(dirty)
-            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |one| shard.flush_partition(one))
+
+        let unsaved = shard.take_unsaved_partitions();
+        let flush = match unsaved.len() {
+            1 => Flush::Own,
+            _ => Flush::Shared,
+        };
+        stream::iter(unsaved)
+            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |one| {
+                shard.flush_partition(one, flush)
+            })
             .await;
     }
 }
