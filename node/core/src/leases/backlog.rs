@@ -156,12 +156,10 @@ impl LeaseTable {
 
     /// The number of records below `end` that are not done.
     pub fn unfinished_count_below(&self, end: Offset) -> u64 {
-        self.unfinished_ranges(OffsetRange {
+        self.unfinished_count_within(OffsetRange {
             from: Offset(0),
             to: end,
         })
-        .map(OffsetRange::records)
-        .sum()
     }
 
     /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out

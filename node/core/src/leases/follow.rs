@@ -215,6 +215,16 @@ impl LeaseTable {
         &self,
         at: Offset,
     ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
+        self.unfinished_entries_due_by(at, MonoMs(u64::MAX))
+    }
+
+    /// As [`Self::unfinished_entries_from`], without the scheduled jobs and retries that are due
+    /// after `by`.
+    pub(super) fn unfinished_entries_due_by(
+        &self,
+        at: Offset,
+        by: MonoMs,
+    ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
         let held = self.held.range(at..);
         let held = held.map(|(_, held)| UnfinishedEntry::Job(&held.job, held.since));
         let waits = |job| UnfinishedEntry::Job(job, None);
@@ -224,11 +234,11 @@ impl LeaseTable {
                     self.unseen.ranges_from(at).map(UnfinishedEntry::Unseen),
                     held,
                 ),
-                self.scheduled.iter_from_offset(at).map(waits),
+                self.scheduled.iter_due_from_offset(at, by).map(waits),
             ),
             merge(
                 merge(
-                    self.waiting.iter_from_offset(at).map(waits),
+                    self.waiting.iter_due_from_offset(at, by).map(waits),
                     self.behind.iter_from_offset(at).map(waits),
                 ),
                 self.exhausted.iter_from_offset(at).map(waits),

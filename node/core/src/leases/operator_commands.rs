@@ -93,7 +93,28 @@ impl LeaseTable {
         with_fresh: bool,
         now: MonoMs,
     ) -> impl Iterator<Item = UnfinishedJob> {
-        let entries = self.unfinished_entries_from(within.from);
+        self.list_jobs_due_by(MonoMs(u64::MAX), within, with_fresh, now)
+    }
+
+    /// The records of a range whose state is [`JobState::Waiting`], in offset order.
+    pub fn list_waiting_jobs(
+        &self,
+        within: OffsetRange,
+        now: MonoMs,
+    ) -> impl Iterator<Item = UnfinishedJob> {
+        let jobs = self.list_jobs_due_by(now, within, true, now);
+
+        jobs.filter(|job| job.state == JobState::Waiting)
+    }
+
+    fn list_jobs_due_by(
+        &self,
+        by: MonoMs,
+        within: OffsetRange,
+        with_fresh: bool,
+        now: MonoMs,
+    ) -> impl Iterator<Item = UnfinishedJob> {
+        let entries = self.unfinished_entries_due_by(within.from, by);
         let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
         entries.flat_map(move |entry| {
             let (job, unseen) = match entry {

@@ -36,6 +36,8 @@ pub(super) struct WaitingJobs {
     chunks: BTreeMap<Offset, Chunk>,
     /// The first due time and the key of each chunk.
     by_due: BTreeSet<(MonoMs, Offset)>,
+    /// The last due time and the key of each chunk.
+    by_last_due: BTreeSet<(MonoMs, Offset)>,
     len: usize,
 }
 
@@ -80,6 +82,24 @@ impl WaitingJobs {
         })
     }
 
+    /// The jobs at and above `at` that are due by a time, in offset order. Chunks without such a
+    /// job are passed over.
+    pub(super) fn iter_due_from_offset(
+        &self,
+        at: Offset,
+        by: MonoMs,
+    ) -> impl Iterator<Item = &Job> {
+        let is_any_due = self.first_due_time().is_some_and(|first| first <= by);
+        let chunks = is_any_due.then(|| self.chunks.range(self.key_of(at)..));
+
+        (chunks.into_iter().flatten())
+            .filter(move |(_, chunk)| chunk.first_due <= by)
+            .flat_map(move |(_, Chunk { jobs, .. })| {
+                &jobs[jobs.partition_point(|job| job.offset < at)..]
+            })
+            .filter(move |job| job.due <= by)
+    }
+
     /// The number of jobs in a range. Only the chunks at its ends are searched.
     pub(super) fn count_within(&self, run: OffsetRange) -> usize {
         let chunks = self.chunks.range(self.key_of(run.from)..run.to);
@@ -94,8 +114,16 @@ impl WaitingJobs {
         counts.sum()
     }
 
-    /// The number of jobs below `end` that are due after `now`.
+    /// The number of jobs below `end` that are due after `now`. Counting the whole set visits no
+    /// chunk if all jobs are due, and otherwise only those that have due jobs.
     pub(super) fn count_not_due(&self, now: MonoMs, end: Offset) -> u64 {
+        if self.last_due_time().is_none_or(|last| last <= now) {
+            return 0;
+        }
+        if self.iter_from_offset(end).next().is_none() {
+            return (self.len - self.count_due(now)) as u64;
+        }
+
         let chunks = self.chunks.range(..end).map(|(_, chunk)| chunk);
         let counts = chunks.filter(|chunk| chunk.last_due > now).map(|chunk| {
             let jobs = &chunk.jobs[..chunk.jobs.partition_point(|job| job.offset < end)];
@@ -107,8 +135,21 @@ impl WaitingJobs {
         counts.sum::<usize>() as u64
     }
 
+    fn count_due(&self, now: MonoMs) -> usize {
+        let begun = self.by_due.iter().take_while(|(first, _)| *first <= now);
+        let counts = begun.map(|(_, key)| {
+            let chunk = &self.chunks[key];
+            match chunk.last_due <= now {
+                true => chunk.jobs.len(),
+                false => chunk.jobs.iter().filter(|job| job.due <= now).count(),
+            }
+        });
+
+        counts.sum()
+    }
+
     pub(super) fn last_due_time(&self) -> Option<MonoMs> {
-        self.chunks.values().map(|chunk| chunk.last_due).max()
+        self.by_last_due.last().map(|(due, _)| *due)
     }
 
     /// Returns the offsets of up to `max` due jobs, and makes those jobs refuse late acks.
@@ -136,7 +177,11 @@ impl WaitingJobs {
             && chunk.jobs.len() < CHUNK_MAX
             && chunk.first_due <= job.due
         {
-            chunk.last_due = chunk.last_due.max(job.due);
+            if job.due > chunk.last_due {
+                self.by_last_due.remove(&(chunk.last_due, key));
+                self.by_last_due.insert((job.due, key));
+                chunk.last_due = job.due;
+            }
             self.len += 1;
             return insert_sorted(&mut chunk.jobs, job);
         }
@@ -183,11 +228,13 @@ impl WaitingJobs {
             }
         };
         self.by_due.clear();
+        self.by_last_due.clear();
         for (key, chunk) in &mut self.chunks {
             chunk.jobs.iter_mut().for_each(|job| shift(&mut job.due));
             shift(&mut chunk.first_due);
             shift(&mut chunk.last_due);
             self.by_due.insert((chunk.first_due, *key));
+            self.by_last_due.insert((chunk.last_due, *key));
         }
     }
 
@@ -201,6 +248,7 @@ impl WaitingJobs {
             return Vec::new();
         };
         self.by_due.remove(&(chunk.first_due, key));
+        self.by_last_due.remove(&(chunk.last_due, key));
         self.len -= chunk.jobs.len();
         chunk.jobs
     }
@@ -227,6 +275,7 @@ impl WaitingJobs {
         if let Some((first_due, last_due)) = times().min().zip(times().max()) {
             self.len += jobs.len();
             self.by_due.insert((first_due, key));
+            self.by_last_due.insert((last_due, key));
             let chunk = Chunk {
                 jobs,
                 first_due,
@@ -239,7 +288,7 @@ impl WaitingJobs {
     /// The bytes that the chunks have allocated, with the trees' entries at half-full nodes.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
-        let entries = 2 * (size_of::<(Offset, Chunk)>() + size_of::<(MonoMs, Offset)>());
+        let entries = 2 * (size_of::<(Offset, Chunk)>() + 2 * size_of::<(MonoMs, Offset)>());
         let chunks = self.chunks.values();
         chunks
             .map(|chunk| chunk.jobs.capacity() * size_of::<Job>() + entries)
@@ -252,4 +301,40 @@ fn insert_sorted(jobs: &mut Vec<Job>, job: Job) {
         jobs.reserve_exact(GROWTH);
     }
     jobs.insert(jobs.partition_point(|one| one.offset < job.offset), job);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Rng;
+
+    #[test]
+    fn questions_about_due_times_match_a_recount() {
+        let mut rng = Rng::new(1);
+        let mut set = WaitingJobs::default();
+
+        for _ in 0..4_000 {
+            let offset = Offset(rng.below(900) as u64);
+            let time = MonoMs(1 + offset.0 + rng.below(60) as u64);
+            if rng.chance(1) {
+                set.shift_due_times_earlier(rng.below(41) as i64 - 20);
+            } else if rng.chance(25) {
+                set.remove(offset);
+            } else if set.get(offset).is_none() {
+                set.insert(Job::fresh(offset, time));
+            }
+
+            let all = || set.iter_from_offset(Offset(0));
+            assert_eq!(set.last_due_time(), all().map(|job| job.due).max());
+
+            let due = all().filter(|job| job.offset >= offset && job.due <= time);
+            let found = set.iter_due_from_offset(offset, time);
+            assert!(found.map(|job| job.offset).eq(due.map(|job| job.offset)));
+
+            for end in [Offset(rng.below(900) as u64), Offset(u64::MAX)] {
+                let not_due = all().filter(|job| job.offset < end && job.due > time);
+                assert_eq!(set.count_not_due(time, end), not_due.count() as u64);
+            }
+        }
+    }
 }

@@ -358,7 +358,8 @@ impl Partition {
         };
         let jobs: Box<dyn Iterator<Item = _>> = match state {
             JobState::InFlight => Box::new(table.list_leased_jobs(within.from, now)),
-            _ => Box::new(table.list_unfinished_jobs(within, state == JobState::Waiting, now)),
+            JobState::Waiting => Box::new(table.list_waiting_jobs(within, now)),
+            JobState::Delayed => Box::new(table.list_unfinished_jobs(within, false, now)),
         };
         for job in jobs.filter(|job| job.state == state).take(max) {
             into.add_job(index, job, table.failure_reason(job.offset));

@@ -188,6 +188,10 @@ impl History {
             let listed: u64 = runs.map(OffsetRange::records).sum();
             assert_eq!(self.table.unfinished_count_within(run(from, to)), listed);
         }
+        let all = self.table.list_unfinished_jobs(run(0, hwm.0), true, now);
+        let waiting = all.filter(|job| job.state == JobState::Waiting);
+        assert!(self.table.list_waiting_jobs(run(0, hwm.0), now).eq(waiting));
+
         let listed = self.table.list_unfinished_jobs(run(0, hwm.0), false, now);
         let is_scheduled =
             |job: &UnfinishedJob| job.state == JobState::Delayed && job.deliveries == 0;
