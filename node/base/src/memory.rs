@@ -353,8 +353,9 @@ impl ShardMemory {
         if ctx.config.security.access != AccessControlMode::Required {
             return;
         }
+
+        let mut known = ctx.applied_metadata().access.clone();
         loop {
-            let known = ctx.applied_metadata().access.clone();
             if meta
                 .wait_for(|state| !Arc::ptr_eq(&state.access, &known))
                 .await
@@ -362,6 +363,13 @@ impl ShardMemory {
             {
                 return;
             }
+
+            // The creation of a topic is recorded here too, and ends no login.
+            let before = std::mem::replace(&mut known, ctx.applied_metadata().access.clone());
+            if before.users == known.users && before.retired == known.retired {
+                continue;
+            }
+
             for memory_slot in self.memory_slots() {
                 memory_slot.close_if_login_ended(&ctx);
             }
