@@ -52,7 +52,7 @@ pub const READINESS_POLL_INTERVAL_MS: u64 = 50;
 /// Heartbeats of this node that may wait for their answers at once: one slow answer must not
 /// delay the next beat, and more than a few mean that there is no leader.
 pub const HEARTBEATS_IN_FLIGHT_MAX: usize = 4;
-/// How often between two heartbeats a draining node checks whether it is empty. A check may read every assignment.
+/// How often between two heartbeats a draining node checks whether it is empty.
 pub const DRAIN_CHECKS_PER_HEARTBEAT: u32 = 10;
 /// Looks at the disk's writes within `disk_hung_after_ms`, at least: a hang is noticed a tenth or
 /// two late.

@@ -8,7 +8,7 @@ use crate::ControlCore;
 use futures::future::{Either, select};
 use narad_base::limits;
 use narad_core::ids::ClusterId;
-use narad_core::meta::{Command, MetaState, Reply};
+use narad_core::meta::{Command, MetaState, Reply, TopicKind};
 use narad_core::planner::{
     self, ConcurrentMoveLimits, PendingMoveQueue, PlannedMove, RebalancePlan,
 };
@@ -67,12 +67,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
 /// Keeps checking the partition sizes from heartbeats against the topics' quotas, until the future is dropped.
 async fn watch_quotas(core: Rc<ControlCore>) {
     let mut meta = core.ctx.meta.clone();
-    let has_quota = |state: &Arc<MetaState>| {
-        state
-            .topics
-            .values()
-            .any(|topic| topic.settings.quota_bytes.is_some())
-    };
+    let has_quota = |state: &MetaState| !state.topics_of_kind(TopicKind::HasQuota).is_empty();
     loop {
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
         let state = meta.borrow_and_update().clone();
@@ -284,6 +279,7 @@ impl ControlCore {
                     .assignment(*key)
                     .is_some_and(|a| !partition_log_was_created(a)) =>
             {
+                beats.forget_deleted_partitions(&state);
                 beats.record_new_empty_partition(*key);
             }
             _ => {}

@@ -184,7 +184,7 @@ impl ControlCore {
         if known.disk == request.disk || !membership.contains(id) {
             return Ok(());
         }
-        if !state.partition_counts_by_node()[&request.node].is_empty() {
+        if !state.partition_counts(&request.node).is_empty() {
             return Err(refusal(&state, request, &Refusal::OtherDisk));
         }
         let changed = if membership.voters.contains_key(id) {

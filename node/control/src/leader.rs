@@ -7,7 +7,7 @@ use crate::{ControlCore, FatalControlError, controller};
 use narad_base::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
-use narad_core::meta::{MemberStatus, MetaState, NodePartitions};
+use narad_core::meta::{MemberStatus, MetaState};
 use narad_raft::{RaftRole, RaftStatus};
 use narad_wire::bulk::BulkServer;
 use narad_wire::runtime::cold;
@@ -111,12 +111,10 @@ fn show(core: &ControlCore, status: &RaftStatus) {
 fn follow_metadata(core: Rc<ControlCore>) {
     cold::spawn(async move {
         let mut meta = core.ctx.meta.clone();
-        let mut share = NodePartitions::default();
         loop {
             let state = meta.borrow_and_update().clone();
             core.step_failure_detector(LivenessInput::Applied(&state));
-            share.update_from_metadata(core.id(), &state);
-            count(&core, &state, &share);
+            count(&core, &state);
             if let Some(cluster) = state.cluster {
                 core.remember(cluster).await;
             }
@@ -128,7 +126,7 @@ fn follow_metadata(core: Rc<ControlCore>) {
     .detach();
 }
 
-fn count(core: &ControlCore, state: &MetaState, share: &NodePartitions) {
+fn count(core: &ControlCore, state: &MetaState) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     metrics
@@ -141,10 +139,12 @@ fn count(core: &ControlCore, state: &MetaState, share: &NodePartitions) {
         .count();
     metrics.members_alive.set(gauge(alive));
     metrics.members_dead.set(gauge(state.members.len() - alive));
+
+    let share = state.partition_counts(core.id());
     metrics.owned_partitions.set(gauge(share.owned));
     for (direction, moves) in [
-        (MoveDirection::In, share.inbound.len()),
-        (MoveDirection::Out, share.outbound.len()),
+        (MoveDirection::In, share.inbound),
+        (MoveDirection::Out, share.outbound),
     ] {
         metrics
             .moves_running

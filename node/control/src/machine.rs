@@ -94,6 +94,7 @@ impl Machine for MetadataStateMachine {
 
     fn applied(&mut self, _index: u64) {
         if std::mem::take(&mut self.changed) {
+            self.state.update_index();
             self.published.send_replace(Arc::new(self.state.clone()));
         }
     }
@@ -212,6 +213,28 @@ mod tests {
         let mut restored = MetadataStateMachine::new(other);
         restored.restore(&machine.snapshot()).unwrap();
         assert_eq!(restored.state, machine.state);
+    }
+
+    #[test]
+    fn readers_get_a_current_index_after_a_batch_and_after_a_snapshot() {
+        let (sender, receiver) = watch::channel(Arc::new(MetaState::default()));
+        let mut machine = MetadataStateMachine::new(sender);
+        let create = Command::CreateTopic {
+            name: narad_core::ids::TopicName("orders".into()),
+            partitions: 3,
+            parent: None,
+            settings: Default::default(),
+        };
+
+        machine.apply(1, 1, &register("a")).unwrap();
+        machine.apply(2, 1, &encode_raft_command(&create)).unwrap();
+        machine.applied(2);
+        assert_eq!(receiver.borrow().topics.len(), 1);
+        assert!(receiver.borrow().is_index_current());
+
+        machine.restore(&machine.snapshot()).unwrap();
+        machine.applied(2);
+        assert!(receiver.borrow().is_index_current());
     }
 
     #[test]

@@ -90,7 +90,6 @@ impl ControlCore {
     fn members_view(&self, local: bool) -> FullMembersView {
         let state = self.state();
         let status = self.raft.status();
-        let holdings = state.partition_counts_by_node();
         let leader = status.leader.map(|(id, _)| id).unwrap_or_default();
         // Do not show this node as leader if no majority confirms it.
         let leader = if local && leader == self.id().as_str() {
@@ -104,7 +103,7 @@ impl ControlCore {
             .members
             .values()
             .map(|member| {
-                let held = holdings.get(&member.id).copied().unwrap_or_default();
+                let held = state.partition_counts(&member.id);
                 let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
                 let mut view = self.member_view(&state, member, plan.as_deref());
                 view.owned = count(held.owned);
@@ -230,10 +229,7 @@ impl ControlCore {
                     .map_or_else(String::new, |t| t.node.0.clone()),
             });
         let partitions: Vec<LostPartitionView> = partitions.collect();
-        let holdings = state
-            .partition_counts_by_node()
-            .remove(&node)
-            .unwrap_or_default();
+        let holdings = state.partition_counts(&node);
         Ok(LossView {
             copies: lost_copies(&state, &node),
             deaths: state.members.get(&node).map_or(0, |member| member.deaths.0),

@@ -80,7 +80,8 @@ impl PartitionMover {
         let recorded = self
             .ctx
             .applied_metadata()
-            .assignments()
+            .moving_partitions()
+            .into_iter()
             .filter_map(|(key, a)| Some((key, a.target.as_ref()?.move_id)))
             .collect();
         report_file::delete_ended_moves_reports(&self.root, recorded).await;

@@ -39,7 +39,6 @@ use futures::future::{Either, select};
 use inbound::InboundMoves;
 use narad_base::context::NodeContext;
 use narad_base::messages::MoverStatusRequest;
-use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::moves::{CatchUpLimits, InstalledCopyAtStartup};
@@ -48,7 +47,6 @@ use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
 use narad_wire::runtime::cold;
 use priority::MoverThreadPriority;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::rc::Rc;
@@ -179,7 +177,6 @@ async fn lead(
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
     let mut swept = Instant::now();
-    let mut share = narad_core::meta::NodePartitions::default();
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
             break;
@@ -188,8 +185,7 @@ async fn lead(
             // The clone needs its own statement: the lock is held until the statement ends, spawned
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
-            share.update_from_metadata(&mover.ctx.id, &state);
-            mover.reconcile(&state, std::mem::take(&mut unresolved), &share.inbound);
+            mover.reconcile(&state, std::mem::take(&mut unresolved));
             if swept.elapsed() >= Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS) {
                 swept = Instant::now();
                 mover.clone().delete_unused_staging();
@@ -249,12 +245,7 @@ async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, Stor
 
 impl PartitionMover {
     /// Starts a task for each inbound move without one, and for each installed copy whose ownership change is unknown.
-    fn reconcile(
-        &self,
-        state: &MetaState,
-        unresolved: Vec<InstalledCopyAtStartup>,
-        inbound: &BTreeSet<PartitionKey>,
-    ) {
+    fn reconcile(&self, state: &MetaState, unresolved: Vec<InstalledCopyAtStartup>) {
         let per_slot = self.ctx.config.moves.small_per_slot;
         for found in unresolved {
             let assignment = state.assignment(found.copy.key);
@@ -268,11 +259,9 @@ impl PartitionMover {
             .with_catch_up_limits(self.limits());
             self.inbound.assign_to_mover(worker, per_slot);
         }
-        for (key, assignment) in inbound
-            .iter()
-            .filter_map(|key| Some((*key, state.assignment(*key)?)))
-        {
-            let Some(target) = &assignment.target else {
+        for (key, assignment) in state.moving_partitions() {
+            let target = assignment.target.as_ref();
+            let Some(target) = target.filter(|target| target.node == self.ctx.id) else {
                 continue;
             };
             if self.inbound.lock().running.contains_key(&key) {

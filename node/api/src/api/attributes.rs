@@ -10,7 +10,7 @@ use narad_base::messages::ReplayRange;
 use narad_base::messages::commands::RecordPosition;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
-use narad_core::ids::{NodeId, TopicId};
+use narad_core::ids::{NodeId, TopicId, TopicName};
 use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_shard::consumers::owners;
@@ -18,7 +18,9 @@ use narad_shard::limits::{
     LIST_RESPONSE_ITEM_BYTES, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
 };
 use narad_shard::sleep_ms;
+use narad_shard::upkeep::describe::topics_by_name_from;
 use narad_sqs::attributes::Draft;
+use narad_sqs::names::is_queue;
 use narad_sqs::received::message_id;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc::MemoryShare;
@@ -41,6 +43,15 @@ pub(crate) struct QueueCounts {
     pub(super) unknown: Vec<PartitionView>,
     /// The partitions whose owners have answered.
     pub(super) partitions: Vec<PartitionView>,
+}
+
+/// Which queues a listing names.
+#[derive(Clone, Copy)]
+pub(crate) enum QueueListing<'a> {
+    /// The queues whose names begin with this.
+    Prefix(&'a str),
+    /// The queues that send their dead letters to this topic.
+    DeadLetterSources(&'a TopicName),
 }
 
 /// Builds the Raft command that sets a topic's SQS attributes and settings.
@@ -87,12 +98,12 @@ impl Api {
         resolve_topic(self.ctx(), name).await
     }
 
-    /// One page of topic names after `after`, limited to topics that the caller may see and that pass the filter.
+    /// One page of the names after `after`, limited to queues that the caller may see.
     pub(crate) async fn list_sqs_queue_names(
         &self,
         after: &str,
         max: usize,
-        is_wanted: impl Fn(&Topic) -> bool,
+        wanted: QueueListing<'_>,
     ) -> Result<Vec<String>, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         self.catch_up().await?;
@@ -101,13 +112,26 @@ impl Api {
             .reserve_memory(MemoryShare::Answers, max as u64 * LIST_RESPONSE_ITEM_BYTES)
             .await;
         let state = self.ctx().applied_metadata();
-        let all = narad_shard::upkeep::describe::topics_sorted_by_name(&state);
-        let shown = all.filter(|topic| {
-            topic.name.as_str() > after
-                && is_wanted(topic)
-                && self.may_see_topic(topic.name.as_str())
-        });
-        Ok(shown.take(max).map(|topic| topic.name.0.clone()).collect())
+
+        let page = |names: &mut dyn Iterator<Item = &str>| {
+            let shown = names.filter(|name| *name > after && is_queue(name));
+            let shown = shown.filter(|name| self.may_see_topic(name));
+            shown.take(max).map(String::from).collect()
+        };
+
+        Ok(match wanted {
+            QueueListing::Prefix(prefix) => {
+                let topics = topics_by_name_from(&state, after.max(prefix));
+                let names = topics.map(|topic| topic.name.as_str());
+                page(&mut names.take_while(|name| name.starts_with(prefix)))
+            }
+            QueueListing::DeadLetterSources(target) => {
+                let sources = state.dead_letter_sources(target);
+                let mut names: Vec<_> = sources.iter().map(|one| one.name.as_str()).collect();
+                names.sort_unstable();
+                page(&mut names.into_iter())
+            }
+        })
     }
 
     /// Makes a topic with a queue's attributes. If the name is taken, returns the topic that has it.

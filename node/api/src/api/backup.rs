@@ -81,10 +81,7 @@ impl Api {
         }
         let settled = || {
             let state = ctx.applied_metadata();
-            let here = state
-                .partition_counts_by_node()
-                .remove(&ctx.id)
-                .unwrap_or_default();
+            let here = state.partition_counts(&ctx.id);
             (here.inbound + here.outbound + here.ended == 0)
                 .then_some(state)
                 .ok_or_else(moving)

@@ -62,7 +62,7 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
 /// Adds moves that are in the metadata but whose target did not report them: it is dead, unreachable or has not begun.
 fn add_untold(state: &MetaState, all: &mut FullMovesView) {
     let told: HashSet<u64> = all.moves.iter().map(|one| one.move_id).collect();
-    for (key, assignment) in state.assignments() {
+    for (key, assignment) in state.moving_partitions() {
         let Some(target) = &assignment.target else {
             continue;
         };

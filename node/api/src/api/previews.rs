@@ -47,16 +47,16 @@ impl Api {
 /// topic.
 fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
     let dead_letter = topic.settings.dead_letter.as_ref();
-    let is_related = |other: &Topic| {
-        let sends_to = other.settings.dead_letter.as_ref();
-        other.id == topic.id
-            || [topic.parent.as_ref(), dead_letter].contains(&Some(&other.name))
-            || sends_to.is_some_and(|to| *to == topic.name || Some(to) == dead_letter)
-    };
-    narad_shard::upkeep::describe::topics_sorted_by_name(state)
-        .filter(|other| is_related(other))
-        .map(|other| other.id)
-        .collect()
+    let named = [Some(&topic.name), topic.parent.as_ref(), dead_letter];
+    let named = named.into_iter().flatten();
+    let targets = std::iter::once(&topic.name).chain(dead_letter);
+
+    let mut related: Vec<_> = named.filter_map(|name| state.topic_by_name(name)).collect();
+    related.extend(targets.flat_map(|name| state.dead_letter_sources(name)));
+    related.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+    related.dedup_by_key(|one| one.id);
+
+    related.iter().map(|one| one.id).collect()
 }
 
 fn named<'a>(topics: &'a [TopicView], name: &str) -> Result<&'a TopicView, WireFault> {

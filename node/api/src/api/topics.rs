@@ -16,7 +16,7 @@ use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_shard::limits::LIST_RESPONSE_ITEM_BYTES;
 use narad_shard::upkeep::describe::{
-    TopicViewBuilder, topic_view_from_metadata, topics_sorted_by_name,
+    topic_view_from_metadata, topics_by_name_from, view_with_optional_partitions,
     view_without_dead_letter_sources,
 };
 use narad_wire::client::MemberView;
@@ -66,18 +66,18 @@ impl Api {
         }
         let mut shown = state
             .topics
-            .values()
-            .filter(|topic| topic.id >= from && self.may_see_topic(topic.name.as_str()));
+            .iter_from(&from)
+            .map(|(_, topic)| topic)
+            .filter(|topic| self.may_see_topic(topic.name.as_str()));
         let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
         let views = if detail == ListDetail::Statistics {
             self.full_describe_topics(&ids, Retention::default()).await
         } else {
             let placed = detail == ListDetail::Placement;
             let _charge = self.room_for(&ids, placed).await;
-            let sources = TopicViewBuilder::from_metadata(&state);
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
-                .map(|topic| sources.build_with_optional_partitions(topic, placed).into())
+                .map(|topic| view_with_optional_partitions(&state, topic, placed).into())
                 .collect()
         };
         let views = views.into_iter().map(|view| self.redact_full_topic(view));
@@ -358,20 +358,18 @@ impl Api {
             .flat_map(|a| std::iter::once(&a.owner).chain(a.target.iter().map(|t| &t.node)))
             .collect();
         let members = ids.into_iter().filter_map(|id| state.members.get(id));
-        let holdings = state.partition_counts_by_node();
         Ok(LocationView {
             topic: self.redact_topic(view_without_dead_letter_sources(&state, &topic, true)),
             nodes: members
-                .map(|member| member_view(holdings[&member.id], member))
+                .map(|member| member_view(state.partition_counts(&member.id), member))
                 .collect(),
         })
     }
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
-    let sources = TopicViewBuilder::from_metadata(state);
-    topics_sorted_by_name(state)
-        .map(|topic| sources.build(topic))
+    topics_by_name_from(state, "")
+        .map(|topic| topic_view_from_metadata(state, topic))
         .collect()
 }
 

@@ -1,11 +1,11 @@
 //! The SQS actions for queues, their attributes and their tags.
 
 use super::{Done, SqsCall};
+use crate::api::attributes::QueueListing;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_base::clock::wall_ms;
 use narad_core::access::Operation;
 use narad_core::ids::TopicName;
-use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;
 use narad_sqs::attributes::{COUNTS, Draft, unknown};
 use narad_sqs::error::{Error, Kind};
@@ -54,17 +54,15 @@ impl SqsCall<'_> {
 
     pub(super) async fn list_queues(&self, answer: &mut Answer) -> Done {
         let prefix = self.params().text("QueueNamePrefix")?.unwrap_or_default();
-        self.page(answer, "QueueUrls", |topic| {
-            topic.name.as_str().starts_with(prefix)
-        })
-        .await
-        .map(drop)
+        self.page(answer, "QueueUrls", QueueListing::Prefix(prefix))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn list_dead_letter_sources(&self, answer: &mut Answer) -> Done {
         let target = self.topic(Operation::Locate).await?;
-        let is_source = |topic: &Topic| topic.settings.dead_letter.as_ref() == Some(&target.name);
-        if self.page(answer, "queueUrls", is_source).await? == 0 {
+        let sources = QueueListing::DeadLetterSources(&target.name);
+        if self.page(answer, "queueUrls", sources).await? == 0 {
             answer.empty_list("queueUrls");
         }
         Ok(())
@@ -75,7 +73,7 @@ impl SqsCall<'_> {
         &self,
         answer: &mut Answer,
         field: &'static str,
-        is_wanted: impl Fn(&Topic) -> bool,
+        wanted: QueueListing<'_>,
     ) -> Done<usize> {
         let asked = self.params().number("MaxResults", 1..=LISTED_MAX)?;
         let read = |token: &str| {
@@ -100,10 +98,9 @@ impl SqsCall<'_> {
             token.map(read).transpose()?.unwrap_or_default(),
             asked.unwrap_or(LISTED_MAX) as usize,
         );
-        let is_listed = |topic: &Topic| names::is_queue(topic.name.as_str()) && is_wanted(topic);
         let found = self
             .api
-            .list_sqs_queue_names(&after, max + 1, is_listed)
+            .list_sqs_queue_names(&after, max + 1, wanted)
             .await?;
         answer.texts(
             [field, "QueueUrl"],

@@ -5,7 +5,7 @@
 use super::declare::declare;
 use narad_core::fanout::Lag;
 use narad_core::ids::AttachEpoch;
-use narad_core::meta::MetaState;
+use narad_core::meta::{MetaState, TopicKind};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use std::collections::{HashMap, HashSet};
@@ -77,7 +77,8 @@ impl ChildMetrics {
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *shown);
         let mut labelled: HashMap<ChildLabel, Lag> = HashMap::new();
-        for child in state.topics.values().flat_map(|topic| &topic.children) {
+        let parents = state.topics_of_kind(TopicKind::HasChildren);
+        for child in parents.iter().flat_map(|topic| &topic.children) {
             if let Some(label) = ChildLabel::for_child_topic(state, child.topic, named) {
                 *labelled.entry(label).or_default() +=
                     sums.remove(&child.epoch).unwrap_or_default();

@@ -4,8 +4,8 @@
 //! exceed it together. A topic counts as below its quota only once every owner has reported its size.
 
 use super::AccessChange;
-use crate::ids::{PartitionIndex, PartitionKey, RaftIndex};
-use crate::meta::{Command, MetaState, Refusal};
+use crate::ids::{PartitionIndex, PartitionKey, RaftIndex, TopicId};
+use crate::meta::{Command, MetaState, Refusal, TopicKind};
 use crate::reclaim::partition_log_was_created;
 use alloc::vec::Vec;
 
@@ -39,10 +39,15 @@ impl MetaState {
             }
         };
         let known = self.access.users.get(user).ok_or(Refusal::UnknownUser)?;
-        let own = self.access.creations.iter();
-        let own = own.filter(|(id, creation)| creation.user == user && Some(**id) != grown);
-        let topics = own.filter_map(|(id, _)| self.topics.get(id));
-        let others: u64 = topics.map(|topic| topic.partitions.len() as u64).sum();
+
+        let is_own = |id: &TopicId| {
+            let creation = self.access.creations.get(id);
+            creation.is_some_and(|creation| creation.user == user)
+        };
+        let grown = grown.filter(is_own).and_then(|id| self.topics.get(&id));
+        let replaced = grown.map_or(0, |topic| topic.partitions.len());
+        let others = (self.partitions_created_by(user) - replaced) as u64;
+
         match known.quota_partitions {
             Some(quota) if others + u64::from(wanted) > u64::from(quota) => {
                 Err(Refusal::OverQuota {
@@ -67,7 +72,8 @@ impl MetaState {
         &self,
         size: impl Fn(PartitionKey) -> Option<u64>,
     ) -> Vec<Command> {
-        let changes = self.topics.values().filter_map(|topic| {
+        let topics = self.topics_of_kind(TopicKind::HasQuota);
+        let changes = topics.into_iter().filter_map(|topic| {
             let quota_bytes = topic.settings.quota_bytes?;
             let (mut bytes, mut is_known) = (0_u64, true);
             for (index, assignment) in (0..).zip(topic.partitions.iter()) {

@@ -76,21 +76,31 @@ impl MetaState {
                     access.retired.insert(name.into());
                 }
                 // A later user of the same name inherits nothing.
-                access
-                    .creations
-                    .values_mut()
-                    .filter(|creation| creation.user == name)
-                    .for_each(|creation| creation.user.clear());
+                for (topic, creation) in access.creations.clone().iter() {
+                    if creation.user == name {
+                        let orphaned = TopicCreationInfo {
+                            user: String::new(),
+                            at_ms: creation.at_ms,
+                        };
+                        access.creations.insert(*topic, orphaned);
+                    }
+                }
                 return Ok(());
             }
             AccessChange::Created { topic } => {
                 self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+
+                self.update_index();
+                let stale = self.stale_creations();
                 let creations = &mut Arc::make_mut(&mut self.access).creations;
-                creations.retain(|id, _| self.topics.contains_key(id));
-                creations.entry(*topic).or_insert(TopicCreationInfo {
-                    user: known.map_or("", |_| name).into(),
-                    at_ms,
-                });
+                for deleted in &stale {
+                    creations.remove(deleted);
+                }
+
+                if !creations.contains_key(topic) {
+                    let user = known.map_or("", |_| name).into();
+                    creations.insert(*topic, TopicCreationInfo { user, at_ms });
+                }
                 return Ok(());
             }
         };

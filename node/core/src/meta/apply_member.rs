@@ -125,12 +125,16 @@ impl MetaState {
                 new.version
             )));
         }
+        let knows_all_queues = Feature::Sqs.is_supported_by_version(&new.version)
+            && Feature::Redrives.is_supported_by_version(&new.version);
         let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
-        if queues.any(|queue| {
-            !queue
-                .required_cluster_feature()
-                .is_supported_by_version(&new.version)
-        }) {
+        if !knows_all_queues
+            && queues.any(|queue| {
+                !queue
+                    .required_cluster_feature()
+                    .is_supported_by_version(&new.version)
+            })
+        {
             return Err(bad_settings_refusal(format!(
                 "a topic has a redrive or attributes of SQS, which release {} does not know; upgrade the node",
                 new.version
@@ -194,7 +198,7 @@ impl MetaState {
         if old.past.contains(&new.incarnation) {
             return Err(Refusal::OldIncarnation);
         }
-        if old.disk != new.disk && !self.partition_counts_by_node()[&new.id].is_empty() {
+        if old.disk != new.disk && !self.partition_counts(&new.id).is_empty() {
             return Err(Refusal::OtherDisk);
         }
         new.deaths = old.deaths;
@@ -220,7 +224,7 @@ impl MetaState {
         if status == MemberStatus::Dead || !self.members[id].draining {
             return Err(Refusal::WrongStatus);
         }
-        if !self.partition_counts_by_node()[id].is_empty() {
+        if !self.partition_counts(id).is_empty() {
             return Err(Refusal::StillHolds);
         }
         self.members.remove(id);

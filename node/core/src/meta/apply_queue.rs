@@ -50,21 +50,11 @@ impl MetaState {
         if let Some(more @ 1..) = queue
             .attribute_and_tag_bytes()
             .checked_sub(old.map_or(0, SqsQueueMetadata::attribute_and_tag_bytes))
+            && self.queue_text_bytes() + more > TEXTS_MAX_BYTES
         {
-            let queues = self
-                .topics
-                .values()
-                .filter_map(|topic| topic.queue.as_deref());
-            if queues
-                .map(SqsQueueMetadata::attribute_and_tag_bytes)
-                .sum::<usize>()
-                + more
-                > TEXTS_MAX_BYTES
-            {
-                return Err(bad_settings_refusal(format!(
-                    "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
-                )));
-            }
+            return Err(bad_settings_refusal(format!(
+                "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
+            )));
         }
         self.apply_by_kind(index, change)?;
         let queue = Arc::new(SqsQueueMetadata {

@@ -207,7 +207,10 @@ impl MetaState {
                 count_with_noun(has, "partition", "partitions")
             )));
         };
-        let all: usize = self.loads.partitions_per_node(&self.topics).values().sum();
+
+        self.update_index();
+        let by_node = self.partition_counts_by_node();
+        let all: usize = by_node.values().map(|counts| counts.owned).sum();
         if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {
             return Err(bad_settings_refusal(format!(
                 "the cluster holds at most {TOPICS_MAX} topics and {ALL_PARTITIONS_MAX} partitions; \
@@ -225,10 +228,8 @@ impl MetaState {
         partitions: u32,
         full: &[NodeId],
     ) -> ApplyResult {
-        let loads = self.loads.partitions_per_node(&self.topics).clone();
         let owners = placement::choose_partition_owners(
             self,
-            &loads,
             &topic,
             partitions as usize - topic.partitions.len(),
             full,

@@ -1,40 +1,38 @@
 //! Finds the partitions that differ between two metadata versions, in time proportional to the changes.
 
 use super::{MetaState, Topic};
-use crate::ids::{NodeId, PartitionIndex, PartitionKey, TopicId};
-use alloc::collections::BTreeSet;
+use crate::ids::{PartitionKey, TopicId};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl MetaState {
-    /// The partitions that are new, or whose assignments or children differ from those in `old`, in key order; `None`
-    /// when a topic was deleted in between, and everything has to be looked at.
-    pub fn partitions_changed_since(&self, old: &Self) -> Option<Vec<PartitionKey>> {
-        if !old
-            .topics
-            .values_not_shared_with(&self.topics)
-            .all(|topic| self.topics.contains_key(&topic.id))
-        {
-            return None;
-        }
+    /// The partitions that are new or deleted, or whose assignments or children differ from those
+    /// in `old`, in key order.
+    pub fn partitions_changed_since(&self, old: &Self) -> Vec<PartitionKey> {
         let mut changed = Vec::new();
-        for new in self.topics.values_not_shared_with(&old.topics) {
-            let key = |index| PartitionKey {
-                topic: new.id,
-                partition: PartitionIndex(u32::try_from(index).unwrap_or(u32::MAX)),
-            };
-            match old.topics.get(&new.id) {
-                Some(old) if Arc::ptr_eq(new, old) => {}
-                Some(old) if new.children == old.children => changed.extend(
-                    new.partitions
-                        .indexes_not_shared_with(&old.partitions)
-                        .filter(|at| new.partitions.get(*at) != old.partitions.get(*at))
-                        .map(key),
-                ),
-                _ => changed.extend((0..new.partitions.len()).map(key)),
-            }
+        for topic in self.topics.keys_changed_since(&old.topics) {
+            let now = self.topics.get(&topic).map(Arc::as_ref);
+            let before = old.topics.get(&topic).map(Arc::as_ref);
+
+            // Other children concern every partition, as a new topic does.
+            let before = before.filter(|old| now.is_none_or(|new| new.children == old.children));
+            let partitions = Topic::changed_partitions(before, now).into_iter();
+            changed.extend(partitions.map(|partition| PartitionKey { topic, partition }));
         }
-        Some(changed)
+
+        changed.sort_unstable();
+        changed
+    }
+
+    /// The topics that are new, deleted or changed in any way since `old`.
+    pub fn topics_differing_from<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = TopicId> {
+        self.topics.keys_changed_since(&old.topics)
+    }
+
+    /// Whether a member has joined, died, come back or left since `old`.
+    pub fn living_members_differ_from(&self, old: &Self) -> bool {
+        let mut ids = self.members.keys().chain(old.members.keys());
+        ids.any(|id| self.is_alive(id) != old.is_alive(id))
     }
 
     /// The topics of `old` whose settings for deliveries have changed since.
@@ -48,43 +46,5 @@ impl MetaState {
                 (old.topics.get(&new.id)).is_some_and(|old| policy(old) != policy(new))
             })
             .map(|topic| topic.id)
-    }
-}
-
-/// The partitions that one node owns, and those moving to or from it.
-#[derive(Debug, Default)]
-pub struct NodePartitions {
-    seen: Arc<MetaState>,
-    /// Partitions that the node owns.
-    pub owned: usize,
-    /// Partitions that are moving to the node.
-    pub inbound: BTreeSet<PartitionKey>,
-    /// Partitions that are moving away from the node.
-    pub outbound: BTreeSet<PartitionKey>,
-}
-
-impl NodePartitions {
-    /// Updates the partition count and sets to match `state`. `node` must be the same in every call.
-    pub fn update_from_metadata(&mut self, node: &NodeId, state: &Arc<MetaState>) {
-        let Some(changed) = state.partitions_changed_since(&self.seen) else {
-            *self = Self::default();
-            return self.update_from_metadata(node, state);
-        };
-        for key in changed {
-            let owns = |state: &MetaState| state.assignment(key).is_some_and(|a| a.owner == *node);
-            let target = state.assignment(key).and_then(|a| a.target.as_ref());
-            self.owned = self.owned + usize::from(owns(state)) - usize::from(owns(&self.seen));
-            for (keys, is) in [
-                (&mut self.inbound, target.is_some_and(|t| t.node == *node)),
-                (&mut self.outbound, target.is_some() && owns(state)),
-            ] {
-                if is {
-                    keys.insert(key);
-                } else {
-                    keys.remove(&key);
-                }
-            }
-        }
-        self.seen = state.clone();
     }
 }

@@ -150,6 +150,27 @@ impl<K, V> ChunkedMap<K, V> {
         self.get(key).is_some()
     }
 
+    /// The entries from `first` on.
+    pub fn iter_from<'a, Q: Ord + ?Sized>(
+        &'a self,
+        first: &Q,
+    ) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, Q>
+    where
+        K: Borrow<Q>,
+    {
+        let (chunk, Ok(at) | Err(at)) = self.find(first);
+        let entries = self.0[chunk..].iter().flat_map(|chunk| chunk.iter());
+
+        entries.skip(at).map(|(key, value)| (key, value))
+    }
+
+    /// Whether neither map has changed since one was cloned from the other.
+    pub(super) fn is_shared_with(&self, other: &Self) -> bool {
+        let chunks = self.0.iter().map(Arc::as_ptr);
+
+        chunks.eq(other.0.iter().map(Arc::as_ptr))
+    }
+
     /// The chunk of a key, and where in it the key is or belongs.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
     where
@@ -203,8 +224,25 @@ impl<K: Clone + Ord, V: Clone> ChunkedMap<K, V> {
         Some(value)
     }
 
+    /// The keys that were added or changed since `old`, and then those that were removed.
+    pub(super) fn keys_changed_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = K>
+    where
+        V: PartialEq,
+    {
+        let changed = self.entries_not_shared_with(old);
+        let changed = changed.filter(|(key, value)| old.get(key) != Some(value));
+        let removed = old.entries_not_shared_with(self);
+        let removed = removed.filter(|(key, _)| !self.contains_key(key));
+
+        changed.chain(removed).map(|(key, _)| key.clone())
+    }
+
     /// The values in the chunks that `old` does not share.
     pub(super) fn values_not_shared_with(&self, old: &Self) -> impl Iterator<Item = &V> {
+        self.entries_not_shared_with(old).map(|(_, value)| value)
+    }
+
+    fn entries_not_shared_with(&self, old: &Self) -> impl Iterator<Item = &(K, V)> {
         let shares = |at: usize, chunk| old.0.get(at).is_some_and(|old| Arc::ptr_eq(old, chunk));
         self.0
             .iter()
@@ -212,7 +250,7 @@ impl<K: Clone + Ord, V: Clone> ChunkedMap<K, V> {
             .filter(move |(at, chunk)| {
                 !shares(*at, *chunk) && !shares(old.find(&chunk[0].0).0, *chunk)
             })
-            .flat_map(|(_, chunk)| chunk.iter().map(|(_, value)| value))
+            .flat_map(|(_, chunk)| chunk.iter())
     }
 }
 
@@ -278,6 +316,11 @@ mod tests {
             assert_eq!(old.get(&key).copied(), before);
             assert!(map.iter().eq(&model) && map.len() == model.len());
             assert!(map.values_not_shared_with(&old).count() <= 2 * CHUNK);
+
+            let changed = (before != model.get(&key).copied()).then_some(key);
+            assert!(map.keys_changed_since(&old).eq(changed));
+            assert_eq!(map.is_shared_with(&old), changed.is_none());
+            assert!(map.iter_from(&key).eq(model.range(key..)));
         }
         assert!(map.is_empty());
     }

@@ -26,14 +26,13 @@ pub(crate) mod users;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use changes::NodePartitions;
 pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use provenance::{MetadataProvenance, ProvenanceMismatch};
 pub use queue::{REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, SqsQueueMetadata};
 pub use rate::{BadRate, Rate, RateUnit};
 pub use settings::{Backoff, DedupScope, PurgedDedupRange, Setting, TopicSettings};
-pub use state::loads::PartitionCountCache;
+pub use state::index::{TopicIndex, TopicKind};
 pub use state::{
     Assignment, AttachedChildTopic, ChildAttachmentSpec, EpochEndCause, Member, MemberStatus,
     MetaState, MoveTarget, NodePartitionCounts, QuorumRecovery, RaftLogPosition, Topic,

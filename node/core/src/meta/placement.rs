@@ -13,7 +13,6 @@ use alloc::vec::Vec;
 /// The owner of each of `count` more partitions of a topic; empty when nobody can receive.
 pub(super) fn choose_partition_owners(
     state: &MetaState,
-    loads: &BTreeMap<NodeId, usize>,
     topic: &Topic,
     count: usize,
     full: &[NodeId],
@@ -35,7 +34,7 @@ pub(super) fn choose_partition_owners(
         .map(|(i, id)| (*id, i))
         .collect();
     let avoid = related_slots(state, topic, count, &slot_of);
-    let quota = quotas(loads, count, &slot_of, &avoid);
+    let quota = quotas(state, count, &slot_of, &avoid);
     assign(&quota, &avoid)
         .into_iter()
         .map(|slot| receivers[slot].clone())
@@ -73,7 +72,7 @@ fn related_slots(
 /// How many partitions each eligible node gets: the same number, and one more for those with the smallest load
 /// (counting moves at their target).
 fn quotas(
-    loads: &BTreeMap<NodeId, usize>,
+    state: &MetaState,
     count: usize,
     slot_of: &BTreeMap<&NodeId, usize>,
     avoid: &[Option<usize>],
@@ -81,7 +80,8 @@ fn quotas(
     let receivers = slot_of.len();
     let mut load = vec![0_usize; receivers];
     for (node, slot) in slot_of {
-        load[*slot] = loads.get(*node).copied().unwrap_or(0);
+        let counts = state.partition_counts(node);
+        load[*slot] = counts.owned + counts.inbound - counts.outbound;
     }
     let mut conflicts = vec![0_usize; receivers];
     for slot in avoid.iter().flatten() {

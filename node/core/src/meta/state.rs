@@ -4,7 +4,7 @@
 //! version is handed to all shards; a state with parts that this release does not know is refused as a whole, not read
 //! without them (see [`Command`](crate::meta::Command)).
 
-pub(super) mod loads;
+pub(super) mod index;
 
 use super::settings::{DedupScope, PurgedDedupRange};
 use super::{ChunkedList, ChunkedMap, TopicSettings};
@@ -235,9 +235,9 @@ pub struct MetaState {
     /// Segments may be compacted, so every member must support that format.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub allows_compaction: bool,
-    /// Cached partition counts per node, for placing new partitions.
+    /// Answers questions about all topics; see [`Self::update_index`].
     #[serde(skip)]
-    pub loads: super::PartitionCountCache,
+    pub index: super::TopicIndex,
 }
 
 impl MetaState {
@@ -273,39 +273,13 @@ impl MetaState {
     /// then. While it is being drained nothing is moved to it, so this stays true until the drain is cancelled.
     pub fn is_leaving(&self, node: &NodeId) -> bool {
         match self.members.get(node) {
-            Some(member) if member.draining => !self.assignments().any(|(_, assignment)| {
-                assignment.owner == *node
-                    || assignment
-                        .target
-                        .as_ref()
-                        .is_some_and(|target| target.node == *node)
-            }),
+            Some(member) if member.draining => {
+                let counts = self.partition_counts(node);
+                counts.owned == 0 && counts.inbound == 0
+            }
             Some(_) => false,
             None => self.removed.contains_key(node),
         }
-    }
-
-    /// Counts each node's owned, inbound and outbound partitions and its old copies. Members with none are included.
-    pub fn partition_counts_by_node(&self) -> BTreeMap<NodeId, NodePartitionCounts> {
-        let mut all: BTreeMap<&NodeId, NodePartitionCounts> = self
-            .members
-            .keys()
-            .map(|id| (id, NodePartitionCounts::default()))
-            .collect();
-        for (_, assignment) in self.assignments() {
-            let owner = all.entry(&assignment.owner).or_default();
-            owner.owned += 1;
-            if let Some(target) = &assignment.target {
-                owner.outbound += 1;
-                all.entry(&target.node).or_default().inbound += 1;
-            }
-            for ended in &assignment.ended {
-                all.entry(&ended.owner).or_default().ended += 1;
-            }
-        }
-        all.into_iter()
-            .map(|(id, held)| (id.clone(), held))
-            .collect()
     }
 
     /// Every partition with its assignment, in key order.
@@ -343,6 +317,26 @@ impl MetaState {
 }
 
 impl Topic {
+    /// The partitions whose assignments differ between two versions of a topic, in order. `None`
+    /// stands for a topic that does not exist.
+    pub(super) fn changed_partitions(
+        old: Option<&Self>,
+        new: Option<&Self>,
+    ) -> Vec<PartitionIndex> {
+        let index = |at: usize| PartitionIndex(u32::try_from(at).unwrap_or(u32::MAX));
+
+        match (old, new) {
+            (Some(old), Some(new)) => (new.partitions.indexes_not_shared_with(&old.partitions))
+                .filter(|at| new.partitions.get(*at) != old.partitions.get(*at))
+                .map(index)
+                .collect(),
+            (Some(only), None) | (None, Some(only)) => {
+                (0..only.partitions.len()).map(index).collect()
+            }
+            (None, None) => Vec::new(),
+        }
+    }
+
     /// The lease duration for a consumer's request; a request for 0 gets the topic's visibility timeout.
     pub fn effective_lease_ms(&self, asked_ms: u32) -> u64 {
         match asked_ms {

@@ -1,5 +1,6 @@
 //! Users and grants, as the metadata stores them. `crate::access` has their rules.
 
+use super::chunks::ChunkedMap;
 use crate::ids::{RaftIndex, TopicId, TopicName};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -139,7 +140,7 @@ pub struct AccessControlState {
     /// Users by name.
     pub users: BTreeMap<String, Arc<User>>,
     /// The creator of each topic, by topic id.
-    pub creations: BTreeMap<TopicId, TopicCreationInfo>,
+    pub creations: ChunkedMap<TopicId, TopicCreationInfo>,
     /// Names of deleted users, whose certificates may still be in use.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retired: BTreeSet<String>,

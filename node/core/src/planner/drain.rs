@@ -235,10 +235,7 @@ pub fn list_node_removal_obstacles(
     if member.status == MemberStatus::Dead {
         holds.push(NodeRemovalObstacle::Dead);
     }
-    let holdings = state
-        .partition_counts_by_node()
-        .remove(node)
-        .unwrap_or_default();
+    let holdings = state.partition_counts(node);
     if holdings.owned > 0 {
         let others = state.members.keys().filter(|id| *id != node);
         if !others
@@ -311,7 +308,7 @@ fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> 
 /// Counts moves to `node` by dead source. Such moves cannot be cancelled (rule R14).
 fn inbound_from_dead(state: &MetaState, node: &NodeId) -> BTreeMap<NodeId, usize> {
     let mut found = BTreeMap::new();
-    for (_, assignment) in state.assignments() {
+    for (_, assignment) in state.moving_partitions() {
         let inbound = assignment.target.as_ref().is_some_and(|t| t.node == *node);
         if inbound && !state.is_alive(&assignment.owner) {
             *found.entry(assignment.owner.clone()).or_default() += 1;

@@ -39,7 +39,7 @@ impl PendingMoveQueue {
         if self.later.is_empty() || state.rebalance_paused || state.members != self.seen.members {
             return None;
         }
-        for key in state.partitions_changed_since(&self.seen)? {
+        for key in state.partitions_changed_since(&self.seen) {
             let (before, now) = (self.seen.assignment(key)?, state.assignment(key)?);
             match (self.slots.running.get(&key), &now.target) {
                 (Some(held), Some(target)) if target.node == held.target => {}

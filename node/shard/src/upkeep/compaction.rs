@@ -18,6 +18,7 @@ use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, Offset};
 use narad_core::leases::OffsetRange;
 use narad_core::meta::Command;
+use narad_core::meta::TopicKind;
 use narad_core::retention::SizeLimit;
 use narad_storage::{Compacted, StorageError};
 use std::collections::HashMap;
@@ -324,8 +325,8 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
             continue;
         }
         let topics = state
-            .topics
-            .values()
+            .topics_of_kind(TopicKind::DropsFinished)
+            .into_iter()
             .filter(|topic| topic.settings.delete_acked);
         let partitions = topics.flat_map(|topic| shard.open_partitions_of_topic(topic.id));
         let partitions: Vec<_> = partitions

@@ -22,50 +22,27 @@ use std::time::Duration;
 /// Most topics whose statistics are requested one by one. Beyond that, one request for all topics is cheaper.
 const ASKED_APART_MAX: usize = 8;
 
-/// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.
-pub struct TopicViewBuilder<'a> {
-    state: &'a MetaState,
-    by_dead_letter: HashMap<&'a str, Vec<&'a str>>,
-}
-
-impl<'a> TopicViewBuilder<'a> {
-    pub fn from_metadata(state: &'a MetaState) -> Self {
-        let mut by_dead_letter: HashMap<_, Vec<_>> = HashMap::new();
-        for topic in state.topics.values() {
-            if let Some(to) = &topic.settings.dead_letter {
-                let sources = by_dead_letter.entry(to.as_str()).or_default();
-                sources.push(topic.name.as_str());
-            }
-        }
-        Self {
-            state,
-            by_dead_letter,
-        }
-    }
-
-    /// Builds a topic's description for clients from the metadata, like [`topic_view_from_metadata`].
-    pub fn build(&self, topic: &Topic) -> TopicView {
-        self.build_with_optional_partitions(topic, true)
-    }
-
-    /// Builds a topic's description for clients like [`topic_view_from_metadata`], with or without its partitions.
-    pub fn build_with_optional_partitions(&self, topic: &Topic, partitions: bool) -> TopicView {
-        let sources = self.by_dead_letter.get(topic.name.as_str());
-        let sources = sources.into_iter().flatten();
-        TopicView {
-            dead_letter_sources: sources.map(|name| (*name).to_owned()).collect(),
-            ..view_without_dead_letter_sources(self.state, topic, partitions)
-        }
-    }
-}
-
 /// Builds a topic's description for clients from the metadata alone, without the owners' counters.
 pub fn topic_view_from_metadata(state: &MetaState, topic: &Topic) -> TopicView {
-    TopicViewBuilder::from_metadata(state).build(topic)
+    view_with_optional_partitions(state, topic, true)
 }
 
-/// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead letters, which take a
-/// pass over all topics to find.
+/// Describes a topic like [`topic_view_from_metadata`], with or without its partitions.
+pub fn view_with_optional_partitions(
+    state: &MetaState,
+    topic: &Topic,
+    with_partitions: bool,
+) -> TopicView {
+    let sources = state.dead_letter_sources(&topic.name);
+
+    TopicView {
+        dead_letter_sources: sources.iter().map(|one| one.name.0.clone()).collect(),
+        ..view_without_dead_letter_sources(state, topic, with_partitions)
+    }
+}
+
+/// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead
+/// letters, which can be thousands.
 pub fn view_without_dead_letter_sources(
     state: &MetaState,
     topic: &Topic,
@@ -122,9 +99,14 @@ pub fn view_without_dead_letter_sources(
     }
 }
 
-/// All topics, in order of name.
-pub fn topics_sorted_by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
-    state.names.values().filter_map(|id| state.topics.get(id))
+/// The topics whose names are not below `first`, in order of name.
+pub fn topics_by_name_from<'a>(
+    state: &'a MetaState,
+    first: &str,
+) -> impl Iterator<Item = &'a Arc<Topic>> {
+    let named = state.names.iter_from(first);
+
+    named.filter_map(|(_, id)| state.topics.get(id))
 }
 
 impl Shard {
@@ -168,10 +150,12 @@ impl Shard {
             .flatten()
             .map(|stat| (stat.copy, stat))
             .collect();
-        let sources = TopicViewBuilder::from_metadata(&state);
         topics
             .into_iter()
-            .map(|topic| with_figures(sources.build(topic), topic, &stats, confirmed))
+            .map(|topic| {
+                let view = topic_view_from_metadata(&state, topic);
+                with_figures(view, topic, &stats, confirmed)
+            })
             .collect()
     }
 }

@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 /// Periodically checks the timeouts of outgoing partition moves, and whether the process has stalled.
 pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
-    let mut share = narad_core::meta::NodePartitions::default();
     for tick in (0..WAITER_SWEEP_MS / MOVE_SOURCE_TICK_MS).cycle() {
         shard
             .deliver
@@ -20,11 +19,11 @@ pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
         }
         shard.drop_stale_standby_leases();
         // Only a moving partition has deadlines.
-        share.update_from_metadata(&shard.ctx.id, &shard.ctx.applied_metadata());
-        for partition in share
-            .outbound
-            .iter()
-            .filter_map(|key| shard.existing_partition_slot(*key)?.partition_if_open())
+        let state = shard.ctx.applied_metadata();
+        let moving = state.moving_partitions().into_iter();
+        let outbound = moving.filter(|(_, now)| shard.node_owns_partition(now));
+        for partition in
+            outbound.filter_map(|(key, _)| shard.existing_partition_slot(key)?.partition_if_open())
         {
             partition.tick_move_source();
         }

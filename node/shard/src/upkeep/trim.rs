@@ -12,7 +12,7 @@ use narad_base::faults;
 use narad_base::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
 use narad_base::task;
 use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
-use narad_core::meta::Topic;
+use narad_core::meta::{Topic, TopicKind};
 use narad_core::retention::{deletable_end_offset, should_delete_acked_now};
 use narad_storage::StorageError;
 use narad_wire::error::WireFault;
@@ -117,11 +117,8 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
             mono_ms(),
             std::mem::take(&mut looks),
         );
-        let topics = state.topics.values();
         let mut due = Vec::new();
-        for topic in
-            topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds_children())
-        {
+        for topic in state.topics_of_kind(TopicKind::DropsFinished) {
             for partition in shard.open_partitions_of_topic(topic.id) {
                 let (log, hwm) = (&partition.log, partition.log.hwm());
                 let (last_hwm, since) = before

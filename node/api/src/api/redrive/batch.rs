@@ -43,10 +43,9 @@ pub(super) struct RedriveSendResult<'a> {
 
 /// The topics that send their dead letters to this one.
 pub(super) fn dead_letter_sources(state: &MetaState, from: &Topic) -> Vec<String> {
-    let all = state.topics.values();
-    all.filter(|topic| topic.settings.dead_letter.as_ref() == Some(&from.name))
-        .map(|topic| topic.name.0.clone())
-        .collect()
+    let sources = state.dead_letter_sources(&from.name);
+
+    sources.iter().map(|topic| topic.name.0.clone()).collect()
 }
 
 /// The partition count of a redrive's destination, and whether it is a delayed child that gets its own dead letters back.

@@ -12,7 +12,7 @@ pub(super) const REDRIVE_ACK_RETRY_MAX_MS: u64 = REDRIVE_LEASE_MS as u64 / 3;
 pub(super) const REDRIVE_IDLE_PAUSE_MS: u64 = 500;
 /// Minimum interval between writes of a redrive's progress to the metadata.
 pub(super) const REDRIVE_PROGRESS_INTERVAL_MS: u64 = 500;
-/// Minimum interval between scans for active redrives, since each scan visits all topics.
+/// Minimum interval between scans for active redrives, since their reports change the metadata.
 pub(super) const REDRIVE_DISCOVERY_INTERVAL_MS: u64 = 100;
 /// The longest redrive, as in SQS.
 pub(super) const REDRIVE_DURATION_MAX_MS: u64 = 36 * 3_600_000;

@@ -28,7 +28,7 @@ use narad_base::memory::ShardMemory;
 use narad_base::messages::{DeliveredRecord, LeaseRequest};
 use narad_core::access::Principal;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
-use narad_core::meta::{MetaState, Redrive, RedriveStatus, SqsQueueMetadata, Topic};
+use narad_core::meta::{MetaState, Redrive, RedriveStatus, SqsQueueMetadata, Topic, TopicKind};
 use narad_shard::limits::RECONCILE_RETRY_MS;
 use narad_shard::partition::read_failures::is_unreadable_partition_error;
 use narad_shard::sleep_ms;
@@ -68,7 +68,7 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
     }
     loop {
         let state = meta.borrow_and_update().clone();
-        for topic in state.topics.values() {
+        for topic in state.topics_of_kind(TopicKind::HasActiveRedrive) {
             if ids.len() < RUNNING_REDRIVES_MAX
                 && own_redrive(&ctx, &state, topic).is_some()
                 && ids.insert(topic.id)

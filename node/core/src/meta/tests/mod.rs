@@ -3,6 +3,7 @@
 mod children;
 mod forget;
 mod heritage;
+mod index;
 mod members;
 mod moves;
 mod queues;
@@ -37,19 +38,19 @@ impl World {
         before
             .check_transition_invariants(&self.state)
             .expect("successor");
-        let none_deleted = before
-            .topics
-            .keys()
-            .all(|id| self.state.topics.contains_key(id));
         let differs = |(key, now): (PartitionKey, &Assignment)| {
             let same_children =
                 before.child_topics(key.topic) == self.state.child_topics(key.topic);
             (before.assignment(key) != Some(now) || !same_children).then_some(key)
         };
-        let changed = self.state.assignments().filter_map(differs).collect();
+        let keys = before.assignments().map(|(key, _)| key);
+        let deleted = keys.filter(|key| self.state.assignment(*key).is_none());
+        let changed = self.state.assignments().filter_map(differs);
+        let mut changed: alloc::vec::Vec<_> = changed.chain(deleted).collect();
+        changed.sort_unstable();
         assert_eq!(
             self.state.partitions_changed_since(&before),
-            none_deleted.then_some(changed),
+            changed,
             "what changed is told, and nothing else"
         );
         let told: alloc::vec::Vec<_> = self.state.topics_with_new_policy_since(&before).collect();
@@ -58,32 +59,13 @@ impl World {
         {
             assert!(told.contains(&old.id) || old.delivery_policy() == new.delivery_policy());
         }
-        let counted = self
-            .state
-            .partition_counts_by_node()
-            .into_iter()
-            .map(|(node, held)| (node, held.owned + held.inbound - held.outbound));
-        assert_eq!(
-            *self
-                .state
-                .loads
-                .clone()
-                .partitions_per_node(&self.state.topics),
-            counted.filter(|(_, count)| *count > 0).collect()
-        );
-        let mut share = NodePartitions::default();
-        for state in [&before, &self.state] {
-            share.update_from_metadata(&node(1), &alloc::sync::Arc::new(state.clone()));
+
+        // The index is sometimes current and sometimes several commands behind.
+        if self.state.applied.0.is_multiple_of(3) {
+            self.state.update_index();
         }
-        let held = self
-            .state
-            .partition_counts_by_node()
-            .remove(&node(1))
-            .unwrap_or_default();
-        assert_eq!(
-            (share.owned, share.inbound.len(), share.outbound.len()),
-            (held.owned, held.inbound, held.outbound)
-        );
+        index::assert_counts_match_a_recount(&self.state);
+
         if matches!(reply, Reply::Refused { .. }) {
             let mut unchanged = before;
             unchanged.applied = self.state.applied;
