@@ -58,16 +58,16 @@ pub async fn check_startup_finished(
     }
     let mut failures = Vec::new();
     for (index, shard) in ctx.shards.iter().enumerate() {
-        let summary = shard
-            .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer })
+        let health = shard
+            .send_and_await_reply(|answer| ShardAdminRequest::Health { answer })
             .await
             .map_err(|_| format!("shard {index} does not answer"))?;
-        if !summary.started {
+        if !health.started {
             return Err(format!(
                 "shard {index} is opening its partitions, or reading their keys"
             ));
         }
-        failures.extend(summary.failures);
+        failures.extend(health.failures);
     }
     Ok(failures)
 }

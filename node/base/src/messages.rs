@@ -22,7 +22,7 @@ pub use shard::{
     AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
     FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionCounters,
     PartitionSize, PartitionStat, ReplayBatch, ReplayRange, SegmentDamageReport, SegmentFileList,
-    Settle, SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
+    Settle, SettleAction, ShardHealth, ShardHeartbeatSummary, WalSequencedBatch,
 };
 
 /// The channel for a request's response.

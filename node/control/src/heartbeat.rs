@@ -158,7 +158,7 @@ fn publish(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
 }
 
 fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
-    let count: usize = summaries.iter().map(|s| s.failures.len()).sum();
+    let count: usize = summaries.iter().map(|s| s.health.failures.len()).sum();
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 

@@ -18,7 +18,7 @@ use narad_core::reclaim::{
     classify_partition_copy, copy_lacks_final_records, owner_may_open_copy,
     partition_log_was_created,
 };
-use narad_storage::{Log, layout};
+use narad_storage::{Log, RecoveryReport, layout};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
 use std::rc::Rc;
@@ -147,6 +147,7 @@ impl Shard {
                     fault: fault.clone(),
                     _mark: mark,
                 });
+                self.note_if_failed(slot.key);
                 Err(fault)
             }
         }
@@ -207,6 +208,7 @@ impl Shard {
     ) -> Result<Rc<Partition>, WireFault> {
         let began = Instant::now();
         let known = self.logs.installed.borrow_mut().remove(&copy);
+        let is_from_before_start = known.is_none() && !self.upkeep.started.get();
         let log = if exists {
             let opening = match known {
                 Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
@@ -219,7 +221,7 @@ impl Shard {
                 log.abandon().await;
                 return Err(faults::outdated_partition_copy(&self.ctx.label(copy.key)));
             }
-            tracing::info!(%copy, ?report, elapsed_us = began.elapsed().as_micros(), "log opened");
+            log_opening(copy, &report, began, is_from_before_start);
             log
         } else if partition_log_was_created(assignment) && !self.is_lost_to_a_restore(assignment) {
             return Err(faults::log_missing(&self.ctx.label(copy.key)));
@@ -449,6 +451,18 @@ impl Shard {
             };
             work(shard).await;
         });
+    }
+}
+
+/// Logs that a log was opened. A start opens thousands, so it names only those with findings.
+fn log_opening(copy: CopyId, report: &RecoveryReport, began: Instant, is_from_before_start: bool) {
+    let elapsed_us = began.elapsed().as_micros();
+    let is_clean = report.cut.is_none() && report.damage.is_empty() && report.notes.is_empty();
+
+    if is_from_before_start && is_clean {
+        tracing::debug!(%copy, ?report, elapsed_us, "log opened");
+    } else {
+        tracing::info!(%copy, ?report, elapsed_us, "log opened");
     }
 }
 

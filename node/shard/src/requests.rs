@@ -63,7 +63,7 @@ fn start<F: Future<Output = ()>>(
     });
 }
 
-/// Heartbeats and the steps of a freeze need no permit, since they are answered at once.
+/// Heartbeats, probes and the steps of a freeze need no permit, since they are answered at once.
 async fn permit_for(
     permits: &Arc<Semaphore>,
     request: &ShardRequest,
@@ -71,7 +71,9 @@ async fn permit_for(
     use MoveStepRequest::{CloseCopy, Freeze, Installed, RefreshCopy, RenewFreeze};
     match request {
         ShardRequest::Several(..)
-        | ShardRequest::Upkeep(ShardAdminRequest::Summary { .. })
+        | ShardRequest::Upkeep(
+            ShardAdminRequest::Summary { .. } | ShardAdminRequest::Health { .. },
+        )
         | ShardRequest::Move(RefreshCopy { .. } | Freeze { .. } | RenewFreeze { .. })
         | ShardRequest::Move(CloseCopy { .. } | Installed { .. }) => None,
         _ => permits.clone().acquire_owned().await.ok(),

@@ -155,6 +155,8 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
             false => node.kill(),
         }
         let said = node.log().len();
+        let filter = "info,narad::shard::open=debug";
+        node.next_env.push(("NARAD_LOG".into(), filter.into()));
         let began = Instant::now();
         node.start_ready();
         let ready = began.elapsed();
@@ -173,6 +175,14 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
         assert_eq!(opened as u64, all);
         assert!(bytes <= all * (8 << 10), "{bytes} bytes to open {count}");
     }
+
+    let node = &mut cluster.nodes[0];
+    assert!(node.stop().success());
+    let said = node.log().len();
+    node.start_ready();
+    let (named, _) = read_to_open(&node.log()[said..]);
+    assert_eq!(named, 0, "a start names no log that is in order");
+
     // They are all there, and take records.
     one_record_each(addrs, count);
 }

@@ -7,7 +7,8 @@ use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
     AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
     FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionStat, ReplayBatch,
-    ReplayRange, SegmentDamageReport, SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
+    ReplayRange, SegmentDamageReport, SettleAction, ShardHealth, ShardHeartbeatSummary,
+    WalSequencedBatch,
 };
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
@@ -135,6 +136,11 @@ pub enum ShardAdminRequest {
         retention: Retention,
         /// One report for each open or failed partition.
         answer: ReplySender<Vec<PartitionStat>>,
+    },
+    /// Report what the node's readiness depends on, without a look at every partition.
+    Health {
+        /// Receives the shard's health.
+        answer: ReplySender<ShardHealth>,
     },
     /// Report this shard's totals for the node's heartbeat and metrics.
     Summary {

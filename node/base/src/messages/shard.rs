@@ -337,6 +337,15 @@ impl WalSequencedBatch {
     }
 }
 
+/// What one shard contributes to the node's readiness.
+#[derive(Clone, Debug, Default)]
+pub struct ShardHealth {
+    /// Every partition that the shard owned at the start is open or has failed to open.
+    pub started: bool,
+    /// Owned partitions that cannot be opened, written or read, and why.
+    pub failures: Vec<(PartitionKey, String)>,
+}
+
 /// Totals of one shard, for heartbeats and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct ShardHeartbeatSummary {
@@ -348,12 +357,10 @@ pub struct ShardHeartbeatSummary {
     pub waiting_for: BTreeMap<NodeId, u64>,
     /// Old copies of partitions that this shard no longer owns, still on the disk.
     pub held_copies: u32,
-    /// Every partition that the shard owned at the start is open or has failed to open.
-    pub started: bool,
     /// Whether the shard has produce requests in progress.
     pub producing: bool,
-    /// Owned partitions that cannot be opened, written or read, and why.
-    pub failures: Vec<(PartitionKey, String)>,
+    /// Whether the shard has started, and its failed partitions.
+    pub health: ShardHealth,
     /// Owned partitions and their bytes.
     pub partition_bytes: Vec<PartitionSize>,
     /// How far each child topic is behind in copying each open partition of its parent.

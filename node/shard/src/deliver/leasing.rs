@@ -280,6 +280,9 @@ impl Partition {
     /// Records that a read at `at` has failed.
     pub(crate) fn record_read_failure(&self, at: Offset, error: &StorageError) {
         self.ctx.metrics.failed_reads.inc();
+        // The reconcile loop notes the failure for the node's readiness.
+        self.signals.reconcile_queue.add(self.key());
+
         let cause = error.to_string();
         // Log each cause once, not each retry.
         if self.delivery.record_read_failure(at, &cause) {

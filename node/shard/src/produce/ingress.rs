@@ -62,6 +62,8 @@ impl Shard {
 
     /// This shard's totals under the currently applied metadata.
     pub fn summary(&self) -> ShardHeartbeatSummary {
+        self.look_for_failures();
+
         let state = self.ctx.applied_metadata();
         let held = self
             .logs
@@ -76,9 +78,8 @@ impl Shard {
             .count();
         ShardHeartbeatSummary {
             applied: state.applied,
-            started: self.has_finished_startup(),
             producing: Rc::strong_count(&self.produce.producing) > 1,
-            failures: self.failed_partitions(),
+            health: self.health(),
             lags: self
                 .all_open_partitions()
                 .iter()

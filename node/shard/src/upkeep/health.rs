@@ -1,11 +1,13 @@
 //! The health of this shard's partitions: their counters and their failures.
 //!
 //! Invariants: readiness, metrics, heartbeats and descriptions share one definition of "failed". It
-//! is derived from the current state, so a failure ends when its cause does.
+//! is derived from the current state, so a failure ends when its cause does. Readiness looks only
+//! at suspects, which a failed open, append or read adds at once, and each heartbeat's summary
+//! finds anew.
 
 use crate::{PartitionOpenState, PartitionSlot, Shard};
 use narad_base::clock::mono_ms;
-use narad_base::messages::PartitionStat;
+use narad_base::messages::{PartitionStat, ShardHealth};
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
 use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
@@ -44,11 +46,38 @@ impl Shard {
         })
     }
 
-    /// The failed partitions, each with its reason.
-    pub(crate) fn failed_partitions(&self) -> Vec<(PartitionKey, String)> {
-        self.owned_slots(None)
-            .filter_map(|(copy, slot)| Some((copy.key, failure(&slot)?)))
-            .collect()
+    /// Whether the shard has started, and its failed partitions, each with its reason.
+    pub(crate) fn health(&self) -> ShardHealth {
+        let suspects = self.upkeep.suspects.borrow();
+        let failed = (suspects.iter()).filter_map(|key| Some((*key, self.failure_of(*key)?)));
+
+        ShardHealth {
+            started: self.has_finished_startup(),
+            failures: failed.collect(),
+        }
+    }
+
+    fn failure_of(&self, key: PartitionKey) -> Option<String> {
+        let slot = self.existing_partition_slot(key)?;
+        let reason = failure(&slot)?;
+
+        let state = self.applied_metadata();
+        let assignment = state.assignment(key)?;
+        self.node_owns_partition(assignment).then_some(reason)
+    }
+
+    /// Makes a partition a suspect if it has failed.
+    pub(crate) fn note_if_failed(&self, key: PartitionKey) {
+        if self.failure_of(key).is_some() {
+            self.upkeep.suspects.borrow_mut().insert(key);
+        }
+    }
+
+    /// Finds the suspects anew, since a log can also stop in background work, which tells nobody.
+    pub(crate) fn look_for_failures(&self) {
+        let failed = self.map_slots(None, |slot| failure(slot).map(|_| slot.key));
+
+        self.upkeep.suspects.replace(failed.into_iter().collect());
     }
 
     /// Statistics of the open and the failed partitions of one topic, or of all topics.
@@ -76,7 +105,7 @@ impl Shard {
 
     /// Whether the shard has tried to open every owned log since startup, and has read each as far as a first
     /// delivery needs. Once true it stays true, even when more partitions arrive.
-    pub(crate) fn has_finished_startup(&self) -> bool {
+    fn has_finished_startup(&self) -> bool {
         if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.applied_metadata();
             let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {

@@ -24,9 +24,9 @@ pub(super) mod trim;
 use crate::Shard;
 use crate::reconcile_queue::ReconcileQueue;
 use narad_base::messages::ShardAdminRequest;
-use narad_core::ids::TopicId;
+use narad_core::ids::{PartitionKey, TopicId};
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
 /// A shard's state for background work and reports.
@@ -40,6 +40,8 @@ pub(super) struct ShardMaintenanceState {
     pub(super) flows: RefCell<HashMap<TopicId, Rc<narad_base::metrics::TopicEventCounts>>>,
     /// The shard has tried to open every owned log since startup.
     pub(super) started: Cell<bool>,
+    /// The partitions that were seen to have failed. Some may have recovered since.
+    suspects: RefCell<BTreeSet<PartitionKey>>,
     pub(super) reconcile_queue: Rc<ReconcileQueue>,
 }
 
@@ -62,6 +64,7 @@ pub(super) async fn handle_maintenance_request(shard: Rc<Shard>, request: ShardA
             }
             let _ = answer.send(shard.partition_stats(topic, retention));
         }
+        ShardAdminRequest::Health { answer } => drop(answer.send(shard.health())),
         ShardAdminRequest::Summary { answer } => drop(answer.send(shard.summary())),
         ShardAdminRequest::Trim { topic, answer } => {
             drop(answer.send(shard.delete_acked_records(topic).await))

@@ -35,8 +35,9 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
         let mut keys = shard.upkeep.reconcile_queue.keys.take();
         let changed = seen
             .as_ref()
-            .and_then(|seen| state.partitions_changed_since(seen));
-        match changed.filter(|_| Instant::now() < full_pass_at) {
+            .filter(|_| Instant::now() < full_pass_at)
+            .map(|seen| state.partitions_changed_since(seen));
+        match changed {
             Some(changed) => {
                 keys.extend(
                     changed
@@ -101,6 +102,8 @@ async fn find_copies(shard: &Rc<Shard>) {
 }
 
 fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
+    shard.note_if_failed(key);
+
     // A partition's state machine for outgoing moves must see the applied metadata before any other check.
     if let Some(partition) = shard
         .existing_partition_slot(key)
