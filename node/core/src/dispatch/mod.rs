@@ -11,9 +11,12 @@
 //! - an applied change of owner, epoch or handoff takes effect at once, even if it is applied while
 //!   a batch is in flight;
 //! - a partition that the client named is never replaced;
-//! - memory is bounded however long the WAL is: records that do not fit are read again later.
+//! - memory is bounded however long the WAL is: records that do not fit are read again later;
+//! - an event visits only the queues that it concerns.
 
+mod dead_owners;
 mod queue;
+mod schedule;
 mod types;
 
 #[cfg(test)]
@@ -26,13 +29,15 @@ pub use types::{
     TOTAL_QUEUED_RECORDS_MAX, WalRecordSummary,
 };
 
-use crate::ids::{MonoMs, NodeId, PartitionKey, TopicId, WalSeq};
+use crate::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
 use crate::meta::MetaState;
 use crate::routing;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use dead_owners::DeadOwners;
 use queue::{InFlightBatch, PartitionOwnerState, PartitionSendQueue};
+use schedule::{Destination, SendSchedule};
 
 /// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
 /// Any other record is a duplicate from a call whose answer was lost.
@@ -46,18 +51,20 @@ pub struct WalDispatchMachine {
     state: Arc<MetaState>,
     queues: BTreeMap<PartitionKey, PartitionSendQueue>,
     queued: usize,
+    schedule: SendSchedule,
+    dead_owners: DeadOwners,
     /// The sequence number of the next WAL record to read.
     cursor: WalSeq,
     /// Whether the WAL may have durable records that the dispatcher has not read yet.
     unread: bool,
-    /// A partition's send queue overflowed and has room again, so its records must be reread from the WAL.
-    refill: bool,
+    /// Queues that overflowed and have room again, so their records must be reread from the WAL.
+    refill: BTreeSet<PartitionKey>,
+    /// Queues that the end of the running read removes, if they have no records then.
+    drained: BTreeSet<PartitionKey>,
     reading: bool,
     read_at: MonoMs,
     sends: usize,
     sends_to: BTreeMap<NodeId, usize>,
-    /// The position of the round robin over the partitions.
-    last_served: Option<PartitionKey>,
     /// Topics whose deletion a Raft read barrier has confirmed. A topic id is never reused.
     gone: BTreeSet<TopicId>,
     /// Topics missing from the local metadata, whose deletion a Raft read barrier has yet to confirm.
@@ -74,14 +81,16 @@ impl WalDispatchMachine {
             state,
             queues: BTreeMap::new(),
             queued: 0,
+            schedule: SendSchedule::default(),
+            dead_owners: DeadOwners::default(),
             cursor: WalSeq(1),
             unread: true,
-            refill: false,
+            refill: BTreeSet::new(),
+            drained: BTreeSet::new(),
             reading: false,
             read_at: MonoMs(0),
             sends: 0,
             sends_to: BTreeMap::new(),
-            last_served: None,
             gone: BTreeSet::new(),
             missing: BTreeSet::new(),
             barrier_topics: None,
@@ -94,7 +103,7 @@ impl WalDispatchMachine {
     pub fn step(&mut self, now: MonoMs, input: DispatchInput) -> Vec<DispatchEffect> {
         let mut effects = Vec::new();
         match input {
-            DispatchInput::Applied(state) => self.apply(state),
+            DispatchInput::Applied(state) => self.apply(state, &mut effects),
             DispatchInput::Arrived => self.unread = true,
             DispatchInput::Read { entries, exhausted } => {
                 self.take(&entries, exhausted, &mut effects);
@@ -120,39 +129,13 @@ impl WalDispatchMachine {
     /// Counts, by owner, the queued records that only a dead owner can take: pinned records, and
     /// all records of a topic without a living owner.
     pub fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
-        let mut waiting = BTreeMap::new();
-        for (key, queue) in self.queues.iter().filter(|(_, queue)| !queue.is_empty()) {
-            let Some(topic) = self.state.topics.get(&key.topic) else {
-                continue;
-            };
-            let Some(assignment) = topic.partitions.get(key.partition.0 as usize) else {
-                continue;
-            };
-            if self.state.is_alive(&assignment.owner) {
-                continue;
-            }
-            let elsewhere =
-                routing::pick_other_live_partition(&self.state, topic, key.partition, 0);
-            let records = match elsewhere {
-                Some(_) => queue.pinned_record_count(),
-                None => queue.len(),
-            };
-            if records > 0 {
-                *waiting.entry(assignment.owner.clone()).or_default() += records as u64;
-            }
-        }
-        waiting
+        self.dead_owners.records_by_owner.clone()
     }
 
     /// When the next tick is due; `None` while no timer is pending.
     pub fn next_wake(&self) -> Option<MonoMs> {
-        let retry = self
-            .queues
-            .values()
-            .filter(|queue| queue.in_flight.is_none() && !queue.is_empty())
-            .filter_map(|queue| queue.retry_at)
-            .min();
-        let wanted = (self.unread || self.refill) && !self.reading;
+        let retry = self.schedule.next_due();
+        let wanted = self.wants_read();
         let read = wanted.then_some(self.read_at);
         let ask =
             (!self.missing.is_empty() && self.barrier_topics.is_none()).then_some(self.barrier_at);
@@ -164,7 +147,10 @@ impl WalDispatchMachine {
     pub fn without_timing_state(&self) -> Self {
         let mut same = self.clone();
         same.state = Arc::new(MetaState::default());
-        (same.read_at, same.barrier_at) = (MonoMs(0), MonoMs(0));
+        same.schedule = SendSchedule::default();
+        same.dead_owners = DeadOwners::default();
+        same.read_at = MonoMs(0);
+        same.barrier_at = MonoMs(0);
         same.queues
             .values_mut()
             .for_each(PartitionSendQueue::clear_timing_state);
@@ -176,21 +162,44 @@ impl WalDispatchMachine {
         self.queued
     }
 
-    fn apply(&mut self, state: Arc<MetaState>) {
+    fn apply(&mut self, state: Arc<MetaState>, effects: &mut Vec<DispatchEffect>) {
         if state.applied < self.state.applied {
             // Ignore metadata that is older than the version already seen.
             return;
         }
-        self.state = state;
+
+        let old = core::mem::replace(&mut self.state, state);
+        self.dead_owners.forget_metadata();
         self.missing
             .retain(|topic| !self.state.topics.contains_key(topic));
-        for (key, queue) in &mut self.queues {
-            if queue.retry_at.is_some()
-                && queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, *key)
-            {
+
+        for key in self.queues_changed_since(&old) {
+            let queue = self.queues.get_mut(&key).expect("listed above");
+            if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) {
                 queue.reset_backoff();
             }
+            self.reschedule(key, effects);
         }
+    }
+
+    /// The queues of the topics that differ from `old`, or all if a member has died or come back.
+    fn queues_changed_since(&self, old: &MetaState) -> Vec<PartitionKey> {
+        if self.queues.is_empty() || self.state.living_members_differ_from(old) {
+            return self.queues.keys().copied().collect();
+        }
+
+        let topics = self.state.topics_differing_from(old);
+        topics.flat_map(|topic| self.queues_of(topic)).collect()
+    }
+
+    fn queues_of(&self, topic: TopicId) -> impl Iterator<Item = PartitionKey> {
+        let key = |index| PartitionKey {
+            topic,
+            partition: PartitionIndex(index),
+        };
+        self.queues
+            .range(key(0)..=key(u32::MAX))
+            .map(|(key, _)| *key)
     }
 
     fn take(
@@ -203,6 +212,7 @@ impl WalDispatchMachine {
         // If records arrived during the read, `Arrived` has set `unread` already.
         self.unread |= !exhausted && !entries.is_empty();
         let mut discarded: BTreeMap<TopicId, Vec<WalSeq>> = BTreeMap::new();
+        let mut changed = core::mem::take(&mut self.drained);
         for entry in entries {
             self.cursor = self.cursor.max(WalSeq(entry.seq.0 + 1));
             if self.gone.contains(&entry.key.topic) {
@@ -215,11 +225,15 @@ impl WalDispatchMachine {
             let window_full = self.queued >= TOTAL_QUEUED_RECORDS_MAX;
             let queue = self.queues.entry(entry.key).or_default();
             self.queued += usize::from(queue.try_enqueue(*entry, window_full));
+            changed.insert(entry.key);
         }
+
         for (topic, seqs) in discarded {
             effects.push(DispatchEffect::Discard { topic, seqs });
         }
-        self.queues.retain(|_, queue| !queue.is_fully_drained());
+        for key in changed {
+            self.reschedule(key, effects);
+        }
     }
 
     fn sent(
@@ -260,7 +274,7 @@ impl WalDispatchMachine {
                 queue.back_off_after_failure(now, retry_after_ms)
             }
         }
-        self.clean_up(key);
+        self.reschedule(key, effects);
     }
 
     fn rerouted(
@@ -286,7 +300,7 @@ impl WalDispatchMachine {
         } else {
             queue.back_off_after_failure(now, 0);
         }
-        self.clean_up(key);
+        self.reschedule(key, effects);
     }
 
     fn barrier(&mut self, now: MonoMs, confirmed: bool, effects: &mut Vec<DispatchEffect>) {
@@ -302,124 +316,129 @@ impl WalDispatchMachine {
                 continue;
             }
             self.gone.insert(topic);
-            self.discard(topic, effects);
+            let keys: Vec<PartitionKey> = self.queues_of(topic).collect();
+            for key in keys {
+                self.reschedule(key, effects);
+            }
         }
     }
 
-    /// Discards the queued records of a deleted topic, except in queues with a batch in flight.
-    fn discard(&mut self, topic: TopicId, effects: &mut Vec<DispatchEffect>) {
-        let keys: Vec<PartitionKey> = self
-            .queues
-            .keys()
-            .copied()
-            .filter(|key| key.topic == topic)
-            .collect();
-        for key in keys {
-            let queue = self.queues.get_mut(&key).expect("listed above");
-            if queue.in_flight.is_some() {
-                continue;
-            }
-            let seqs = queue.pop_front_records(usize::MAX);
-            self.queued -= seqs.len();
-            if !seqs.is_empty() {
-                effects.push(DispatchEffect::Discard { topic, seqs });
-            }
-            self.clean_up(key);
-        }
-    }
-
-    /// Removes a finished queue, or requests a refill for one that overflowed.
-    fn clean_up(&mut self, key: PartitionKey) {
-        let Some(queue) = self.queues.get_mut(&key) else {
+    /// Decides what a queue does next. Every change of a queue, or of its metadata, ends here.
+    fn reschedule(&mut self, key: PartitionKey, effects: &mut Vec<DispatchEffect>) {
+        self.discard_if_topic_is_gone(key, effects);
+        let destination = self.find_destination(key);
+        let Some(queue) = self.queues.get(&key) else {
             return;
         };
-        self.refill |= queue.needs_refill_from_wal();
+
+        match (destination, queue.retry_at) {
+            (Some(to), None) => self.schedule.set_ready(key, to),
+            (Some(_), Some(at)) => self.schedule.set_due(key, at),
+            (None, _) => self.schedule.remove(key),
+        }
+
+        if queue.needs_refill_from_wal() {
+            self.refill.insert(key);
+        }
+
         // All records that the queue has seen are done, so a later read will not find them. A read
         // in flight still may, so the queue stays until that read ends.
-        if queue.is_fully_drained() && !self.reading {
+        if queue.is_fully_drained() && self.reading {
+            self.drained.insert(key);
+        } else if queue.is_fully_drained() {
             self.queues.remove(&key);
         }
     }
 
-    fn send(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
-        let ready: Vec<PartitionKey> = self
-            .queues
-            .iter()
-            .filter(|(_, queue)| queue.is_ready_to_send(now))
-            .map(|(key, _)| *key)
-            .collect();
-        // Round robin: begin after the partition that was served last.
-        let start = match self.last_served {
-            Some(last_served) => ready.partition_point(|key| *key <= last_served),
-            None => 0,
+    /// Discards the queued records of a deleted topic, once no batch of them is in flight.
+    fn discard_if_topic_is_gone(&mut self, key: PartitionKey, effects: &mut Vec<DispatchEffect>) {
+        let topic = key.topic;
+        let Some(queue) = self.queues.get_mut(&key) else {
+            return;
         };
-        let (before, behind) = ready.split_at(start);
-        for key in behind.iter().chain(before) {
-            if self.sends >= BATCHES_IN_FLIGHT_MAX {
-                break;
-            }
-            if let Some(effect) = self.send_one(now, *key) {
-                self.sends += 1;
-                self.last_served = Some(*key);
-                effects.push(effect);
-            }
-        }
-        let gone: Vec<TopicId> = ready
-            .iter()
-            .map(|key| key.topic)
-            .filter(|topic| self.gone.contains(topic))
-            .collect();
-        for topic in gone {
-            self.discard(topic, effects);
+
+        if self.gone.contains(&topic) && queue.has_batch_to_send() {
+            let seqs = queue.pop_front_records(usize::MAX);
+            self.queued -= seqs.len();
+            effects.push(DispatchEffect::Discard { topic, seqs });
         }
     }
 
-    fn send_one(&mut self, now: MonoMs, key: PartitionKey) -> Option<DispatchEffect> {
-        let queue = self.queues.get_mut(&key)?;
+    /// Where a queue's next batch goes, if it has one that can go. Notes what else it waits for.
+    fn find_destination(&mut self, key: PartitionKey) -> Option<Destination> {
+        self.dead_owners.remove(key);
+        let queue = self.queues.get(&key)?;
         let Some(topic) = self.state.topics.get(&key.topic) else {
-            if !self.gone.contains(&key.topic) {
+            if queue.has_batch_to_send() {
                 self.missing.insert(key.topic);
             }
             return None;
         };
+
         // Only a damaged WAL can name a partition that its topic lacks. Such records wait, and
         // count as undispatched.
-        let assignment = topic.partitions.get(key.partition.0 as usize)?;
+        let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
+        if self.state.is_alive(owner) {
+            return queue.has_batch_to_send().then(|| Some(owner.clone()));
+        }
+
+        let bound_records = match self.dead_owners.can_reroute(&self.state, topic) {
+            true => queue.pinned_record_count(),
+            false => queue.len(),
+        };
+        self.dead_owners.add(key, owner, bound_records as u64);
+        (queue.has_batch_to_send() && bound_records < queue.len()).then_some(None)
+    }
+
+    fn send(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
+        while let Some(key) = self.schedule.take_due(now) {
+            self.queues.get_mut(&key).expect("it is listed").retry_at = None;
+            self.reschedule(key, effects);
+        }
+
+        while self.sends < BATCHES_IN_FLIGHT_MAX {
+            let has_room = |to: &Destination| {
+                let sends = to.as_ref().and_then(|node| self.sends_to.get(node));
+                sends.is_none_or(|sends| *sends < NODE_BATCHES_IN_FLIGHT_MAX)
+            };
+            let Some(key) = self.schedule.take_ready(has_room) else {
+                break;
+            };
+
+            self.sends += 1;
+            effects.push(self.start_batch(key));
+        }
+    }
+
+    /// Sends the next batch of a ready queue to its owner, or reroutes it if that is dead.
+    fn start_batch(&mut self, key: PartitionKey) -> DispatchEffect {
+        let queue = self.queues.get_mut(&key).expect("it is listed");
+        let topic = &self.state.topics[&key.topic];
+        let assignment = &topic.partitions[key.partition.0 as usize];
+        queue.attempt_state = PartitionOwnerState::from_metadata(&self.state, key);
+
         if !self.state.is_alive(&assignment.owner) {
             let seqs = queue.peek_reroutable_batch();
-            let to = seqs.first().and_then(|first| {
-                let hash = routing::stable_hash(&first.0.to_le_bytes());
-                routing::pick_other_live_partition(&self.state, topic, key.partition, hash)
-            });
-            let Some(to) = to else {
-                queue.wait_for_metadata_change(
-                    now,
-                    PartitionOwnerState::from_metadata(&self.state, key),
-                );
-                return None;
-            };
+            let hash = routing::stable_hash(&seqs[0].0.to_le_bytes());
+            let to = routing::pick_other_live_partition(&self.state, topic, key.partition, hash)
+                .expect("the queue is ready only while a partition of its topic lives");
             queue.in_flight = Some(InFlightBatch::Reroute { seqs: seqs.clone() });
-            queue.attempt_state = PartitionOwnerState::from_metadata(&self.state, key);
-            return Some(DispatchEffect::Reroute { key, to, seqs });
+            return DispatchEffect::Reroute { key, to, seqs };
         }
+
         let to = assignment.owner.clone();
-        let sends = self.sends_to.entry(to.clone()).or_insert(0);
-        if *sends >= NODE_BATCHES_IN_FLIGHT_MAX {
-            return None;
-        }
-        *sends += 1;
         let seqs = queue.peek_next_batch();
+        *self.sends_to.entry(to.clone()).or_insert(0) += 1;
         queue.in_flight = Some(InFlightBatch::Send {
             to: to.clone(),
             count: seqs.len(),
         });
-        queue.attempt_state = PartitionOwnerState::from_metadata(&self.state, key);
-        Some(DispatchEffect::Send {
+        DispatchEffect::Send {
             key,
             to,
             epoch: assignment.epoch,
             seqs,
-        })
+        }
     }
 
     fn request_barrier(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
@@ -429,25 +448,32 @@ impl WalDispatchMachine {
         }
     }
 
+    fn wants_read(&self) -> bool {
+        (self.unread || !self.refill.is_empty()) && !self.reading
+    }
+
     fn read(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
-        if (self.unread || self.refill) && !self.reading && now >= self.read_at {
-            // The cursor may go back only here, between reads, so that a read's entries follow on
-            // from what each queue has seen.
-            for queue in self
-                .queues
-                .values_mut()
-                .filter(|q| q.needs_refill_from_wal())
-            {
-                queue.overflowed = false;
-                self.cursor = self.cursor.min(queue.known_to);
-            }
-            self.refill = false;
-            self.unread = false;
-            self.reading = true;
-            effects.push(DispatchEffect::Read {
-                from: self.cursor,
-                max: RECORDS_PER_WAL_READ,
-            });
+        if !self.wants_read() || now < self.read_at {
+            return;
         }
+
+        // The cursor may go back only here, between reads, so that a read's entries follow on
+        // from what each queue has seen.
+        for key in core::mem::take(&mut self.refill) {
+            let queue = self
+                .queues
+                .get_mut(&key)
+                .expect("an overflowed queue stays");
+            queue.overflowed = false;
+            self.cursor = self.cursor.min(queue.known_to);
+            self.drained.insert(key);
+        }
+
+        self.unread = false;
+        self.reading = true;
+        effects.push(DispatchEffect::Read {
+            from: self.cursor,
+            max: RECORDS_PER_WAL_READ,
+        });
     }
 }

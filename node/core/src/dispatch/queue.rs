@@ -19,26 +19,17 @@ pub(super) struct PartitionOwnerState {
     epoch: Epoch,
     handoff: Option<HandoffId>,
     alive: bool,
-    /// While the owner is dead, the number of the topic's partitions with a living owner. One of
-    /// them may take the records.
-    siblings: usize,
 }
 
 impl PartitionOwnerState {
     pub(super) fn from_metadata(state: &MetaState, key: PartitionKey) -> Option<Self> {
         let topic = state.topics.get(&key.topic)?;
         let assignment = topic.partitions.get(key.partition.0 as usize)?;
-        let alive = state.is_alive(&assignment.owner);
-        let living = || {
-            let owners = topic.partitions.iter().map(|a| &a.owner);
-            owners.filter(|owner| state.is_alive(owner)).count()
-        };
         Some(Self {
             owner: assignment.owner.clone(),
             epoch: assignment.epoch,
             handoff: assignment.target.as_ref().and_then(|t| t.handoff),
-            alive,
-            siblings: if alive { 0 } else { living() },
+            alive: state.is_alive(&assignment.owner),
         })
     }
 }
@@ -125,8 +116,8 @@ impl PartitionSendQueue {
         true
     }
 
-    pub(super) fn is_ready_to_send(&self, now: MonoMs) -> bool {
-        self.in_flight.is_none() && !self.is_empty() && self.retry_at.is_none_or(|at| at <= now)
+    pub(super) fn has_batch_to_send(&self) -> bool {
+        self.in_flight.is_none() && !self.is_empty()
     }
 
     /// The next batch of queued records to send to the partition's owner.
@@ -171,16 +162,6 @@ impl PartitionSendQueue {
         self.backoff_ms = (self.backoff_ms * 2).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
         let wait_ms = self.backoff_ms.max(advice_ms.min(OWNER_RETRY_AFTER_MAX_MS));
         self.retry_at = Some(now.plus_ms(wait_ms));
-    }
-
-    /// Waits for the metadata to change, with a slow periodic retry.
-    pub(super) fn wait_for_metadata_change(
-        &mut self,
-        now: MonoMs,
-        attempt_state: Option<PartitionOwnerState>,
-    ) {
-        self.attempt_state = attempt_state;
-        self.retry_at = Some(now.plus_ms(RETRY_MAX_MS));
     }
 }
 

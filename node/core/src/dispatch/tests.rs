@@ -367,3 +367,61 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
     };
     assert_eq!((to(1), to(2)), (NODE_BATCHES_IN_FLIGHT_MAX, 4));
 }
+
+/// A dispatcher whose topic is all on node 1.
+fn wide(partitions: u32) -> Shell {
+    let mut s = Shell::new();
+    s.topic = s.world.topic("wide", partitions, None);
+    let topic = Arc::make_mut(s.world.state.topics.get_mut(&s.topic).unwrap());
+    for index in 0..topic.partitions.len() {
+        topic.partitions[index].owner = node(1);
+    }
+    s.applied();
+    s
+}
+
+#[test]
+fn the_queues_of_a_dead_owner_need_no_timer_and_no_look_at_other_changes() {
+    let mut s = wide(1_000);
+    s.world.kill(1);
+    s.applied();
+    let records: Vec<_> = (0..1_000).map(|n| (u64::from(n) + 1, n, true)).collect();
+    assert!(s.found(&records).is_empty());
+    assert_eq!(s.d.next_wake(), None);
+    assert_eq!(
+        s.d.records_waiting_for_dead_owners(),
+        [(node(1), 1_000)].into()
+    );
+
+    let before = s.world.state.clone();
+    s.world.topic("another", 3, None);
+    s.applied();
+    assert_eq!(s.d.queues_changed_since(&before), []);
+
+    s.world.revive(1);
+    assert_eq!(s.applied().len(), NODE_BATCHES_IN_FLIGHT_MAX);
+    assert!(s.d.records_waiting_for_dead_owners().is_empty());
+}
+
+#[test]
+fn a_record_that_may_go_elsewhere_leaves_a_parked_queue_at_once() {
+    let mut s = Shell::new();
+    s.world.kill(1);
+    s.applied();
+    assert!(s.found(&[(1, 0, true)]).is_empty());
+
+    let effects = s.found(&[(2, 0, false)]);
+    assert!(matches!(&effects[..], [DispatchEffect::Reroute { seqs, .. }] if *seqs == list(&[2])));
+}
+
+#[test]
+fn busy_partitions_do_not_keep_others_from_their_owner() {
+    let busy = NODE_BATCHES_IN_FLIGHT_MAX as u32;
+    let mut s = wide(busy + 1);
+    let records: Vec<_> = (0..=busy).map(|n| (u64::from(n) + 1, n, true)).collect();
+    s.found(&records);
+    s.found(&[(100, 0, true)]);
+
+    let waited = s.send(busy, &[u64::from(busy) + 1]);
+    assert_eq!(s.sent(0, SendOutcome::Appended), [done(&[1]), waited]);
+}

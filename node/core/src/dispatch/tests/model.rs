@@ -194,6 +194,26 @@ impl Model {
         for queue in self.s.d.queues.values() {
             assert!(queue.len() <= PARTITION_QUEUED_RECORDS_MAX);
         }
+        assert_eq!(self.s.d.records_waiting_for_dead_owners(), self.recount());
+    }
+
+    fn recount(&self) -> BTreeMap<NodeId, u64> {
+        let state = &self.s.d.state;
+        let all_dead = (state.assignments()).all(|(_, one)| !state.is_alive(&one.owner));
+
+        let mut waiting = BTreeMap::new();
+        for (key, queue) in &self.s.d.queues {
+            let owner = &state.assignment(*key).unwrap().owner;
+            let records = if all_dead {
+                queue.len()
+            } else {
+                queue.pinned_record_count()
+            };
+            if records > 0 && !state.is_alive(owner) {
+                *waiting.entry(owner.clone()).or_default() += records as u64;
+            }
+        }
+        waiting
     }
 
     fn disturb(&mut self) {
