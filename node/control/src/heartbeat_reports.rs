@@ -43,6 +43,8 @@ pub(super) struct HeartbeatReports {
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     /// The part of each size that a quota does not count.
     spared: BTreeMap<PartitionKey, u64>,
+    /// A version of the metadata that has every partition in `sizes`.
+    sized_in: MetaState,
     no_room: NoRoom,
     /// For each leaving node, the metadata index at which this leader first saw it leaving.
     leaving: BTreeMap<NodeId, RaftIndex>,
@@ -56,6 +58,7 @@ impl HeartbeatReports {
         self.reports.clear();
         Arc::make_mut(&mut self.sizes).clear();
         self.spared.clear();
+        self.sized_in = MetaState::default();
         self.leaving.clear();
         self.no_room = NoRoom::default();
         self.found = None;
@@ -129,6 +132,23 @@ impl HeartbeatReports {
         }
     }
 
+    /// Drops the sizes of deleted partitions. Call it before a size is recorded for a partition of
+    /// `state`.
+    pub(super) fn forget_deleted_partitions(&mut self, state: &MetaState) {
+        if state.applied == self.sized_in.applied {
+            return;
+        }
+
+        for key in state.partitions_changed_since(&self.sized_in) {
+            if state.assignment(key).is_none() {
+                Arc::make_mut(&mut self.sizes).remove(&key);
+                self.spared.remove(&key);
+            }
+        }
+
+        self.sized_in = state.clone();
+    }
+
     /// Records a newly created log as empty until its owner reports a size.
     pub(super) fn record_new_empty_partition(&mut self, key: PartitionKey) {
         Arc::make_mut(&mut self.sizes).entry(key).or_insert(0);
@@ -150,9 +170,7 @@ impl HeartbeatReports {
     fn note(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> News {
         self.reports.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
-        Arc::make_mut(&mut self.sizes).retain(|key, _| state.topics.contains_key(&key.topic));
-        self.spared
-            .retain(|key, _| state.topics.contains_key(&key.topic));
+        self.forget_deleted_partitions(state);
         let drain = RemainingDataReport {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
@@ -276,6 +294,10 @@ impl FailureDetector {
                 drift_ms: timings.clock_drift_ms,
                 dead_after_ms: timings.dead_after_ms,
                 force_promote_after_ms: timings.force_promote_after_ms,
+                round_spacing_ms: narad_core::liveness::round_spacing_ms(
+                    timings.heartbeat_ms,
+                    timings.move_lease_ms,
+                ),
             }),
             waiting: BTreeMap::new(),
             next_beat: 1,
@@ -369,6 +391,10 @@ impl ControlCore {
                     let core = self.clone();
                     cold::spawn(async move { core.run_round(round).await }).detach();
                 }
+                LivenessEffect::HoldRound { until } => {
+                    let core = self.clone();
+                    cold::spawn(async move { core.hold_round(until).await }).detach();
+                }
                 LivenessEffect::Propose { node, command } => {
                     let core = self.clone();
                     cold::spawn(async move { core.propose_life(node, command).await }).detach();
@@ -382,6 +408,11 @@ impl ControlCore {
             // The heartbeat's sender may have timed out.
             let _ = waiting.send(answer);
         }
+    }
+
+    async fn hold_round(self: &Rc<Self>, until: MonoMs) {
+        glommio::timer::sleep(std::time::Duration::from_millis(until.since(mono_ms()))).await;
+        self.step_failure_detector(LivenessInput::RoundDue);
     }
 
     /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state machine.

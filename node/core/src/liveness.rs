@@ -5,6 +5,7 @@
 //! - a heartbeat is answered only after a quorum round that *started after it arrived* confirmed
 //!   this leader, and after everything committed before that round is applied here; so no lease
 //!   comes from a deposed leader or over a death that it has not seen;
+//! - heartbeats share rounds, since each round goes to every member;
 //! - a member that is marked dead, or whose death is being proposed, gets no lease before it is
 //!   marked alive again (R11);
 //! - silence is counted on this leader's own clock alone, from the later of its election and the last heartbeat of the
@@ -17,7 +18,7 @@ mod types;
 
 pub use types::{
     ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect, LivenessInput,
-    LivenessTimeouts, PENDING_HEARTBEATS_MAX, ProposalResult,
+    LivenessTimeouts, PENDING_HEARTBEATS_MAX, ProposalResult, round_spacing_ms,
 };
 
 use crate::ids::{DeathGeneration, MonoMs, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
@@ -30,6 +31,7 @@ use alloc::vec::Vec;
 struct Watched {
     incarnation: NodeIncarnation,
     status: MemberStatus,
+    draining: bool,
     deaths: DeathGeneration,
     heard: MonoMs,
     /// Marking the member dead was proposed and the outcome is unknown, so it gets no lease.
@@ -58,6 +60,10 @@ struct Leadership {
     confirmed: Vec<(RaftIndex, Waiting)>,
     /// A quorum round failed to confirm leadership; the next one waits for a timer tick.
     resting: bool,
+    /// Until then, heartbeats gather for the next round.
+    held_until: MonoMs,
+    /// The caller was asked to tell when `held_until` has come.
+    has_timer: bool,
     /// The start of the latest quorum round that confirmed this leader; initially the time of its election.
     confirmed_at: MonoMs,
 }
@@ -103,6 +109,7 @@ impl FailureDetectorMachine {
             } => self.beat(now, beat, node, incarnation, &mut effects),
             LivenessInput::Round { round, commit } => self.round_ended(now, round, commit),
             LivenessInput::Proposed { node, end } => self.proposed(&node, end),
+            LivenessInput::RoundDue => self.end_hold(now),
             LivenessInput::Tick => self.tick(now, &mut effects),
         }
         self.answer(&mut effects);
@@ -147,6 +154,7 @@ impl FailureDetectorMachine {
         }
         if let Some(leading) = &mut machine.leading {
             leading.confirmed_at = leading.confirmed_at.rebased(now);
+            leading.held_until = MonoMs(0);
             if let Some((round, started, _)) = &mut leading.round {
                 (*round, *started) = (LeadershipCheckId(0), started.rebased(now));
             }
@@ -174,6 +182,8 @@ impl FailureDetectorMachine {
             round: None,
             confirmed: Vec::new(),
             resting: false,
+            held_until: now,
+            has_timer: false,
             confirmed_at: now,
         });
     }
@@ -209,6 +219,7 @@ impl FailureDetectorMachine {
             let watched = self.members.entry(id.clone()).or_insert(Watched {
                 incarnation: member.incarnation,
                 status: member.status,
+                draining: member.draining,
                 deaths: member.deaths,
                 heard: now,
                 dying: false,
@@ -231,6 +242,7 @@ impl FailureDetectorMachine {
                 watched.settles_at = None;
             }
             watched.status = member.status;
+            watched.draining = member.draining;
             watched.deaths = member.deaths;
         }
     }
@@ -285,11 +297,33 @@ impl FailureDetectorMachine {
         if leading.round.is_some() || leading.resting || !wanted {
             return;
         }
+
+        // A removal waits for a draining member's heartbeat, and a dead one's partitions for its own.
+        let is_urgent = |waiting: &Waiting| {
+            let member = self.members.get(&waiting.node);
+            member.is_some_and(|member| member.draining || member.status == MemberStatus::Dead)
+        };
+        let until = leading.held_until;
+        if now < until && !anyhow && !leading.fresh.iter().any(is_urgent) {
+            if !core::mem::replace(&mut leading.has_timer, true) {
+                effects.push(LivenessEffect::HoldRound { until });
+            }
+            return;
+        }
+
+        leading.held_until = now.plus_ms(self.timings.round_spacing_ms);
         let round = LeadershipCheckId(self.next_round);
         self.next_round += 1;
         let beats = core::mem::take(&mut leading.fresh);
         leading.round = Some((round, now, beats));
         effects.push(LivenessEffect::StartRound { round });
+    }
+
+    fn end_hold(&mut self, now: MonoMs) {
+        if let Some(leading) = self.leading.as_mut() {
+            leading.held_until = now;
+            leading.has_timer = false;
+        }
     }
 
     fn round_ended(&mut self, now: MonoMs, round: LeadershipCheckId, commit: Option<RaftIndex>) {

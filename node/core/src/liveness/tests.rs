@@ -11,6 +11,7 @@ const T: LivenessTimeouts = LivenessTimeouts {
     drift_ms: 10,
     dead_after_ms: 150,
     force_promote_after_ms: 1_200,
+    round_spacing_ms: 0,
 };
 
 struct Leader {
@@ -158,6 +159,48 @@ fn a_beat_is_answered_by_a_round_that_started_after_it() {
             ..
         }]
     ));
+}
+
+fn spacing_leader(nodes: u64) -> Leader {
+    let mut l = Leader::new(nodes);
+    l.live.timings.round_spacing_ms = 3;
+    l.heard(1);
+    l
+}
+
+#[test]
+fn heartbeats_soon_after_a_round_share_the_next() {
+    let mut l = spacing_leader(15);
+    let until = MonoMs(l.now + 3);
+    assert_eq!(l.beat(2), [LivenessEffect::HoldRound { until }]);
+    assert!((3..=15).all(|number| l.beat(number).is_empty()));
+
+    l.now = until.0;
+    let round = l.step(LivenessInput::RoundDue);
+    assert!(
+        l.beat(1).is_empty(),
+        "the round under way is too old for it"
+    );
+
+    let mut answers = l.confirm(&round);
+    let until = MonoMs(l.now + 3);
+    assert_eq!(answers.pop(), Some(LivenessEffect::HoldRound { until }));
+    assert_eq!(answers.len(), 14);
+}
+
+#[test]
+fn the_heartbeat_of_a_draining_or_dead_member_is_not_held() {
+    let mut l = spacing_leader(3);
+    l.world.done(Command::SetDraining {
+        id: node(2),
+        draining: true,
+    });
+    l.applied();
+    assert_eq!(l.heard(2), T.lease_ms);
+
+    l.world.kill(3);
+    l.applied();
+    assert_eq!(l.heard(3), 0);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::defaults::{
     CLOCK_DRIFT_MS, DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, HEARTBEAT_MS, MEMBERS_MAX,
     MOVE_WRITE_LEASE_MS,
 };
-use crate::ids::{NodeId, NodeIncarnation, RaftIndex, RaftTerm};
+use crate::ids::{MonoMs, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use crate::meta::{Command, MetaState};
 use core::fmt;
 
@@ -24,6 +24,8 @@ pub struct LivenessTimeouts {
     pub dead_after_ms: u64,
     /// How long a member must be silent before the targets of its moving partitions may become their owners by force.
     pub force_promote_after_ms: u64,
+    /// The least time between two quorum rounds, so that heartbeats share them.
+    pub round_spacing_ms: u64,
 }
 
 impl Default for LivenessTimeouts {
@@ -34,6 +36,7 @@ impl Default for LivenessTimeouts {
             drift_ms: CLOCK_DRIFT_MS,
             dead_after_ms: DEAD_AFTER_MS,
             force_promote_after_ms: FORCE_PROMOTE_AFTER_MS,
+            round_spacing_ms: round_spacing_ms(HEARTBEAT_MS, MOVE_WRITE_LEASE_MS),
         }
     }
 }
@@ -46,6 +49,13 @@ impl LivenessTimeouts {
             && self.lease_ms.saturating_add(self.drift_ms) < self.dead_after_ms
             && self.dead_after_ms < self.force_promote_after_ms
     }
+}
+
+/// A quarter of the heartbeats' interval. It takes little of a call's deadline, and little of the
+/// time by which a lease outlasts that interval.
+pub fn round_spacing_ms(heartbeat_ms: u64, lease_ms: u64) -> u64 {
+    let slack_ms = lease_ms.saturating_sub(heartbeat_ms);
+    heartbeat_ms.min(HEARTBEAT_MS).min(slack_ms) / 4
 }
 
 /// The most heartbeats that may wait for a response: a few per member.
@@ -94,6 +104,8 @@ pub enum LivenessInput<'a> {
         /// The proposal's outcome.
         end: ProposalResult,
     },
+    /// The time that [`LivenessEffect::HoldRound`] named has come.
+    RoundDue,
     /// A timer tick, sent at least once per heartbeat interval.
     Tick,
 }
@@ -140,6 +152,11 @@ pub enum LivenessEffect {
     StartRound {
         /// The id of the quorum round to run.
         round: LeadershipCheckId,
+    },
+    /// Heartbeats gather for the next quorum round. Send [`LivenessInput::RoundDue`] at this time.
+    HoldRound {
+        /// When the round is to start.
+        until: MonoMs,
     },
     /// Propose, as leader, to mark a member dead or alive, and report the outcome.
     Propose {

@@ -361,6 +361,10 @@ impl World {
                 }
                 effects
             }
+            // A hold is shorter than any step of this world's time.
+            LivenessEffect::HoldRound { .. } => {
+                self.node(at).liveness.step(now, LivenessInput::RoundDue)
+            }
             LivenessEffect::Refuse { .. } => Vec::new(),
         }
     }

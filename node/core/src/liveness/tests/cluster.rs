@@ -33,10 +33,12 @@ impl Cluster {
             rng: Rng::new(seed),
             world: World::new(3),
             now: 1_000,
-            leaders: [
-                FailureDetectorMachine::new(T),
-                FailureDetectorMachine::new(T),
-            ],
+            leaders: [0, 2].map(|round_spacing_ms| {
+                FailureDetectorMachine::new(LivenessTimeouts {
+                    round_spacing_ms,
+                    ..T
+                })
+            }),
             real: 0,
             since: 1_000,
             rounds: vec![],
@@ -76,6 +78,8 @@ impl Cluster {
                 LivenessEffect::StartRound { round } => {
                     self.rounds.push((leader, round, self.now));
                 }
+                // Every step ends the hold.
+                LivenessEffect::HoldRound { .. } => {}
                 LivenessEffect::Propose { node, command } => {
                     self.proposals.push((leader, node, command));
                 }
@@ -152,6 +156,7 @@ impl Cluster {
             );
         }
         for leader in 0..2 {
+            self.feed(leader, LivenessInput::RoundDue);
             self.feed(leader, LivenessInput::Tick);
             if self.rng.chance(50) {
                 self.catch_up(leader);
