@@ -93,6 +93,17 @@ interface Peer {
   # At the owner: records with dedup ids that the caller has admitted, and whose producer waits. They keep their acceptedMs.
   # Durable when answered, with one slot a record. Nothing is stored after any error but unknownOutcome and internal.
   # Without records it only asks for fullOfDelays; nodes before 0.13.0 refuse that.
+
+  watch @21 (watch :UInt64, sequence :UInt64, add :List(WatchSubject), waitMs :UInt32)
+    -> (woken :List(WatchSubject), error :Common.Error);
+  # Waits until watched subjects may have records at this node, and names them. They are watched no longer then.
+  # The caller draws `watch`, and numbers its calls from 0. Call 0 replaces this capability's watch, and each call
+  # ends the one before. After a lost answer the caller begins a new watch. Since 0.17.0.
+}
+
+struct WatchSubject {
+  topic @0 :UInt64;
+  partition @1 :Int32 = -1;    # -1: any
 }
 
 struct Slot {

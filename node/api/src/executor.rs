@@ -82,6 +82,9 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
     })?;
     tracing::info!(shard = %index, %listen, "shard started");
     let router = ConsumeRouter::new(shard.clone());
+    let announcing = cold::spawn(narad_shard::consumers::announce_owner_changes(
+        shard.clone(),
+    ));
     let frontend = Frontend { router, hosts };
     let _ = opened.send(frontend.clone());
     let redrives =
@@ -89,7 +92,7 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
     let hosting = cold::spawn(relocation::host_connections(frontend.clone(), arrivals));
     let rpc = cold::spawn(rpc::accept_rpc_connections(frontend, listener));
     lifecycle::run_shard(shard.clone(), requests).await;
-    drop((redrives, hosting));
+    drop((redrives, hosting, announcing));
     rpc.cancel().await;
     lifecycle::close_shard(&shard).await;
     Ok(())

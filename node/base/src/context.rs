@@ -197,6 +197,8 @@ pub struct NodeContext {
     pub unkeyed_rotations: std::sync::Mutex<BTreeMap<TopicId, PartitionRotation>>,
     /// For each topic, the shards that may have records and the consumers that wait.
     pub boards: crate::boards::TopicBoards,
+    /// For each other owner, the topics of which it has no records.
+    pub watches: crate::watches::OwnerWatches,
     /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::JumpGuardedClock,
     pub full_of_delays: crate::delays::PartitionsAtDelayLimit,

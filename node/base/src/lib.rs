@@ -35,3 +35,4 @@ pub mod pace;
 pub mod process;
 pub mod security;
 pub mod task;
+pub mod watches;

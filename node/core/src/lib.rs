@@ -41,6 +41,7 @@ pub mod routing;
 pub mod throttle;
 pub mod voters;
 pub mod waiters;
+pub mod watch;
 
 #[cfg(test)]
 mod testing;

@@ -11,6 +11,10 @@ mod polls;
 pub mod receipts;
 mod remote;
 mod turns;
+pub mod watched;
+mod watcher;
+
+pub use remote::announce_owner_changes;
 
 use crate::Shard;
 use crate::consumers::guard::LeaseGuard;

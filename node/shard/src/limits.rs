@@ -179,6 +179,16 @@ pub(crate) const WAITER_SWEEP_MS: u64 = 1_000;
 pub const SHARD_LOAD_TICK_MS: u64 = 250;
 /// Duration of one long poll of another node.
 pub(crate) const REMOTE_LONG_POLL_MS: u32 = 500;
+/// With so many polls of other nodes under way, a shard has further topics watched without polling
+/// them first. It is half of the long polls that a connection takes.
+pub(crate) const REMOTE_POLLS_BEFORE_WATCH_MAX: usize = 512;
+/// How long a call of a watch waits at the owner. A connection that has died in silence is noticed
+/// [`PEER_CALL_TIMEOUT_MS`] later.
+pub const WATCH_CALL_MS: u32 = 2_000;
+/// The pause before a watch begins anew at an owner that did not answer: half a poll.
+pub(crate) const WATCH_RETRY_MS: u64 = REMOTE_LONG_POLL_MS as u64 / 2;
+/// How long an owner that refuses a watch is polled. It may have been upgraded by then.
+pub(crate) const WATCH_REFUSED_PAUSE_MS: u64 = 10_000;
 /// How long the unclaimed result of polling another node is cached for the next consumer: a few times the gap between
 /// a consumer's calls.
 pub(crate) const POLL_RESULT_TTL_MS: u64 = 10;

@@ -17,8 +17,9 @@ use narad_core::leases::{LeaseSyncRequest, LeaseTableUpdate};
 use narad_core::meta::Member;
 use narad_core::plural::count_with_noun;
 use narad_core::record::{Record, RecordRef};
+use narad_core::watch::{CallId, Subject};
 use narad_schema::client_capnp::{node, receipt};
-use narad_schema::peer_capnp::peer;
+use narad_schema::peer_capnp::{peer, watch_subject};
 use narad_storage::Batch;
 use narad_storage::format::update::decode_update;
 use narad_wire::client::FullMovesView;
@@ -356,6 +357,43 @@ pub(crate) async fn forward_consume(
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
         Ok((records, receipt.transpose()?))
     })
+}
+
+/// Adds subjects to this node's watch at another, and returns those that may have records there.
+pub(crate) async fn watch(
+    pool: &PeerPool,
+    member: &Member,
+    peer: &peer::Client,
+    (id, subjects): (CallId, Vec<Subject>),
+    wait_ms: u32,
+    deadline: Duration,
+) -> Result<Vec<Subject>, WireError> {
+    let mut request = peer.watch_request();
+    let mut params = request.get();
+    params.set_watch(id.watch);
+    params.set_sequence(id.sequence);
+    params.set_wait_ms(wait_ms);
+    write_subjects(params.init_add(list_len(subjects.len())), &subjects);
+
+    ask!(pool, member, deadline, request, |answer| {
+        Ok(answer.get_woken()?.iter().map(read_subject).collect())
+    })
+}
+
+pub fn write_subjects(
+    mut list: capnp::struct_list::Builder<'_, watch_subject::Owned>,
+    subjects: &[Subject],
+) {
+    for (index, (topic, partition)) in (0u32..).zip(subjects) {
+        let mut subject = list.reborrow().get(index);
+        subject.set_topic(topic.0);
+        subject.set_partition(partition.map_or(-1, |only| only.0.cast_signed()));
+    }
+}
+
+pub fn read_subject(subject: watch_subject::Reader<'_>) -> Subject {
+    let partition = u32::try_from(subject.get_partition()).ok();
+    (TopicId(subject.get_topic()), partition.map(PartitionIndex))
 }
 
 fn read_delivery(

@@ -272,6 +272,10 @@ mutations! {
     NoTimerForDueTime = "the owner sets no timer for a due time",
     /// Nobody polls the other owners any more.
     HeadLeavesInSilence = "the head of a line leaves without handing its place on",
+    /// The owner has named a topic in it, and watches that no longer.
+    WatchIgnoresLostAnswer = "a watch goes on after an answer was lost",
+    /// The watcher has given that call up.
+    EndedWatchCallAnswers = "a watch's call names topics after a later call has come",
     /// Neither its frames nor its digest are checked.
     TailNotVerified = "the tail that comes with a capture is not verified",
     /// The flip is proposed while the tail may still be lost.

@@ -3,6 +3,8 @@
 //!
 //! Invariants: the checks ask the lease tables what is deliverable, and trust nothing that was published.
 
+mod watch;
+
 use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
 use crate::hash::Hash128;
@@ -29,6 +31,7 @@ pub const SUITE: Suite = Suite {
         ("arrivals", &[(Produces, 3), (Consumes, 4), (Mishaps, 1)], explore),
         ("retries", &[(Produces, 2), (Consumes, 3), (Verdicts, 2), (Ticks, 2), (Mishaps, 1)], explore),
         ("lines", &[(Consumes, 6)], explore_line),
+        ("watches", &[(Produces, 2), (Consumes, 3), (Mishaps, 1), (Ticks, 1)], watch::explore),
     ],
     rules: &[
         (Mutation::ParksWithoutLooking, "arrivals", Check::WakeUp, "nobody has a turn"),
@@ -39,6 +42,8 @@ pub const SUITE: Suite = Suite {
         (Mutation::SettleIsNotPublished, "retries", Check::J11, "flag is clear"),
         (Mutation::NoTimerForDueTime, "retries", Check::J11, "flag is clear"),
         (Mutation::HeadLeavesInSilence, "lines", Check::WakeUp, "nobody polls"),
+        (Mutation::WatchIgnoresLostAnswer, "watches", Check::WakeUp, "taken for quiet"),
+        (Mutation::EndedWatchCallAnswers, "watches", Check::WakeUp, "taken for quiet"),
     ],
 };
 

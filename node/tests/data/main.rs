@@ -24,3 +24,4 @@ mod retries;
 mod settings;
 mod shards;
 mod truth;
+mod watches;

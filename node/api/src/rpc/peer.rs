@@ -4,6 +4,7 @@
 //! [`narad_control::calls`].
 
 mod copy_session;
+mod watch;
 
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
@@ -21,6 +22,7 @@ use narad_core::plural::count_with_noun;
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_shard::Shard;
+use narad_shard::consumers::watched::PeerWatch;
 use narad_shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use narad_shard::upkeep::commands;
 use narad_shard::upkeep::describe::local_partition_stats;
@@ -38,6 +40,7 @@ pub(crate) struct PeerServer {
     pub(crate) gate: CallLimiter,
     connection: ConnectionState,
     calls: ControlCalls,
+    watched: Rc<PeerWatch>,
 }
 
 impl PeerServer {
@@ -52,6 +55,7 @@ impl PeerServer {
             calls: ControlCalls::new(shard.ctx.clone(), sender),
             shard,
             gate: CallLimiter::new(),
+            watched: Rc::default(),
             connection,
         }
     }
@@ -166,6 +170,7 @@ impl peer::Server for PeerServer {
         local_moves => local_moves,
         local_partitions => local_partitions,
         queue_order => queue_order,
+        watch => watch::call,
     }
 }
 

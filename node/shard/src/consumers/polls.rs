@@ -109,6 +109,11 @@ impl<K: PartialEq + Clone + 'static, T: 'static> SharedRemotePolls<K, T> {
         }
     }
 
+    /// The number of polls for which a consumer waits.
+    pub(crate) fn awaited_count(&self) -> usize {
+        self.waiting.borrow().len()
+    }
+
     /// Whether a remote poll with this key is running without a waiting consumer, and so has returned no records yet.
     pub(crate) fn has_unclaimed_poll(&self, key: &K) -> bool {
         let standby = self.standby.borrow();
@@ -125,6 +130,10 @@ impl<K: PartialEq + Clone + 'static, T: 'static> SharedRemotePolls<K, T> {
         let slot = standby.remove(at)?;
         drop(standby);
         Some(self.wait_for(slot))
+    }
+
+    pub(crate) fn has_cached_result(&self, key: &K) -> bool {
+        self.cached.borrow().iter().any(|(of, ..)| of == key)
     }
 
     /// Takes the cached result of a remote poll with this key that finished while no consumer was waiting.

@@ -1,32 +1,36 @@
 //! Polls a topic's other owners for a consumer.
 //!
 //! Invariants: a poll is never cancelled while it may have leased records; a node that hangs or cannot read does not
-//! hold back the records of other nodes; of the consumers that wait in one line, only the head polls an idle owner.
+//! hold back the records of other nodes; of the consumers that wait in one line, only the head polls an idle owner,
+//! and only until that owner watches the topic for it.
 
 use super::{ConsumeRouter, LeasedRecords};
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_nonempty_response;
 use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
+use crate::consumers::watcher;
 use crate::limits::{
-    PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS, REMOTE_READ_ERROR_TTL_MS,
-    REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_SHORT_POLLS_MAX,
+    PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS, REMOTE_POLLS_BEFORE_WATCH_MAX,
+    REMOTE_READ_ERROR_TTL_MS, REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_SHORT_POLLS_MAX,
 };
 use crate::partition::read_failures::is_unreadable_partition_error;
-use crate::{Shard, peers, sleep_ms};
+use crate::{Shard, peers};
 use futures::FutureExt;
-use futures::future::{OptionFuture, pending, select};
+use futures::future::{OptionFuture, pending};
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_base::boards::lines::{Cue, LineKey};
 use narad_base::clock::mono_ms;
 use narad_base::messages::LeaseRequest;
 use narad_base::task;
-use narad_core::ids::{NodeId, TopicId};
+use narad_core::ids::NodeId;
 use narad_core::meta::{Member, MemberStatus, MetaState};
 use narad_wire::error::WireFault;
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Identifies interchangeable polls: the same request to the same node.
 pub(super) type RemotePollKey = (NodeId, LeaseRequest);
@@ -77,24 +81,43 @@ fn living_owners(shard: &Shard, spec: &LeaseRequest) -> Vec<Arc<Member>> {
     members
 }
 
-/// Waits until the applied metadata satisfies `shows`.
-async fn until_applied(shard: &Shard, shows: impl Fn(&MetaState) -> bool) {
-    let mut meta = shard.ctx.meta.clone();
-    if meta.wait_for(|state| shows(state)).await.is_err() {
-        pending().await
+/// Tells the waiting consumers of the topics that a change of the metadata concerns, and no others.
+pub async fn announce_owner_changes(shard: Rc<Shard>) {
+    let mut published = shard.ctx.meta.clone();
+    let mut seen = published.borrow_and_update().clone();
+    shard.deliver.notify_owners_changed(None);
+
+    while published.changed().await.is_ok() {
+        let state = published.borrow_and_update().clone();
+        if state.living_members_differ_from(&seen) {
+            shard.deliver.notify_owners_changed(None);
+        } else {
+            for topic in state.topics_differing_from(&seen) {
+                shard.deliver.notify_owners_changed(Some(topic));
+            }
+        }
+        seen = state;
     }
 }
 
-/// Waits until the topic's owners may have changed. Its metadata does not show that an owner has come back to life.
-async fn until_owners_may_change(shard: &Shard, topic: TopicId) {
-    let known = shard.applied_metadata().topics.get(&topic).cloned();
-    let changed = until_applied(shard, |state| {
-        state.topics.get(&topic).map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr)
-    });
-    select(pin!(changed), pin!(sleep_ms(REMOTE_LONG_POLL_MS.into()))).await;
-}
-
 impl ConsumeRouter {
+    /// While the owner watches the topic and has no records, a channel that closes when it may.
+    /// A redrive always polls, since it takes records that wake nobody.
+    fn quiet(&self, owner: &Member, spec: &LeaseRequest) -> Option<watch::Receiver<()>> {
+        let watches = Some(&self.shard.ctx.watches).filter(|_| !spec.redrive)?;
+        watches.quiet(&owner.id, (spec.topic, spec.partition))
+    }
+
+    /// Has the owner watch the topic. One that cannot read is polled on, which keeps its error fresh.
+    fn watch(&self, owner: &NodeId, spec: &LeaseRequest) {
+        let signals = self.shard.topic_signals(spec.topic);
+        let asked = (spec.partition, owner.clone());
+        let error = signals.board.remote_errors.recent_error(&asked, mono_ms());
+        if error.is_none() && !spec.redrive {
+            watcher::watch(&self.shard, owner, (spec.topic, spec.partition));
+        }
+    }
+
     /// Polls another node, in a task of its own.
     fn start_poll(
         &self,
@@ -150,7 +173,7 @@ impl ConsumeRouter {
         if spec.local_only || spec.partition.is_some() || !is_due() {
             return None;
         }
-        let got = Box::pin(self.short_poll(spec, true, || false)).await;
+        let got = Box::pin(self.short_poll(spec, true, |_| false)).await;
         if got.is_none() {
             let state = self.shard.applied_metadata();
             let has_rate = (state.topics.get(&spec.topic))
@@ -160,19 +183,22 @@ impl ConsumeRouter {
         got
     }
 
-    /// Asks the other owners for the records that they have now. A consumer that will wait long does not ask while the
-    /// head of its line is waiting at them.
+    /// Asks the other owners for the records that they have now. A consumer that will wait long does not ask one that
+    /// watches the topic, or at which the head of its line is waiting.
     pub async fn poll_others(
         &self,
         spec: &LeaseRequest,
         user: Option<&str>,
         wait_ms: u32,
     ) -> Option<LeasedRecords> {
-        let are_idle = || {
-            wait_ms >= REMOTE_LONG_POLL_MS
-                && (self.shard.topic_signals(spec.topic).board).has_line(&line_key(spec, user))
+        let is_idle = |owner: &Member| {
+            let has_line = || {
+                let signals = self.shard.topic_signals(spec.topic);
+                signals.board.has_line(&line_key(spec, user))
+            };
+            wait_ms >= REMOTE_LONG_POLL_MS && (has_line() || self.quiet(owner, spec).is_some())
         };
-        self.short_poll(spec, wait_ms > 0, are_idle).await
+        self.short_poll(spec, wait_ms > 0, is_idle).await
     }
 
     /// A caller that will long-poll next (`waits`) waits only briefly, and skips owners that have a standby poll. For any
@@ -181,10 +207,10 @@ impl ConsumeRouter {
         &self,
         spec: &LeaseRequest,
         waits: bool,
-        are_idle: impl FnOnce() -> bool,
+        is_idle: impl Fn(&Member) -> bool,
     ) -> Option<LeasedRecords> {
         self.turns.borrow_mut().reset(spec.topic);
-        let owners = living_owners(&self.shard, spec);
+        let mut owners = living_owners(&self.shard, spec);
 
         // A late answer goes to the next equal request, so windows are rounded to a few sizes.
         let for_slots = &spec.without_ahead();
@@ -199,9 +225,12 @@ impl ConsumeRouter {
         if let Some(got) = owners.iter().find_map(cached) {
             return Some(got);
         }
-        if owners.is_empty() || are_idle() {
+
+        owners.retain(|owner| !is_idle(owner));
+        if owners.is_empty() {
             return None;
         }
+
         let hedge_delay = Duration::from_millis(REMOTE_POLL_HEDGE_MS);
         let (most, timeout) = match waits {
             true => (REMOTE_SHORT_POLLS_MAX, hedge_delay),
@@ -217,8 +246,8 @@ impl ConsumeRouter {
         first_nonempty_response(polls, hedge_delay, timeout).await
     }
 
-    /// Stands in line until another owner has records, and never returns if none has any `until` then. Polls are short
-    /// and the owners are looked up each time, because partitions move.
+    /// Stands in line until another owner has records, and never returns if none has any `until` then. The owners are
+    /// looked up again when the metadata changes, because partitions move.
     pub(super) async fn long_poll_others(
         &self,
         spec: &LeaseRequest,
@@ -226,10 +255,14 @@ impl ConsumeRouter {
         until: Instant,
     ) -> LeasedRecords {
         let shard = &*self.shard;
+        let signals = shard.topic_signals(spec.topic);
         let has_others =
             |state: &MetaState| other_owners(state, &shard.ctx.id, spec).next().is_some();
-        until_applied(shard, has_others).await;
-        let (signals, line) = (shard.topic_signals(spec.topic), line_key(spec, user));
+        while !has_others(&shard.applied_metadata()) {
+            signals.owners_changed.notified().await;
+        }
+
+        let line = line_key(spec, user);
         let left_ms = until.saturating_duration_since(Instant::now()).as_millis();
         let mut member = (signals.board).join_line(&line, mono_ms().plus_ms(left_ms as u64));
         let (mut polls, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
@@ -245,8 +278,7 @@ impl ConsumeRouter {
                     polls.push(self.long_poll_one(owner, spec, until));
                 }
             }
-            let changed =
-                (member.is_head()).then(|| until_owners_may_change(shard, spec.topic).fuse());
+            let changed = (member.is_head()).then(|| signals.owners_changed.notified().fuse());
             let ended = futures::select_biased! {
                 ended = polls.select_next_some() => ended,
                 cue = member.next_cue().fuse() => {
@@ -267,8 +299,8 @@ impl ConsumeRouter {
         }
     }
 
-    /// Polls one owner, through a standby poll if there is one. An early empty answer still waits for the poll's
-    /// deadline, to avoid a busy loop.
+    /// Polls one owner, through a standby poll if there is one, and once the topic is not quiet there. An early empty
+    /// answer still waits for the poll's deadline, to avoid a busy loop.
     async fn long_poll_one(
         &self,
         member: Arc<Member>,
@@ -276,6 +308,16 @@ impl ConsumeRouter {
         until: Instant,
     ) -> (NodeId, Option<LeasedRecords>) {
         let key = key(&member, spec);
+        if self.polls.awaited_count() >= REMOTE_POLLS_BEFORE_WATCH_MAX {
+            self.watch(&member.id, spec);
+        }
+
+        // A standby poll may take the next records before the watch sees them.
+        let has_poll = self.polls.has_unclaimed_poll(&key) || self.polls.has_cached_result(&key);
+        if let Some(mut quiet) = self.quiet(&member, spec).filter(|_| !has_poll) {
+            let _ = quiet.changed().await;
+        }
+
         // A result may have been cached since the last check.
         if let Some(got) = self.polls.take_cached_result(&key) {
             return (key.0, Some(got));
@@ -286,12 +328,16 @@ impl ConsumeRouter {
         }
         let most_ms = narad_base::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
         let wait_ms = left.as_millis().clamp(1, most_ms.into()) as u32;
+        // The owner may have changed its address while the topic was quiet.
+        let current = self.shard.applied_metadata().members.get(&key.0).cloned();
+        let member = current.unwrap_or(member);
         let standby = self.polls.adopt_unclaimed_poll(&key);
         let poll = standby.unwrap_or_else(|| self.start_poll(member, spec, wait_ms));
         let deadline = poll.deadline();
         let got = poll.await;
         if got.is_none() {
             glommio::timer::sleep(deadline.saturating_duration_since(Instant::now())).await;
+            self.watch(&key.0, spec);
         }
         (key.0, got)
     }

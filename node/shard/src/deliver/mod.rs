@@ -43,6 +43,15 @@ pub struct ShardDeliveryState {
 }
 
 impl ShardDeliveryState {
+    /// Has the waiting consumers of a topic, or of all, look up its owners again.
+    pub(crate) fn notify_owners_changed(&self, topic: Option<TopicId>) {
+        let first = topic.unwrap_or(TopicId(0));
+        let last = topic.unwrap_or(TopicId(u64::MAX));
+        for (_, signals) in self.topics.borrow().range(first..=last) {
+            signals.owners_changed.notify_waiters();
+        }
+    }
+
     /// The topics for which consumers wait, on any shard.
     pub(super) fn topics_with_waiters(&self) -> Vec<(TopicId, Rc<TopicSignals>)> {
         let topics = self.topics.borrow();
@@ -63,6 +72,7 @@ impl Shard {
         let create = || TopicSignals {
             board: (ctx.boards).get_or_create(topic, ctx.config.shards, &ctx.metrics.work.messages),
             changes: Notify::new(),
+            owners_changed: Notify::new(),
         };
         topics
             .entry(topic)

@@ -19,6 +19,8 @@ pub struct TopicSignals {
     pub board: Arc<TopicBoard>,
     /// Notified when a partition opens or stops, its handover ends, or its dead letters have moved.
     pub(crate) changes: Notify,
+    /// Notified when the topic's living owners may have changed.
+    pub(crate) owners_changed: Notify,
 }
 
 impl Partition {

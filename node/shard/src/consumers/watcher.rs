@@ -1,0 +1,98 @@
+//! Makes the calls of this node's watch at another owner.
+//!
+//! Invariants: an owner that cannot be reached keeps its consumers waiting, since a poll would not
+//! reach it either. An owner that refuses the watch, as older releases do, is polled.
+
+use crate::limits::{PEER_CALL_TIMEOUT_MS, WATCH_CALL_MS, WATCH_REFUSED_PAUSE_MS, WATCH_RETRY_MS};
+use crate::{Shard, peers, sleep_ms};
+use futures::FutureExt;
+use futures::stream::{FuturesUnordered, StreamExt};
+use narad_base::task;
+use narad_base::watches::{SubjectWaker, WatchRunner};
+use narad_core::ids::NodeId;
+use narad_core::meta::{Member, MemberStatus};
+use narad_core::watch::{CallId, Subject, Watcher};
+use narad_wire::error::{ErrorCode, WireError};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Has `owner` tell this node when the subject has records. The shard that begins a watch runs it.
+pub(super) fn watch(shard: &Rc<Shard>, owner: &NodeId, subject: Subject) {
+    if let Some(runner) = shard.ctx.watches.add(owner, subject, rand::random()) {
+        task::spawn("a watch at another node", run(shard.clone(), runner));
+    }
+}
+
+fn has_consumers(waker: &SubjectWaker) -> bool {
+    waker.receiver_count() > 0
+}
+
+fn living_member(shard: &Shard, id: &NodeId) -> Option<Arc<Member>> {
+    let member = shard.applied_metadata().members.get(id).cloned();
+    member.filter(|member| member.status == MemberStatus::Alive)
+}
+
+async fn run(shard: Rc<Shard>, runner: WatchRunner) {
+    while let Some(owner) = living_member(&shard, &runner.owner) {
+        let Err(error) = call_while_consumers_wait(&shard, &owner, &runner).await else {
+            return;
+        };
+        tracing::debug!(node = %owner.id, %error, "a watch at another node has ended");
+
+        let is_refusal = match &error {
+            WireError::Fault(fault) => fault.code != ErrorCode::ShuttingDown,
+            error => matches!(error, WireError::Protocol { .. }),
+        };
+        if is_refusal {
+            runner.leave_to_polls();
+            return sleep_ms(WATCH_REFUSED_PAUSE_MS).await;
+        }
+
+        runner.with(|watcher| watcher.restart(rand::random(), has_consumers));
+        sleep_ms(WATCH_RETRY_MS).await;
+    }
+}
+
+/// Keeps a call waiting at the owner, until one comes back empty while no consumer waits.
+async fn call_while_consumers_wait(
+    shard: &Shard,
+    owner: &Member,
+    runner: &WatchRunner,
+) -> Result<(), WireError> {
+    // The owner keeps the watch with this capability, so every call uses the same one.
+    let peer = shard.pool.peer(&owner.id, &owner.addr).await?;
+    let call = |id, subjects, wait_ms: u32| {
+        let deadline = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
+        peers::watch(&shard.pool, owner, &peer, (id, subjects), wait_ms, deadline)
+    };
+
+    let mut calls = FuturesUnordered::new();
+    loop {
+        if let Some((id, subjects)) = runner.with(Watcher::next_call) {
+            calls.push(call(id, subjects, WATCH_CALL_MS));
+        }
+
+        let woken = futures::select_biased! {
+            woken = calls.select_next_some() => woken?,
+            () = pin!(runner.added.notified().fuse()) => continue,
+        };
+        runner.with(|watcher| watcher.answered(&woken));
+
+        let was_idle = woken.is_empty() && calls.is_empty();
+        if was_idle && !runner.with(|watcher| watcher.wakers().any(has_consumers)) {
+            break;
+        }
+    }
+
+    // An empty watch replaces this one, so that the owner looks after its subjects no longer.
+    // Consumers that come meanwhile poll.
+    runner.leave_to_polls();
+    let empty = CallId {
+        watch: rand::random(),
+        sequence: 0,
+    };
+    let _ = call(empty, Vec::new(), 0).await;
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Consumers that wait at one node for the quiet topics of others.
+
+use crate::client::{ask, text, three_nodes, topic, value, with_client};
+use crate::support::commands::ok;
+use crate::support::{Cluster, wait_for};
+use futures::future::join_all;
+use narad_core::ids::PartitionIndex;
+use narad_wire::client::TopicSettingsView;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+const TOPICS: usize = 20;
+
+fn name(topic: usize) -> String {
+    format!("tenant-{topic}")
+}
+
+/// Three nodes, each with a partition of every topic.
+fn stage(test: &str) -> Cluster {
+    let (cluster, addrs) = three_nodes(test);
+    for id in cluster.ids() {
+        wait_for("every founder", || {
+            cluster.nodes[0]
+                .member(&id)
+                .filter(|one| one["status"] == "alive")
+        });
+    }
+
+    with_client(addrs, async |client| {
+        for number in 0..TOPICS {
+            topic(&client, &name(number), 3, TopicSettingsView::default()).await;
+        }
+    });
+    cluster
+}
+
+/// One consumer for each topic at the first node. Returns the value that each has got.
+fn consume_all(cluster: &Cluster) -> JoinHandle<Vec<Option<String>>> {
+    let addr = cluster.nodes[0].addr();
+    std::thread::spawn(move || {
+        with_client(vec![addr], async |client| {
+            let consume = async |number| {
+                let got = client.consume_once(&name(number), ask(1, 60_000)).await;
+                got.unwrap().first().map(value)
+            };
+            join_all((0..TOPICS).map(consume)).await
+        })
+    })
+}
+
+fn polls(cluster: &Cluster, node: usize) -> usize {
+    let polls = cluster.nodes[node].metric(r#"narad_calls_total{call="Consume""#);
+    polls.unwrap_or(0) as usize
+}
+
+/// Waits until the other owners have been polled, and for as long as four more polls would take.
+fn wait_quiet(cluster: &Cluster) {
+    wait_for("a poll of each topic", || {
+        (polls(cluster, 1).min(polls(cluster, 2)) >= TOPICS).then_some(())
+    });
+    std::thread::sleep(Duration::from_secs(2));
+}
+
+/// The partition of each topic that a node owns.
+fn partitions_of(cluster: &Cluster, node: usize) -> Vec<u32> {
+    let id = cluster.ids().swap_remove(node);
+    with_client(cluster.addrs(), async move |client| {
+        let mut owned = Vec::new();
+        for number in 0..TOPICS {
+            let described = client.describe_topic(&name(number)).await.unwrap();
+            let partition = described.partitions.iter().find(|one| one.owner == id);
+            owned.push(partition.expect("each node owns one").index);
+        }
+        owned
+    })
+}
+
+fn produce_and_expect(
+    cluster: &Cluster,
+    partitions: Vec<u32>,
+    consumers: JoinHandle<Vec<Option<String>>>,
+) {
+    with_client(vec![cluster.nodes[0].addr()], async move |client| {
+        for (number, partition) in partitions.into_iter().enumerate() {
+            let topic = name(number);
+            let records = [text(&topic)];
+            let stored = client.produce_once(&topic, &records, Some(PartitionIndex(partition)));
+            assert!(stored.await.unwrap()[0].is_ok());
+        }
+    });
+
+    let wanted: Vec<_> = (0..TOPICS).map(|number| Some(name(number))).collect();
+    assert_eq!(consumers.join().unwrap(), wanted);
+}
+
+#[test]
+fn a_quiet_topic_is_polled_no_more_and_its_next_job_still_arrives() {
+    let cluster = stage("watch-quiet");
+    let partitions = partitions_of(&cluster, 1);
+    let consumers = consume_all(&cluster);
+    wait_quiet(&cluster);
+
+    // One that does not wait, and one that does.
+    for node in [1, 2] {
+        assert!(
+            polls(&cluster, node) <= 2 * TOPICS,
+            "{}",
+            polls(&cluster, node)
+        );
+    }
+    produce_and_expect(&cluster, partitions, consumers);
+}
+
+#[test]
+fn a_watch_outlives_the_owners_restart() {
+    let mut cluster = stage("watch-restart");
+    let partitions = partitions_of(&cluster, 1);
+    let consumers = consume_all(&cluster);
+    wait_quiet(&cluster);
+
+    cluster.nodes[1].kill();
+    cluster.nodes[1].start_ready();
+    produce_and_expect(&cluster, partitions, consumers);
+}
+
+#[test]
+fn a_waiting_consumer_follows_its_partitions_to_a_node_that_has_joined() {
+    let mut cluster = stage("watch-moved");
+    let partitions = partitions_of(&cluster, 1);
+    let consumers = consume_all(&cluster);
+    wait_quiet(&cluster);
+
+    let first = cluster.nodes[0].addr();
+    ok(&first, &["cluster", "pause"]);
+    let joined = cluster.add("late", &[&format!("--join={first}")]);
+    cluster.nodes[joined].start_ready();
+    for (number, partition) in partitions.iter().enumerate() {
+        let partition = format!("{}/{partition}", name(number));
+        ok(&first, &["cluster", "move", &partition, "--to=late"]);
+    }
+    wait_for("the moves", || {
+        (cluster.nodes[joined].metric("narad_owned_partitions")? == TOPICS as u64).then_some(())
+    });
+
+    produce_and_expect(&cluster, partitions, consumers);
+}
