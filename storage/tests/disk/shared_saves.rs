@@ -154,7 +154,7 @@ fn saves_share_flushes_once_each_slot_was_synced_by_the_open_log() {
 
             let alone = round(&queues[..1], Flush::Own).await;
             assert_eq!((alone.syncs, alone.flushes), (1, 0));
-            join_all(queues.iter().map(|queue| queue.log.abandon())).await;
+            join_all(queues.into_iter().map(|queue| queue.log.abandon())).await;
         }
     });
 }
@@ -179,7 +179,7 @@ fn a_journal_syncs_itself_when_it_grows_and_until_it_has_grown_since_its_recover
         join_all(queues.iter().map(Queue::hold_frontier)).await;
         let syncs = syncs_of_rounds(&queues, FRAMES + 2).await;
         assert_eq!(syncs, [2, 1, 0, 0, 0, 0, 0, 0, 1, 0]);
-        join_all(queues.iter().map(|queue| queue.log.abandon())).await;
+        join_all(queues.into_iter().map(|queue| queue.log.abandon())).await;
 
         let syncs = syncs_of_rounds(&open_all(&root).await, FRAMES).await;
         assert_eq!(syncs, [2, 2, 1, 1, 1, 1, 1, 0]);
