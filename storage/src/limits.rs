@@ -205,6 +205,10 @@ pub const FILL_LEAD_BYTES: u64 = 256 << 10;
 /// Groups written to a segment before zero-filling starts; it does not pay for a partition with occasional records.
 pub const FILL_AFTER_GROUPS: u64 = 12;
 
+/// A log gets no more zeros ahead than its groups would use in this time, because a pause of this
+/// length has them trimmed unused. It gets none for fewer groups than [`FILL_AFTER_GROUPS`].
+pub const FILL_HORIZON: Duration = Duration::from_secs(10);
+
 /// Larger groups get no zero-filling: it would double the bytes written, which costs more than the metadata write that
 /// it saves.
 pub const FILL_GROUP_BYTES: u64 = 128 << 10;

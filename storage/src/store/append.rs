@@ -82,7 +82,8 @@ impl Store {
             }
             let began = std::time::Instant::now();
             let written = self.write_group(&mut group).await;
-            self.state.borrow_mut().fill.time_group(began.elapsed());
+            let took = began.elapsed();
+            self.state.borrow_mut().fill.time_group(began, took);
             match written {
                 Ok((place, written)) => self.complete(group, &place, written),
                 Err(GroupError::Full { needed, available }) => {

@@ -12,14 +12,14 @@ use super::{State, Store};
 use crate::disk::DiskFile;
 use crate::error::StorageError;
 use crate::limits::{
-    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, FILL_LEAD_BYTES,
-    PAGE_BYTES, SMALL_FILL_BYTES,
+    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, FILL_HORIZON,
+    FILL_LEAD_BYTES, PAGE_BYTES, SMALL_FILL_BYTES,
 };
 use glommio::io::DmaBuffer;
 use narad_hooks::cold;
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 thread_local! {
     /// All logs write the same zeros, so that no fill clears or maps memory.
@@ -48,6 +48,10 @@ pub(super) struct ZeroFill {
     groups: u64,
     /// An exponential moving average of the group size.
     mean_group_bytes: u64,
+    /// When the latest group began.
+    last_began: Option<Instant>,
+    /// An exponential moving average of the time from one group to the next.
+    mean_interval: Duration,
     trial: FillTrial,
 }
 
@@ -70,8 +74,13 @@ impl ZeroFill {
         (self.written_end, self.zeroed, self.groups) = (self.written_end.min(len), 0..0, 0);
     }
 
-    /// Notes how long a group took, whether or not it became durable.
-    pub(super) fn time_group(&mut self, took: Duration) {
+    /// Notes when a group began and how long it took, whether or not it became durable.
+    pub(super) fn time_group(&mut self, began: Instant, took: Duration) {
+        if let Some(before) = self.last_began.replace(began) {
+            // The bound lets a log that was idle for hours count as busy after a few groups.
+            let interval = began.duration_since(before).min(FILL_HORIZON);
+            self.mean_interval = (3 * self.mean_interval + interval) / 4;
+        }
         self.trial.record(took);
     }
 
@@ -82,8 +91,16 @@ impl ZeroFill {
         self.mean_group_bytes = (3 * self.mean_group_bytes + len) / 4;
     }
 
-    /// Claims the next range to fill after a segment's `len` bytes, if appends are small and the filled space is
-    /// running out.
+    /// The bytes that the log will write within [`FILL_HORIZON`] at its present rate. `None` if
+    /// its groups are too rare for a fill.
+    fn expected_bytes(&self) -> Option<u64> {
+        let groups = (FILL_HORIZON.as_micros() / self.mean_interval.as_micros().max(1)) as u64;
+        let bytes = groups.saturating_mul(self.mean_group_bytes);
+        (groups >= FILL_AFTER_GROUPS).then_some(bytes)
+    }
+
+    /// Claims the next range to fill after a segment's `len` bytes, if appends are small and
+    /// frequent, and the filled space is running out.
     fn claim_next(&mut self, len: u64, reserved_end: u64) -> Option<(u64, u64)> {
         let small_bytes = match self.trial.fills() {
             true => FILL_GROUP_BYTES,
@@ -93,13 +110,19 @@ impl ZeroFill {
         if !is_small || self.in_flight.is_some() {
             return None;
         }
-        let from = self.written_end.max(len).next_multiple_of(PAGE_BYTES);
-        let fill_bytes = match self.mean_group_bytes <= FILL_ALWAYS_BYTES {
+
+        // The lead and the fill each get half of what the log is expected to use.
+        let half = self.expected_bytes()? / 2;
+        let lead_bytes = half.min(FILL_LEAD_BYTES);
+        let most_bytes = match self.mean_group_bytes <= FILL_ALWAYS_BYTES {
             true => SMALL_FILL_BYTES,
             false => FILL_BYTES,
         };
+        let fill_bytes = half.min(most_bytes).next_multiple_of(PAGE_BYTES);
+
+        let from = self.written_end.max(len).next_multiple_of(PAGE_BYTES);
         let to = reserved_end.min(from + fill_bytes);
-        if from > len + FILL_LEAD_BYTES || to <= from {
+        if from > len + lead_bytes || to <= from {
             return None;
         }
         self.in_flight = Some(from);
@@ -173,5 +196,78 @@ impl Store {
                 .is_none_or(|from| end <= from)
         })
         .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A log whose groups take a page each, and whose fills end at once.
+    struct Writer {
+        fill: ZeroFill,
+        len: u64,
+        now: Instant,
+    }
+
+    impl Writer {
+        fn new() -> Self {
+            Self {
+                fill: ZeroFill::default(),
+                len: 0,
+                now: Instant::now(),
+            }
+        }
+
+        /// Writes groups at this interval, and returns the lengths of the fills.
+        fn write(&mut self, groups: u64, interval_ms: u64) -> Vec<u64> {
+            let mut fills = Vec::new();
+            for _ in 0..groups {
+                self.now += Duration::from_millis(interval_ms);
+                self.len += PAGE_BYTES;
+                self.fill.time_group(self.now, Duration::ZERO);
+                self.fill.add_group(PAGE_BYTES, self.len);
+
+                if let Some((from, to)) = self.fill.claim_next(self.len, u64::MAX) {
+                    self.fill.finish((from, to), Ok(()));
+                    fills.push(to - from);
+                }
+            }
+            fills
+        }
+
+        fn bytes_ahead(&self) -> u64 {
+            self.fill.written_end - self.len
+        }
+    }
+
+    #[test]
+    fn a_quiet_log_gets_no_zeros() {
+        assert_eq!(Writer::new().write(100, 2_500).len(), 0);
+    }
+
+    #[test]
+    fn a_slow_log_gets_no_more_zeros_than_it_uses_within_the_horizon() {
+        let mut log = Writer::new();
+        log.write(30, 500);
+
+        for _ in 0..100 {
+            log.write(1, 500);
+            assert!((PAGE_BYTES..=20 * PAGE_BYTES).contains(&log.bytes_ahead()));
+        }
+    }
+
+    #[test]
+    fn a_busy_log_gets_whole_fills_from_the_start_and_soon_after_a_long_pause() {
+        let mut log = Writer::new();
+        assert_eq!(log.write(FILL_AFTER_GROUPS, 1), [SMALL_FILL_BYTES]);
+
+        log.write(1, 86_400_000);
+        log.fill.restart(log.len);
+        assert_eq!(log.write(FILL_AFTER_GROUPS, 1), [SMALL_FILL_BYTES]);
+
+        let fills = log.write(1_000, 1);
+        assert!(fills.iter().all(|bytes| *bytes == SMALL_FILL_BYTES));
+        assert!(log.bytes_ahead() >= FILL_LEAD_BYTES);
     }
 }
