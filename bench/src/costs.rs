@@ -1,4 +1,5 @@
 //! `narad-bench costs`: what a whole job costs the node and its client, with one shard and with those of a large machine.
+//! The cases in `scale` add what many topics, consumers, jobs and nodes cost.
 //!
 //! Invariants: a count is the difference across a measurement that follows a warm-up, so starts, new connections and
 //! their first moves are not in it.
@@ -6,6 +7,7 @@
 mod cases;
 mod idle;
 mod measure;
+mod scale;
 
 use crate::error::RigError;
 use crate::limits::PAIRS_MIN;
@@ -16,6 +18,7 @@ use crate::rig::bench_cluster::ClusterArgs;
 use crate::rig::turns::ratios;
 use crate::stop::Stop;
 use cases::{Case, Rule, Work};
+use scale::ScaleCase;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -41,10 +44,11 @@ pub struct CostsArgs {
     /// Workers of the busy and the paced cases, each with a connection
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub workers: u16,
-    /// Measure only the cases whose names begin so: busy, paced, one worker, waiting, idle nodes, RPC or HTTP
+    /// Measure only the cases whose names begin so: busy, paced, one worker, waiting, idle nodes,
+    /// RPC, HTTP or scale
     #[arg(long, value_name = "CASE")]
     pub only: Vec<String>,
-    /// Another narad program that takes the same turns
+    /// Another narad program that takes the same turns, except in the cases of scale
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<PathBuf>,
     /// Exit with 1 when a bar falls short
@@ -53,18 +57,23 @@ pub struct CostsArgs {
 }
 
 impl CostsArgs {
+    fn wants(&self, case: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|start| case.starts_with(start))
+    }
+
     fn cases(&self) -> Result<Vec<Case>, RigError> {
         let mut cases = cases::all();
-        let names = |start: &&String| cases.iter().any(|case| case.name.starts_with(*start));
-        if let Some(unknown) = self.only.iter().find(|start| !names(start)) {
-            let all: Vec<_> = cases.iter().map(|case| case.name.as_str()).collect();
+        let mut all: Vec<_> = cases.iter().map(|case| case.name.as_str()).collect();
+        all.extend(ScaleCase::ALL.map(ScaleCase::name));
+
+        let is_known = |start: &&String| all.iter().any(|name| name.starts_with(*start));
+        if let Some(unknown) = self.only.iter().find(|start| !is_known(start)) {
             let all = all.join("\n");
             let message = format!("no case begins with {unknown:?}; the cases are:\n{all}");
             return Err(RigError::Failed(message));
         }
-        cases.retain(|case| {
-            self.only.is_empty() || self.only.iter().any(|start| case.name.starts_with(start))
-        });
+
+        cases.retain(|case| self.wants(&case.name));
         if self.baseline.is_some() {
             cases = (cases.into_iter())
                 .flat_map(|case| [Some(case.clone()), case.at_baseline()])
@@ -141,10 +150,13 @@ impl Runs {
     }
 }
 
-/// Runs everything; returns the report and its text.
-pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
-    args.cluster.own_only()?;
-    let (machine, cases) = (Machine::of(&args.cluster.dir), args.cases()?);
+/// Measures the cases that start new nodes for each turn.
+async fn take_turns(args: &CostsArgs, stop: &Stop) -> Result<Runs, RigError> {
+    let cases = args.cases()?;
+    if cases.is_empty() {
+        return Ok(Runs(Vec::new()));
+    }
+
     let mut runs = Runs(
         cases
             .iter()
@@ -168,12 +180,30 @@ pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), R
             });
         }
     }
+    Ok(runs)
+}
+
+/// Runs everything; returns the report and its text.
+pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
+    args.cluster.own_only()?;
+    let machine = Machine::of(&args.cluster.dir);
+
+    let mut runs = take_turns(args, stop).await?;
+    let rules = cases::rules().into_iter();
+    let mut bars: Vec<_> = rules.filter_map(|rule| runs.bar(rule)).collect();
+
+    for case in ScaleCase::ALL {
+        if args.wants(case.name()) {
+            let findings = case.measure(args, stop).await?;
+            runs.0.extend(findings.sides);
+            bars.extend(findings.bars);
+        }
+    }
+
     let report = BarReport {
         command: "costs",
         machine,
-        bars: (cases::rules().into_iter())
-            .filter_map(|rule| runs.bar(rule))
-            .collect(),
+        bars,
         figures: runs.json(),
     };
     Ok((format!("{}\n\n{}", runs.text(), report.text()), report))

@@ -97,6 +97,14 @@ impl Cluster {
         node.try_start().map_err(RigError::Node)
     }
 
+    /// Ends a node at once, if it still runs.
+    pub(crate) fn kill(&mut self, at: usize) {
+        let node = &mut self.launched.nodes[at];
+        if node.runs() {
+            node.kill();
+        }
+    }
+
     /// Addresses for clients.
     pub fn servers(&self) -> Vec<String> {
         self.launched.addrs()

@@ -51,7 +51,9 @@ pub(crate) fn batches(records: u64) -> impl Iterator<Item = u64> {
     (0..records.div_ceil(BATCH)).map(move |nth| BATCH.min(records - nth * BATCH))
 }
 
-fn all_stored<T>(results: Result<Vec<Result<T, WireFault>>, WireError>) -> Result<(), RigError> {
+pub(crate) fn all_stored<T>(
+    results: Result<Vec<Result<T, WireFault>>, WireError>,
+) -> Result<(), RigError> {
     for result in call("producing", results)? {
         call("producing", result.map_err(Into::into))?;
     }
