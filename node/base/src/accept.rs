@@ -2,7 +2,8 @@
 //!
 //! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has completed them. A client
 //! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
-//! deadline, and the oldest is closed when there are too many.
+//! deadline, and one is closed when there are too many. That is one which has cost nothing yet, if
+//! there are enough of those, so that the handshakes of a storm of connections can end.
 //!
 //! A connection that finds no descriptor but in the [reserve](crate::process::files) stays a
 //! stranger unless it is a member's. That is enough for a probe, and a client's calls are answered
@@ -12,7 +13,9 @@ mod send_batching;
 
 use crate::caller::Caller;
 use crate::context::NodeContext;
-use crate::fair_scheduling::{ConnectionReadCredit, CreditLimitedSocket, throttled_tls_handshake};
+use crate::fair_scheduling::{
+    ConnectionReadCredit, CreditLimitedSocket, next_round, throttled_tls_handshake,
+};
 use crate::memory::{ConnectionMemorySlot, ShardMemory};
 use crate::process::files::{self, CountedConnection};
 use crate::security::audit;
@@ -45,6 +48,14 @@ const PAUSE: Duration = Duration::from_millis(50);
 const RESERVE_PAUSE: Duration = Duration::from_millis(1);
 /// Most unauthenticated connections per executor, so that they cannot crowd out authenticated ones.
 const STRANGERS_MAX: usize = 512;
+/// Strangers that have had no turn keep one in so many places. Otherwise handshakes that never end
+/// could leave a newcomer no time for its first.
+const NEWCOMERS_ONE_IN: usize = 4;
+/// Connections that are accepted before the executor looks for input again. A full backlog would
+/// displace every newcomer before its first bytes were read.
+const ACCEPTS_IN_ROUND: u64 = 32;
+// A newcomer needs a round for each look at its first bytes.
+const _: () = assert!(4 * ACCEPTS_IN_ROUND as usize <= STRANGERS_MAX / NEWCOMERS_ONE_IN);
 /// Timeout for the TLS handshake and login. It allows for a full password-hashing queue.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
 /// Most message bytes that a client may send before it logs in.
@@ -55,8 +66,15 @@ const LINGER: Duration = Duration::from_millis(500);
 /// The stream of an accepted connection, after the TLS handshake if there is one.
 pub type AcceptedStream = Stream<CreditLimitedSocket<BatchedSocket<Socket>>>;
 
-/// Unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
-type Strangers = RefCell<VecDeque<(ConnectionState, oneshot::Sender<()>)>>;
+/// An unauthenticated connection. Dropping this expires its login deadline.
+struct Stranger {
+    connection: ConnectionState,
+    credit: Rc<ConnectionReadCredit>,
+    place: oneshot::Sender<()>,
+}
+
+/// Oldest first.
+type Strangers = RefCell<VecDeque<Stranger>>;
 
 thread_local! {
     static STRANGERS: Strangers = RefCell::default();
@@ -71,7 +89,11 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
     serve: impl Fn(TcpStream, Rc<ConnectionMemorySlot>) -> F,
 ) {
     let mut in_reserve = 0u64;
-    loop {
+    for accepts in 1u64.. {
+        if accepts.is_multiple_of(ACCEPTS_IN_ROUND) {
+            next_round().await;
+        }
+
         match narad_wire::runtime::wakers::bounded(listener.accept()).await {
             Ok(stream) => {
                 let Ok(from) = stream.peer_addr() else {
@@ -122,16 +144,15 @@ async fn run_client_connection(
             .charge_connection_to_caller(&ctx, &memory_slot, &anybody)
             .is_ok();
 
-    let connection = &memory_slot.connection;
     let bounded = async {
         if memory_slot.is_in_reserve.get() {
             let of_shard = files::unknown_in_reserve_max() / u64::from(ctx.config.shards);
             let most = (of_shard as usize).clamp(1, STRANGERS_MAX);
-            return run_as_stranger(&STRANGERS_IN_RESERVE, most, connection, serving).await;
+            return run_as_stranger(&STRANGERS_IN_RESERVE, most, &memory_slot, serving).await;
         }
 
         let _counted = CountedConnection::begin();
-        with_login_deadline(!is_admitted, connection, serving).await;
+        with_login_deadline(!is_admitted, &memory_slot, serving).await;
     };
     select(pin!(bounded), pin!(memory_slot.closing.notified())).await;
 }
@@ -153,37 +174,39 @@ pub fn admit_if_authenticated(
 }
 
 /// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
-/// once the byte allowance of `connection` is lifted.
+/// once the byte allowance of its connection is lifted.
 pub async fn with_login_deadline(
     is_stranger: bool,
-    connection: &ConnectionState,
+    memory_slot: &ConnectionMemorySlot,
     serving: impl Future<Output = ()>,
 ) {
     if !is_stranger {
         return serving.await;
     }
 
-    run_as_stranger(&STRANGERS, STRANGERS_MAX, connection, serving).await;
+    run_as_stranger(&STRANGERS, STRANGERS_MAX, memory_slot, serving).await;
 }
 
 /// Runs a connection as one of at most `most` strangers, for as long as it is one.
 async fn run_as_stranger(
     strangers: &'static LocalKey<Strangers>,
     most: usize,
-    connection: &ConnectionState,
+    memory_slot: &ConnectionMemorySlot,
     serving: impl Future<Output = ()>,
 ) {
+    let connection = &memory_slot.connection;
     connection.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
+
     let (place, evicted) = oneshot::channel();
     strangers.with_borrow_mut(|all| {
-        all.retain(|(connection, place)| {
-            connection.unauthenticated_bytes_left().is_some() && !place.is_closed()
+        make_room(all, most);
+        all.push_back(Stranger {
+            connection: connection.clone(),
+            credit: memory_slot.credit.clone(),
+            place,
         });
-        if all.len() >= most {
-            all.pop_front();
-        }
-        all.push_back((connection.clone(), place));
     });
+
     let cut = async {
         select(evicted, pin!(sleep(STRANGER_TIME))).await;
         if connection.unauthenticated_bytes_left().is_none() {
@@ -191,6 +214,24 @@ async fn run_as_stranger(
         }
     };
     select(pin!(serving), pin!(cut)).await;
+}
+
+/// Leaves fewer than `most` strangers. If the oldest always went, connections that come faster than
+/// handshakes end would each be closed halfway, come again, and keep that up for ever.
+fn make_room(all: &mut VecDeque<Stranger>, most: usize) {
+    all.retain(|one| {
+        one.connection.unauthenticated_bytes_left().is_some() && !one.place.is_closed()
+    });
+    if all.len() < most {
+        return;
+    }
+
+    let is_newcomer = |one: &Stranger| !one.credit.has_had_turn.get();
+    let newcomers = all.iter().filter(|one| is_newcomer(one)).count();
+    match all.iter().position(is_newcomer) {
+        Some(oldest) if newcomers > most / NEWCOMERS_ONE_IN => all.remove(oldest),
+        _ => all.pop_front(),
+    };
 }
 
 /// Performs the TLS handshake if the client starts one. Returns `None` if the connection has ended.
@@ -204,7 +245,14 @@ pub async fn negotiate_tls(
     let tls = ctx.security.tls.as_deref();
     let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
     let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream).ok()?);
-    let socket = CreditLimitedSocket(socket, credit);
+    let socket = CreditLimitedSocket(socket, credit.clone());
+
+    credit.has_had_turn.set(!hello);
+    let handshake = async |tls, socket| {
+        credit.has_had_turn.set(true);
+        Stream::accept(tls, socket).await
+    };
+
     let stream = match tls {
         None => Stream::Clear(socket),
         Some(_) if !hello => {
@@ -212,7 +260,7 @@ pub async fn negotiate_tls(
             Stream::Clear(socket)
         }
         // Boxed, so that connections in clear text do not pay for the TLS state.
-        Some(tls) => match throttled_tls_handshake(Box::pin(Stream::accept(tls, socket))).await {
+        Some(tls) => match throttled_tls_handshake(Box::pin(handshake(tls, socket))).await {
             Ok(stream) => stream,
             Err((why, socket)) => {
                 audit::log_insecure_connection(&ctx.metrics.access, port, from, Some(why));
@@ -298,5 +346,64 @@ pub async fn run_rpc_task(
     // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends it.
     if let Err(error) = glommio::spawn_local(message_loop).await {
         tracing::debug!(port, %error, "a connection ended");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds so many strangers, and returns the ends that tell whether they have kept their places.
+    fn arrive(
+        all: &mut VecDeque<Stranger>,
+        count: usize,
+        has_had_turn: bool,
+    ) -> Vec<oneshot::Receiver<()>> {
+        let one = |_| {
+            let connection = ConnectionState::default();
+            connection.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
+            let credit = Rc::<ConnectionReadCredit>::default();
+            credit.has_had_turn.set(has_had_turn);
+
+            let (place, evicted) = oneshot::channel();
+            make_room(all, STRANGERS_MAX);
+            all.push_back(Stranger {
+                connection,
+                credit,
+                place,
+            });
+            evicted
+        };
+        (0..count).map(one).collect()
+    }
+
+    fn kept(ends: &mut [oneshot::Receiver<()>]) -> usize {
+        let answers = ends.iter_mut().map(oneshot::Receiver::try_recv);
+        answers
+            .filter(|answer| *answer == Err(oneshot::error::TryRecvError::Empty))
+            .count()
+    }
+
+    #[test]
+    fn a_storm_of_connections_closes_no_handshake_that_has_begun() {
+        let mut all = VecDeque::new();
+        let mut begun = arrive(&mut all, 300, true);
+        let mut storm = arrive(&mut all, 5_000, false);
+
+        assert_eq!(kept(&mut begun), 300);
+        assert_eq!(kept(&mut storm), STRANGERS_MAX - 300);
+    }
+
+    #[test]
+    fn handshakes_that_never_end_leave_room_for_newcomers() {
+        let room = STRANGERS_MAX / NEWCOMERS_ONE_IN;
+        let mut all = VecDeque::new();
+        let mut before = arrive(&mut all, STRANGERS_MAX, true);
+        let mut newcomers = arrive(&mut all, room, false);
+        let mut after = arrive(&mut all, STRANGERS_MAX - room, true);
+
+        assert_eq!(kept(&mut before), 0);
+        assert_eq!(kept(&mut newcomers), room);
+        assert_eq!(kept(&mut after), STRANGERS_MAX - room);
     }
 }

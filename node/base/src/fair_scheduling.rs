@@ -91,7 +91,7 @@ impl PerUserSchedulingState {
 }
 
 /// Waits until the executor has polled for I/O. A plain yield does not ensure that while any task is runnable.
-async fn next_round() {
+pub(crate) async fn next_round() {
     // A timer that is due at its first poll does not wait.
     for us in (0..16).map(|doublings| 1 << doublings) {
         let mut timer = Timer::new(Duration::from_micros(us));
@@ -150,6 +150,8 @@ pub struct ConnectionReadCredit {
     bytes: Cell<i64>,
     /// Set while the connection waits for credit.
     reader: RefCell<Option<Waker>>,
+    /// Whether its TLS handshake has had a first turn, or it has turned out to need none.
+    pub(crate) has_had_turn: Cell<bool>,
 }
 
 impl ConnectionReadCredit {

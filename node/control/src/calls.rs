@@ -478,7 +478,6 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
                 serve_over_library(stream, bootstrap, memory_slot.connection.clone());
             accept::run_rpc_task(&ctx, "control", message_loop).await;
         };
-        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot.connection, served)
-            .await;
+        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot, served).await;
     });
 }
