@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod secrets;
+mod verified;
 
 use crate::config::{BootstrapMode, Config, ConfigErrors, ConfigProblem};
 use narad_core::access::Principal;

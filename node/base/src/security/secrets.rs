@@ -3,6 +3,7 @@
 //! A token is 256 random bits, so SHA-256 protects it. A password is hashed with Argon2id, one at a time on a thread of
 //! its own: on a shard it would stall produce. An access key is stored as it is, since checking a signature takes the secret.
 
+use super::verified::VerifiedPasswords;
 use crate::faults;
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
@@ -13,7 +14,7 @@ use narad_wire::error::{ErrorCode, WireFault, denied};
 use rand::distr::{Alphanumeric, SampleString};
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use subtle::ConstantTimeEq;
 use tokio::sync::oneshot;
 
@@ -110,6 +111,17 @@ fn hash(password: &str) -> Secret {
     )
 }
 
+/// Takes equally long without a stored hash.
+fn verify_slowly(password: &Secret, stored: &Secret) -> bool {
+    let Ok(stored) = PasswordHash::new(&stored.0) else {
+        std::hint::black_box(hash(&password.0));
+        return false;
+    };
+
+    let verified = Argon2::default().verify_password(password.0.as_bytes(), &stored);
+    verified.is_ok()
+}
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// The login attempts from one IP address, by the checksum of the user's name. They are too few to be worth a map.
@@ -120,6 +132,8 @@ type Attempts = Vec<u32>;
 pub struct PasswordHashThread {
     jobs: OnceLock<mpsc::SyncSender<Job>>,
     attempts: Mutex<(u64, HashMap<Option<IpAddr>, Attempts>)>,
+    /// Only the thread asks these, so that guesses from all addresses still wait for each other.
+    verified: Arc<Mutex<VerifiedPasswords>>,
 }
 
 impl PasswordHashThread {
@@ -197,26 +211,25 @@ impl PasswordHashThread {
         if !may_try {
             return Err(too_many_logins_error());
         }
-        let right = self
-            .run(move || {
-                match stored
-                    .as_ref()
-                    .and_then(|stored| PasswordHash::new(&stored.0).ok())
-                {
-                    Some(stored) => Argon2::default()
-                        .verify_password(password.0.as_bytes(), &stored)
-                        .is_ok(),
-                    None => {
-                        std::hint::black_box(hash(&password.0));
-                        false
-                    }
-                }
+
+        let verified = self.verified.clone();
+        let name = name.to_owned();
+        let stored = stored.unwrap_or(Secret(String::new()));
+        let verify = move || {
+            let mut verified = verified.lock().expect("no holder of this lock can panic");
+            verified.verify(&name, &password, &stored, || {
+                verify_slowly(&password, &stored)
             })
-            .await?;
-        self.attempts(from, |all| {
-            let at = all.iter().position(|one| *one == user).filter(|_| right);
-            at.map(|at| all.swap_remove(at))
-        });
-        Ok(right)
+        };
+        let right = self.run(verify).await;
+
+        // A password that found the queue full was not looked at, so it was no guess.
+        if !matches!(right, Ok(false)) {
+            self.attempts(from, |all| {
+                let at = all.iter().position(|one| *one == user);
+                at.map(|at| all.swap_remove(at))
+            });
+        }
+        right
     }
 }
