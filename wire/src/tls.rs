@@ -58,12 +58,21 @@ fn provider() -> CryptoProvider {
         ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
         ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
+
+    // X25519 first: it matches AES-128, and P-384, which rustls prefers, takes milliseconds.
+    let kx_groups = vec![
+        ring::kx_group::X25519,
+        ring::kx_group::SECP256R1,
+        ring::kx_group::SECP384R1,
+    ];
+
     #[allow(
         deprecated,
         reason = "ring has no post-quantum key exchange, but builds in seconds"
     )]
     CryptoProvider {
         cipher_suites,
+        kx_groups,
         ..ring::default_provider()
     }
 }
