@@ -40,6 +40,8 @@ pub enum Event {
 pub struct Recorder {
     root: PathBuf,
     pub events: Rc<RefCell<Vec<Event>>>,
+    /// The flushes of the disk's cache. [`Event::Flushed`] also stands for writes with O_DSYNC.
+    pub flushes: Rc<std::cell::Cell<u64>>,
     overwrites: Overwrites,
     /// The range of the O_DSYNC write whose sync is reported next.
     syncs_only: Option<Range<u64>>,
@@ -132,6 +134,7 @@ impl Recorder {
         let recorder = Self {
             root: root.to_path_buf(),
             events: Rc::default(),
+            flushes: Rc::default(),
             overwrites: Overwrites::default(),
             syncs_only: None,
         };
@@ -188,7 +191,10 @@ impl Probe for Recorder {
         self.overwrites.after(op);
         let file = |p: &&Path| p.to_path_buf();
         match op {
-            Op::Flush { path } => self.push(path, Event::Flushed(self.overwrites.flushing.clone())),
+            Op::Flush { path } => {
+                self.flushes.update(|flushes| flushes + 1);
+                self.push(path, Event::Flushed(self.overwrites.flushing.clone()));
+            }
             Op::Open { path, create: true } => self.push(path, Event::Create(file(path))),
             Op::Sync { path } => self.push(path, Event::Sync(file(path))),
             Op::Allocate { path, len } => self.push(path, Event::Grow(file(path), *len)),

@@ -57,10 +57,7 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
         fault::clear();
         let events = recorder.events.borrow().clone();
         let shared: u64 = logs.iter().map(|log| log.stats().shared_syncs).sum();
-        let flushes = events
-            .iter()
-            .filter(|e| matches!(e, Event::Flushed(_)))
-            .count() as u64;
+        let flushes = recorder.flushes.get();
         assert_eq!(
             flushes < shared,
             can_share(&live),
