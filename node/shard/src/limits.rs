@@ -183,7 +183,7 @@ pub(crate) const REMOTE_LONG_POLL_MS: u32 = 500;
 /// them first. It is half of the long polls that a connection takes.
 pub(crate) const REMOTE_POLLS_BEFORE_WATCH_MAX: usize = 512;
 /// How long a call of a watch waits at the owner. A connection that has died in silence is noticed
-/// [`PEER_CALL_TIMEOUT_MS`] later.
+/// once the deadline of a call to a peer has passed too.
 pub const WATCH_CALL_MS: u32 = 2_000;
 /// The pause before a watch begins anew at an owner that did not answer: half a poll.
 pub(crate) const WATCH_RETRY_MS: u64 = REMOTE_LONG_POLL_MS as u64 / 2;
