@@ -1,8 +1,8 @@
 //! `narad-bench check`: load on a running cluster until told to stop, then proof by content.
 //!
-//! Invariants: the last line is `lost: N`, and the exit is a failure when a record is
-//! lost, wrong, early, out of order, stored twice in spite of its id, or cannot be accounted for; moves that happen
-//! meanwhile are reported with their freezes.
+//! Invariants: the last line is `lost: N`, and the exit is a failure when a record is lost, wrong,
+//! early, out of order, stored twice in spite of its id, or cannot be accounted for; moves that
+//! happen meanwhile are reported with their freezes.
 
 use crate::children::{self, Received};
 use crate::error::{RigError, call};
@@ -47,13 +47,15 @@ pub struct CheckArgs {
     /// How long consumers may take for the rest once nothing is produced any more
     #[arg(long, default_value_t = 90, value_name = "SECONDS")]
     pub drain_seconds: u64,
-    /// Give the topic so many children, every second one delayed, and prove that each gets every record
+    /// Give the topic so many children, every second one delayed, and prove that each gets every
+    /// record
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub children: u64,
     /// Hold each record for so long before its ack, as in 5s or 200ms; many are in progress at once
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub job_time: Duration,
-    /// Also check postpone, reject, cancel, repeats and compaction, with a worker of three temporary topics
+    /// Also check postpone, reject, cancel, repeats and compaction, with a worker of three
+    /// temporary topics
     #[arg(long)]
     pub job_control: bool,
     #[command(flatten)]
@@ -104,7 +106,8 @@ impl Outcome {
             + self.job_control.as_ref().map_or(0, |jobs| jobs.lost)
     }
 
-    /// The counts that only `--ordered`, `--dedup` and `--job-control` report, by name. Each must be 0.
+    /// The counts that only `--ordered`, `--dedup` and `--job-control` report, by name. Each must
+    /// be 0.
     fn breaches(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let totals = &self.totals;
         let out_of_order = totals.out_of_order.map(|count| ("out of order", count));
@@ -281,7 +284,8 @@ async fn drain(load: &Load, servers: &Servers, within: Duration) -> bool {
     }
 }
 
-/// Whether the topic has nothing left. A job whose ack was forgotten shows as a duplicate only when its lease has run out.
+/// Whether the topic has nothing left. A job whose ack was forgotten shows as a duplicate only when
+/// its lease has run out.
 async fn all_acked(load: &Load, servers: &Servers) -> bool {
     if load.jobs.get() > 0 {
         return false;

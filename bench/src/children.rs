@@ -59,7 +59,8 @@ pub(crate) async fn lag(client: &Client, parent: &str, name: &str) -> Option<u64
         .map(|child| child.lag_records)
 }
 
-/// Gives the children until a deadline to catch up, and reads them back. The ledger forgets what earlier replays found.
+/// Gives the children until a deadline to catch up, and reads them back. The ledger forgets what
+/// earlier replays found.
 pub(crate) async fn read_back(
     load: &Load,
     servers: &Servers,

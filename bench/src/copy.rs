@@ -1,5 +1,5 @@
-//! `narad-bench copy`: how fast a partition is copied and what that costs at each side, beside what the
-//! disk, the wire and a copy without the product give.
+//! `narad-bench copy`: how fast a partition is copied and what that costs at each side, beside what
+//! the disk, the wire and a copy without the product give.
 //!
 //! Invariants: everything was measured in turns, in one run, on the same disk; every copy
 //! is a whole move with its syncs, and its content is looked up at the end; the nodes are ended and
@@ -42,7 +42,8 @@ pub struct CopyArgs {
     /// Where data goes; a directory on a real disk with room for eight times --size
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     pub dir: PathBuf,
-    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and six times --size and 2 GiB in /dev/shm
+    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and six times --size and 2
+    /// GiB in /dev/shm
     #[arg(long, conflicts_with = "keep")]
     pub in_memory: bool,
     /// Bytes of a copy
@@ -91,7 +92,8 @@ impl<'a> Side<'a> {
     async fn copy(&mut self) -> Result<Copied, RigError> {
         disk::settle(self.cluster.dir())?;
         let copied = self.measured_move().await?;
-        // The source deletes its copy in the background, which would slow down whatever is measured next.
+        // The source deletes its copy in the background, which would slow down whatever is measured
+        // next.
         let until = Instant::now() + REMOVED_WITHIN;
         while self.copies_on_disk() > 1 && Instant::now() < until {
             glommio::timer::sleep(REMOVED_POLL).await;

@@ -1,8 +1,9 @@
-//! `narad-bench costs`: what a whole job costs the node and its client, with one shard and with those of a large machine.
-//! The cases in `scale` add what many topics, consumers, jobs and nodes cost.
+//! `narad-bench costs`: what a whole job costs the node and its client, with one shard and with
+//! those of a large machine. The cases in `scale` add what many topics, consumers, jobs and nodes
+//! cost.
 //!
-//! Invariants: a count is the difference across a measurement that follows a warm-up, so starts, new connections and
-//! their first moves are not in it.
+//! Invariants: a count is the difference across a measurement that follows a warm-up, so starts,
+//! new connections and their first moves are not in it.
 
 mod cases;
 mod idle;
@@ -119,7 +120,8 @@ impl Runs {
         json!(figures)
     }
 
-    /// A table for each run of cases with the same figures. The first two figures have their quartiles.
+    /// A table for each run of cases with the same figures. The first two figures have their
+    /// quartiles.
     fn text(&self) -> String {
         let same =
             |one: &(_, Vec<Figures>), next: &(_, Vec<Figures>)| one.1[0][0].0 == next.1[0][0].0;

@@ -73,8 +73,8 @@ impl Ticks {
             .map_or_else(|_| Self::default(), |text| Self::of(&text))
     }
 
-    /// The first line of proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal; guests' time behind them is
-    /// in user already.
+    /// The first line of proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal;
+    /// guests' time behind them is in user already.
     fn of(stat: &str) -> Self {
         let line = stat.lines().next().unwrap_or_default();
         let ticks = line.split_whitespace().skip(1).take(8);
@@ -86,7 +86,8 @@ impl Ticks {
         }
     }
 
-    /// The processor seconds of all work on this machine since `before`, the kernel's own threads included.
+    /// The processor seconds of all work on this machine since `before`, the kernel's own threads
+    /// included.
     pub(crate) fn busy_seconds_since(self, before: Self) -> f64 {
         /// `USER_HZ` of proc_stat(5).
         const TICKS_PER_S: f64 = 100.0;
@@ -94,7 +95,8 @@ impl Ticks {
         busy(self).saturating_sub(busy(before)) as f64 / TICKS_PER_S
     }
 
-    /// Share of the time since `before` that the hypervisor gave to others, or held back, in percent.
+    /// Share of the time since `before` that the hypervisor gave to others, or held back, in
+    /// percent.
     pub(crate) fn stolen_since(self, before: Self) -> f64 {
         let all = self.all.saturating_sub(before.all).max(1);
         100.0 * self.stolen.saturating_sub(before.stolen) as f64 / all as f64

@@ -1,4 +1,5 @@
-//! `narad-bench drain`: how fast many small partitions leave a node, and how fast topics are created.
+//! `narad-bench drain`: how fast many small partitions leave a node, and how fast topics are
+//! created.
 //!
 //! Each size has a fresh cluster. Every partition's record is read back from its new owner.
 
@@ -42,7 +43,8 @@ const PARTITION_MAX_MS: f64 = 18.0;
 const TOPIC_MAX_MS: f64 = 5.0;
 /// How much more one of many may cost than one of few.
 const GROWTH_MAX: f64 = 1.5;
-/// Bounds over a link, in trips: until so many partitions have moved, and of the median freeze in any drain.
+/// Bounds over a link, in trips: until so many partitions have moved, and of the median freeze in
+/// any drain.
 const JUDGED_PARTITIONS: u32 = 200;
 const DRAIN_TRIPS_MAX: f64 = 95.0;
 const FREEZE_TRIPS_MAX: f64 = 3.5;
@@ -63,7 +65,8 @@ pub struct DrainArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub link: LinkArgs,
-    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and 3 GiB or more in /dev/shm
+    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and 3 GiB or more in
+    /// /dev/shm
     #[arg(long, conflicts_with = "keep")]
     pub in_memory: bool,
     /// Drains of each number of partitions over that link
@@ -78,7 +81,8 @@ pub struct DrainArgs {
     /// Topics that are created one after the other, for each run
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=TOPICS_MAX as i64))]
     pub topics: Vec<u32>,
-    /// An earlier program, from release 0.9.0 on, which drains the first number of partitions in turns with ours
+    /// An earlier program, from release 0.9.0 on, which drains the first number of partitions in
+    /// turns with ours
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<std::path::PathBuf>,
     /// Exit with 1 when a bar falls short

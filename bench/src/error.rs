@@ -1,4 +1,5 @@
-//! Why a run has no figures. Every error ends the program with its text, which says what to do next.
+//! Why a run has no figures. Every error ends the program with its text, which says what to do
+//! next.
 
 use narad_storage::{AppendError, StorageError};
 use narad_wire::error::WireError;

@@ -1,4 +1,5 @@
-//! `narad-bench flow`: produce, consume and ack together, against produce alone; and what moves cost others.
+//! `narad-bench flow`: produce, consume and ack together, against produce alone; and what moves
+//! cost others.
 //!
 //! Invariants: a flow ends when every record that it produced is acked; a record that does
 //! not come is a failed run, not a slow one.
@@ -67,7 +68,8 @@ pub struct FlowArgs {
     /// Measure others' times of calls while eight partitions of so many bytes each move; 0: do not
     #[arg(long, default_value = "128MiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub moving: u64,
-    /// Measure produce with a child, and how fast a child takes a backlog of so many bytes; 0: do not
+    /// Measure produce with a child, and how fast a child takes a backlog of so many bytes; 0: do
+    /// not
     #[arg(long, default_value = "1GiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub backlog: u64,
     /// Another narad program: compare the server's processor time a record with it, in turns
@@ -268,7 +270,8 @@ pub(crate) async fn produce(
     drive::closed(caller, PRODUCERS, Until::Calls(calls), cluster.cpu(), stop).await
 }
 
-/// Produces while consumers take and ack: what was produced, and the seconds until all of it was acked.
+/// Produces while consumers take and ack: what was produced, and the seconds until all of it was
+/// acked.
 pub(crate) async fn flow(
     cluster: &Measured,
     marks: Marks,

@@ -29,11 +29,12 @@ use std::time::Duration;
 
 /// After a move, until the next one.
 const REST: Duration = Duration::from_secs(1);
-/// Before each replay of the bare steps: a freeze comes once, after a while of other work, when the clock that
-/// the file system keeps has gone on and nothing of it is in the caches. One replay right behind another
-/// would be spared the inodes' writes and half of the time.
+/// Before each replay of the bare steps: a freeze comes once, after a while of other work, when the
+/// clock that the file system keeps has gone on and nothing of it is in the caches. One replay
+/// right behind another would be spared the inodes' writes and half of the time.
 const REPLAY_REST: Duration = Duration::from_millis(200);
-/// Replays of the bare steps of which the median stands beside a move: one that something disturbs says nothing.
+/// Replays of the bare steps of which the median stands beside a move: one that something disturbs
+/// says nothing.
 const REPLAYS: usize = 5;
 
 /// What the bare steps take here and now.
@@ -64,7 +65,8 @@ pub struct FreezeArgs {
     /// Where data goes; a directory on a real disk
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     pub dir: PathBuf,
-    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and 3 GiB or more in /dev/shm
+    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and 3 GiB or more in
+    /// /dev/shm
     #[arg(long, conflicts_with_all = ["keep", "server"])]
     pub in_memory: bool,
     /// Nodes of the cluster
@@ -98,8 +100,8 @@ pub struct FreezeArgs {
     /// Bytes in the partition of each W/B before its first move: a move takes S / B / (1 - W/B)
     #[arg(long, default_value = "8MiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub size: u64,
-    /// B of these, set with the product's throttle; low enough that the writer does not change it. A --link-rate
-    /// that is no higher takes its place, without a throttle
+    /// B of these, set with the product's throttle; low enough that the writer does not change it.
+    /// A --link-rate that is no higher takes its place, without a throttle
     #[arg(long, default_value = "16MiB/s", value_parser = parse_bytes, value_name = "RATE")]
     pub bandwidth: u64,
     /// Sizes that are moved in turns, without writes and without a throttle
@@ -136,7 +138,8 @@ impl FreezeArgs {
         self.link.rtt.is_some() && self.link.link_rate <= self.bandwidth
     }
 
-    /// What its data may take. A writer makes a partition many times its size, and each move leaves a copy for a while.
+    /// What its data may take. A writer makes a partition many times its size, and each move leaves
+    /// a copy for a while.
     fn room_bytes(&self) -> u64 {
         let all = self
             .sizes
@@ -196,7 +199,8 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     };
     let cluster = Measured::start_on(link, &cluster, count, &[]).await?;
     let mover = Mover::new(cluster.servers(), stop).await?;
-    // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes elsewhere.
+    // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes
+    // elsewhere.
     let bare = cluster
         .dir()
         .filter(|_| link.is_none())

@@ -1,7 +1,9 @@
-//! `narad-bench check --job-control`: jobs that are postponed, rejected, repeated and cancelled beside the main load.
+//! `narad-bench check --job-control`: jobs that are postponed, rejected, repeated and cancelled
+//! beside the main load.
 //!
-//! They have topics of their own, with ids that count until done, and one worker. One partition begins with large jobs,
-//! among which a few stay delayed or leased for the whole run, so that it has to be compacted.
+//! They have topics of their own, with ids that count until done, and one worker. One partition
+//! begins with large jobs, among which a few stay delayed or leased for the whole run, so that it
+//! has to be compacted.
 
 mod ledger;
 
@@ -45,7 +47,8 @@ struct Run<'a> {
     is_ending: Cell<bool>,
 }
 
-/// Creates topics that begin with `prefix`, and produces until `stop` is set. The rest may take `patience`.
+/// Creates topics that begin with `prefix`, and produces until `stop` is set. The rest may take
+/// `patience`.
 ///
 /// # Errors
 /// [`WireError`] of a call that has failed for good, as while a member is too old.
@@ -156,7 +159,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Delays a job, repeats it through another node, cancels it, and gives its id to a job that is due.
+    /// Delays a job, repeats it through another node, cancels it, and gives its id to a job that is
+    /// due.
     async fn reschedule(&self) -> Result<(), WireError> {
         let record = self
             .ledger

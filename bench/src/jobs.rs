@@ -1,4 +1,5 @@
-//! `narad-bench jobs`: what waiting records cost in memory and time, and how fast dead letters are moved.
+//! `narad-bench jobs`: what waiting records cost in memory and time, and how fast dead letters are
+//! moved.
 //!
 //! Invariants: each figure of memory is of a new process; a restart or a move counts until a fresh
 //! record is delivered, and fails the run if a waiting one comes instead.

@@ -66,8 +66,8 @@ pub struct Totals {
     pub duplicates: u64,
     /// Duplicates from an offset that had been delivered before.
     pub redelivered: u64,
-    /// Duplicates from another offset: the logs hold the record more than once. With dedup ids, copies that only the
-    /// replay has found count too.
+    /// Duplicates from another offset: the logs hold the record more than once. With dedup ids,
+    /// copies that only the replay has found count too.
     pub stored_twice: u64,
     /// With dedup ids: repeats that were sent on purpose, and acknowledged.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -209,7 +209,8 @@ impl Ledger {
         Delivery::First
     }
 
-    /// As [`Ledger::delivered`]. The lease tells a second copy from a second delivery of the same one.
+    /// As [`Ledger::delivered`]. The lease tells a second copy from a second delivery of the same
+    /// one.
     pub fn leased(&mut self, lease: Lease, key: Option<&[u8]>, value: &[u8]) -> Delivery {
         let seen = self.delivered(key, value);
         let word = (lease.partition.0, lease.offset.0 / 64);

@@ -24,15 +24,20 @@ pub const CONSUME_RECORDS: u32 = 2_000;
 pub const CONSUME_BYTES: u32 = 1 << 20;
 /// How long a consume call parks.
 pub const CONSUME_WAIT: Duration = Duration::from_millis(1_000);
-/// Longest delay of a checked record: some wait while their partition moves, and a run ends soon after its last.
+/// Longest delay of a checked record: some wait while their partition moves, and a run ends soon
+/// after its last.
 pub const DELAY_MAX: Duration = Duration::from_secs(3);
-/// Keys that one lane of an ordered check uses in rotation: few enough that a key's records meet in a partition.
+/// Keys that one lane of an ordered check uses in rotation: few enough that a key's records meet in
+/// a partition.
 pub const KEYS_AT_ONCE: usize = 64;
-/// Records of one such key. They are worked off one after the other, so a run ends so many job times after its last.
+/// Records of one such key. They are worked off one after the other, so a run ends so many job
+/// times after its last.
 pub const KEY_RECORDS: usize = 8;
-/// One record in so many is repeated within its call, and another one later. It is odd, so that some of them are delayed.
+/// One record in so many is repeated within its call, and another one later. It is odd, so that
+/// some of them are delayed.
 pub const REPEAT_EVERY: usize = 15;
-/// How much later: long enough for a move or a crash to come between, and short beside a dedup window.
+/// How much later: long enough for a move or a crash to come between, and short beside a dedup
+/// window.
 pub const REPEAT_AFTER: Duration = Duration::from_secs(3);
 /// Deadline of one call.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(15);
@@ -44,8 +49,8 @@ pub const RETRIES: u32 = 300;
 pub const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// Between two looks at the moves.
 pub const MOVES_EVERY: Duration = Duration::from_millis(500);
-/// Pairs of measurements that a bar needs at least: with nine, one disturbed pair in four does not move
-/// the median.
+/// Pairs of measurements that a bar needs at least: with nine, one disturbed pair in four does not
+/// move the median.
 pub const PAIRS_MIN: usize = 9;
 /// Lost records that are named.
 pub const LOST_SHOWN: usize = 20;

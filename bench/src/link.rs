@@ -1,7 +1,7 @@
 //! The link between the nodes of a run: its options, and what bare TCP gets from it.
 //!
-//! Invariants: only traffic between nodes crosses it; trips count the round trip that was asked for, so a slow machine
-//! never flatters them.
+//! Invariants: only traffic between nodes crosses it; trips count the round trip that was asked
+//! for, so a slow machine never flatters them.
 
 use crate::error::{RigError, cannot};
 use crate::report::bars::{Bar, BarReport, Bound};
@@ -12,11 +12,13 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Below this round trip, syncs and the processor take more of a move than its trips do, so trips have no bound.
+/// Below this round trip, syncs and the processor take more of a move than its trips do, so trips
+/// have no bound.
 const TRIPS_JUDGED_FROM: Duration = Duration::from_millis(20);
 /// A node's default timeouts end long before.
 const RTT_MAX: Duration = Duration::from_secs(2);
-/// The first stream carries what the link sends in this time, or in so many trips, of which TCP's start takes ten.
+/// The first stream carries what the link sends in this time, or in so many trips, of which TCP's
+/// start takes ten.
 const PROBE_TIME: Duration = Duration::from_secs(1);
 const PROBE_TRIPS: u32 = 30;
 const PROBE_MAX_BYTES: u64 = 1 << 30;
@@ -24,13 +26,15 @@ const PROBE_MAX_BYTES: u64 = 1 << 30;
 /// Arguments.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct LinkArgs {
-    /// Put a link with this round trip between the nodes, as in 2ms; needs root, /dev/net/tun, ip and nsenter
+    /// Put a link with this round trip between the nodes, as in 2ms; needs root, /dev/net/tun, ip
+    /// and nsenter
     #[arg(long, value_parser = parse_rtt, value_name = "TIME")]
     pub rtt: Option<Duration>,
     /// Rate of that link in each direction, as in 10Gbit/s or 16MiB/s
     #[arg(long, requires = "rtt", default_value = "1Gbit/s", value_parser = parse_link_rate, value_name = "RATE")]
     pub link_rate: u64,
-    /// Largest tcp_rmem and tcp_wmem at the ends of that link, as in 64MiB; this machine's own stay as they are
+    /// Largest tcp_rmem and tcp_wmem at the ends of that link, as in 64MiB; this machine's own stay
+    /// as they are
     #[arg(long, requires = "rtt", value_parser = parse_buffers, value_name = "SIZE")]
     pub tcp_buffers: Option<u64>,
 }

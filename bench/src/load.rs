@@ -30,7 +30,8 @@ pub struct Shape {
     pub batch_every: Duration,
     /// Produce calls in flight.
     pub in_flight: usize,
-    /// Every fourth record that names no partition has a key, so that both ways of routing are used.
+    /// Every fourth record that names no partition has a key, so that both ways of routing are
+    /// used.
     pub keys: bool,
 }
 
@@ -107,7 +108,8 @@ pub struct Load {
     pub done: Cell<bool>,
     /// Why the run cannot go on, once that is so.
     pub failure: RefCell<Option<RigError>>,
-    /// The lanes that have no produce call under way. A lane goes on only when all of its batch is acknowledged.
+    /// The lanes that have no produce call under way. A lane goes on only when all of its batch is
+    /// acknowledged.
     free_lanes: RefCell<Vec<usize>>,
     repeats: RefCell<repeats::Repeats>,
     shape: Shape,
@@ -408,7 +410,8 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
     }
 }
 
-/// Holds records for the job time beside their consumer, which goes on. The topic's `max_leases` bounds their number.
+/// Holds records for the job time beside their consumer, which goes on. The topic's `max_leases`
+/// bounds their number.
 fn start_jobs(load: Rc<Load>, servers: Rc<Servers>, leases: Vec<Lease>, numbers: Vec<usize>) {
     load.jobs.update(|jobs| jobs + leases.len());
     load.jobs_max.update(|most| most.max(load.jobs.get()));

@@ -85,7 +85,8 @@ enum Command {
     Extras(ExtrasArgs),
     /// What dedup ids and ordered keys cost, with bars
     Once(OnceArgs),
-    /// Allocations, system calls, clock reads and processor time a job, with one shard and with many
+    /// Allocations, system calls, clock reads and processor time a job, with one shard and with
+    /// many
     Costs(CostsArgs),
     /// A quiet user's p99 beside a user who sends all it can
     Neighbours(NeighboursArgs),

@@ -1,7 +1,7 @@
 //! `narad-bench neighbours`: what a user who sends all it can costs a quiet one.
 //!
-//! Invariants: the two users run on separate threads, so the quiet one's times hold no wait of this program's own. A
-//! call that fails ends the run, but the loud user may be answered `busy`.
+//! Invariants: the two users run on separate threads, so the quiet one's times hold no wait of this
+//! program's own. A call that fails ends the run, but the loud user may be answered `busy`.
 
 use crate::cpu::Cpu;
 use crate::error::{RigError, call};
@@ -196,7 +196,8 @@ async fn loud_alone(
         .bytes_per_s())
 }
 
-/// For each turn: the quiet user's p99 alone and beside the loud one, their ratio, and the loud user's bytes a second.
+/// For each turn: the quiet user's p99 alone and beside the loud one, their ratio, and the loud
+/// user's bytes a second.
 async fn side_by_side(
     cluster: &Cluster,
     certs: PathBuf,

@@ -1,7 +1,7 @@
 //! `narad-bench once`: what dedup ids and ordered keys cost.
 //!
-//! Invariants: each part has new nodes; both sides of a pair get the same calls on a new topic; a record
-//! counts only if it is in a log.
+//! Invariants: each part has new nodes; both sides of a pair get the same calls on a new topic; a
+//! record counts only if it is in a log.
 
 mod moving;
 

@@ -1,4 +1,5 @@
-//! `narad-bench peers`: the same work on Narad and other queues, in turns on one disk; and Narad's moves.
+//! `narad-bench peers`: the same work on Narad and other queues, in turns on one disk; and Narad's
+//! moves.
 
 pub(crate) mod jobs;
 mod line;

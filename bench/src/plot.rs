@@ -1,7 +1,7 @@
 //! Charts as SVG and PNG.
 //!
-//! Invariants: both files show the same; lines differ in their marks and dashes as well as
-//! in their colours, so that a print in black and white can be read; text needs no font of the machine.
+//! Invariants: both files show the same; lines differ in their marks and dashes as well as in their
+//! colours, so that a print in black and white can be read; text needs no font of the machine.
 
 use crate::error::RigError;
 use plotters::coord::Shift;

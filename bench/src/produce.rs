@@ -1,5 +1,5 @@
-//! `narad-bench produce`: calls and records a second, processor time and times of calls, against a bare
-//! Cap'n Proto echo and the bare disk.
+//! `narad-bench produce`: calls and records a second, processor time and times of calls, against a
+//! bare Cap'n Proto echo and the bare disk.
 //!
 //! Invariants: every bar is the median of pairs that took turns in this run; the first
 //! pair warms up and is not counted; a run in which a call failed has no figures.

@@ -1,5 +1,5 @@
-//! What the benchmarks are made of: a cluster, ways to send calls and to move partitions, turns, and the two measures,
-//! the bare echo and the bare disk.
+//! What the benchmarks are made of: a cluster, ways to send calls and to move partitions, turns,
+//! and the two measures, the bare echo and the bare disk.
 //!
 //! Invariants: both sides of a comparison are driven by the same code, over as many
 //! connections, with the same number of calls at a time.

@@ -31,7 +31,8 @@ impl Servers {
         Self::secure(addresses, &Credentials::default())
     }
 
-    /// For a running cluster, with the TLS and login of the `NARAD_*` variables. With `http`, records go that way.
+    /// For a running cluster, with the TLS and login of the `NARAD_*` variables. With `http`,
+    /// records go that way.
     ///
     /// # Errors
     /// The credentials cannot be read, or there is no HTTP port.
@@ -70,8 +71,8 @@ impl Servers {
         }
     }
 
-    /// From now on the client of this server is used, instead of all in turn; of one that is not among
-    /// them, or `None`: all in turn.
+    /// From now on the client of this server is used, instead of all in turn; of one that is not
+    /// among them, or `None`: all in turn.
     pub fn prefer(&self, address: Option<&str>) {
         let found = self
             .addresses

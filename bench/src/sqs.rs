@@ -1,7 +1,8 @@
 //! The SQS rows of `produce` and `flow`: signed calls against our own HTTP routes.
 //!
-//! Invariants: both sides use one node that requires logins, equal queues and as many connections; the node refuses a
-//! wrong signature; after every measurement, the queue holds exactly what the answers have said.
+//! Invariants: both sides use one node that requires logins, equal queues and as many connections;
+//! the node refuses a wrong signature; after every measurement, the queue holds exactly what the
+//! answers have said.
 
 mod ours;
 mod signed;
@@ -30,7 +31,8 @@ const RECORD_BYTES: usize = crate::limits::RECORD_BYTES;
 const CONNECTIONS: usize = 64;
 /// Least share of our own routes.
 const SHARE: Bound = Bound::AtLeast(0.7);
-/// How long a receive waits. Its caller has sent as many messages as it asks for, so an empty answer fails the run.
+/// How long a receive waits. Its caller has sent as many messages as it asks for, so an empty
+/// answer fails the run.
 const WAIT_S: u32 = 10;
 
 /// What one bar measures.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Signals within this time of the first are the same wish: `timeout` signals a process and its group.
+/// Signals within this time of the first are the same wish: `timeout` signals a process and its
+/// group.
 const ONE_WISH: Duration = Duration::from_secs(1);
 
 /// Whether the run shall come to its end.

@@ -1,8 +1,9 @@
-//! `narad-bench throttle`: what moves cost others while copies adapt to them, and what that costs the moves.
+//! `narad-bench throttle`: what moves cost others while copies adapt to them, and what that costs
+//! the moves.
 //!
-//! Invariants: no moves, adaptive moves and unthrottled moves take turns within one run, under
-//! one load that goes on all the time; a ratio is of slots of one turn; a record that does not come is a
-//! failed run.
+//! Invariants: no moves, adaptive moves and unthrottled moves take turns within one run, under one
+//! load that goes on all the time; a ratio is of slots of one turn; a record that does not come is
+//! a failed run.
 
 mod foreground;
 
@@ -34,7 +35,8 @@ const FOREGROUND_PARTITIONS: u32 = 2;
 const CONNECTIONS: usize = 16;
 /// Bytes of a record that fills a moving partition.
 const FILL_BYTES: usize = 512 << 10;
-/// The load alone between two slots: old copies are reclaimed, and nodes learn what is usual for it.
+/// The load alone between two slots: old copies are reclaimed, and nodes learn what is usual for
+/// it.
 const REST: Duration = Duration::from_secs(2);
 /// The most that the foreground's p99 may be while things move, in ms.
 const P99_MAX_MS: f64 = 10.0;
@@ -97,8 +99,8 @@ pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError
     }
     let machine = Machine::of(&args.cluster.dir);
     let cluster = Measured::start(&args.cluster, 2).await?;
-    // The load of calls is another machine's: it is not to wait for the copies of nodes that happen to be here. Not
-    // before the nodes are started, which would inherit it.
+    // The load of calls is another machine's: it is not to wait for the copies of nodes that happen
+    // to be here. Not before the nodes are started, which would inherit it.
     narad_wire::runtime::request_short_time_slices();
     let mover = Mover::new(cluster.servers(), stop).await?;
     let turns = mover.borrow(all(args, &cluster, &mover)).await?;

@@ -1,4 +1,5 @@
-//! The program's exit code for wrong usage. This test also makes Cargo build the program, which the node's tests run.
+//! The program's exit code for wrong usage. This test also makes Cargo build the program, which the
+//! node's tests run.
 
 #[test]
 fn wrong_usage_ends_with_2() {

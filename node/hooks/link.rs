@@ -1,6 +1,7 @@
 //! What the build scripts of this project tell the linker; see `src/lib.rs`.
 
-/// Asks for these functions, which glommio calls, to be replaced in what `instruction` of Cargo speaks of.
+/// Asks for these functions, which glommio calls, to be replaced in what `instruction` of Cargo
+/// speaks of.
 pub(crate) fn replace_functions(instruction: &str) {
     for name in [
         "io_uring_queue_init_params",

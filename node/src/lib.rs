@@ -1,8 +1,8 @@
-//! The `narad` node: a thin I/O shell that feeds time, disk and network events to the pure logic in `narad-core`,
-//! and executes its decisions.
+//! The `narad` node: a thin I/O shell that feeds time, disk and network events to the pure logic in
+//! `narad-core`, and executes its decisions.
 //!
-//! Invariants: executors share nothing but the values in [`NodeContext`] and communicate over bounded channels; a
-//! decision that a guarantee depends on is made in the core crate.
+//! Invariants: executors share nothing but the values in [`NodeContext`] and communicate over
+//! bounded channels; a decision that a guarantee depends on is made in the core crate.
 //!
 //! [`NodeContext`]: context::NodeContext
 

@@ -1,7 +1,7 @@
 //! The `narad` program.
 
-/// A single-record call makes about twenty small allocations, for which the system allocator took an eighth of a
-/// shard's time.
+/// A single-record call makes about twenty small allocations, for which the system allocator took
+/// an eighth of a shard's time.
 #[global_allocator]
 static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allocator;
 

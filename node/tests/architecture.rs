@@ -212,7 +212,8 @@ impl Modules {
         Self(all)
     }
 
-    /// The module that a path leads to from `at`, through re-exports. What is not of this crate leads nowhere else.
+    /// The module that a path leads to from `at`, through re-exports. What is not of this crate
+    /// leads nowhere else.
     fn resolve(&self, at: &[String], path: &[String]) -> Module {
         let ([name, rest @ ..], Some(source)) = (path, self.0.get(at)) else {
             return at.to_vec();
@@ -353,8 +354,9 @@ fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_
     assert_eq!(deleting_files, 1);
 }
 
-/// A watched value stays locked to the end of the statement that reads it, and a spawned task runs at once. A second read
-/// behind a waiting writer deadlocks, so such a statement must do nothing else.
+/// A watched value stays locked to the end of the statement that reads it, and a spawned task runs
+/// at once. A second read behind a waiting writer deadlocks, so such a statement must do nothing
+/// else.
 #[test]
 fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
     let harmless = |line: &str| {

@@ -1,8 +1,8 @@
 //! The Cap'n Proto interfaces of Narad as Rust types.
 //!
-//! Invariants: the modules are generated at build time from `schema.cgr`, the
-//! compiled form of the `.capnp` files beside it, so building needs no `capnp` binary; a test
-//! compares the two where the binary exists. `node/docs/CONTRIBUTING.md` tells how to change an interface.
+//! Invariants: the modules are generated at build time from `schema.cgr`, the compiled form of the
+//! `.capnp` files beside it, so building needs no `capnp` binary; a test compares the two where the
+//! binary exists. `node/docs/CONTRIBUTING.md` tells how to change an interface.
 //!
 //! Generated items carry no comments; their meaning stands in the `.capnp` files.
 

@@ -1,8 +1,8 @@
 //! The fuzz targets for the decoders of disk bytes: one function for each structure.
 //!
-//! Invariants: every function takes any bytes. The input is decoded as it is, and again with repaired checksums, so
-//! that mutations reach the code behind the checksums. A decoder never panics, never returns more than its input can
-//! hold, and its result survives a round trip.
+//! Invariants: every function takes any bytes. The input is decoded as it is, and again with
+//! repaired checksums, so that mutations reach the code behind the checksums. A decoder never
+//! panics, never returns more than its input can hold, and its result survives a round trip.
 
 use narad_core::ids::{
     Epoch, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
@@ -160,7 +160,8 @@ fn with_frame_checksums(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Checks that frames are ordered and lie inside the input, and that neither they nor the totals depend on the chunk size.
+/// Checks that frames are ordered and lie inside the input, and that neither they nor the totals
+/// depend on the chunk size.
 fn check_scan(bytes: &[u8]) {
     let whole = scan(bytes, bytes.len().max(1));
     for piece in [1 + bytes.len() / 7, 512, 97] {
@@ -286,7 +287,8 @@ fn one_footer(bytes: &[u8], seed: u32) {
     }
 }
 
-/// The identity file of a WAL, and an entry whose key holds its route. Its value also serves as its extras.
+/// The identity file of a WAL, and an entry whose key holds its route. Its value also serves as its
+/// extras.
 pub(crate) fn wal(bytes: &[u8]) {
     one_identity(bytes);
     if bytes.len() >= 4 {
@@ -329,7 +331,8 @@ pub(crate) fn staged(bytes: &[u8]) {
     assert_eq!((&read.0, &read.1), (&segments, &marks));
 }
 
-/// A file of a journal. The bytes behind a frame's header also count as an update, which is what a peer sends.
+/// A file of a journal. The bytes behind a frame's header also count as an update, which is what a
+/// peer sends.
 pub(crate) fn journal_file(bytes: &[u8]) {
     const END: Offset = Offset(1_000);
     let content = Content::decode(bytes, |_| true);

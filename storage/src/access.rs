@@ -1,6 +1,7 @@
 //! Checks file permissions and explains a refusal.
 //!
-//! Invariants: an explanation names the file or directory that blocks access, its owner, and the owner that it needs.
+//! Invariants: an explanation names the file or directory that blocks access, its owner, and the
+//! owner that it needs.
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, Uid, User, faccessat, geteuid};
@@ -15,7 +16,8 @@ use std::path::Path;
 pub fn check(path: &Path) -> io::Result<()> {
     let wanted = AccessFlags::R_OK | AccessFlags::W_OK;
     match faccessat(AT_FDCWD, path, wanted, AtFlags::empty()) {
-        // Capabilities count only with `AT_EACCESS`. Old seccomp profiles forbid that call, so it is the fallback.
+        // Capabilities count only with `AT_EACCESS`. Old seccomp profiles forbid that call, so it
+        // is the fallback.
         Err(_) => Ok(faccessat(AT_FDCWD, path, wanted, AtFlags::AT_EACCESS)?),
         Ok(()) => Ok(()),
     }

@@ -1,7 +1,7 @@
 //! Aligned memory that O_DIRECT can write without a copy.
 //!
-//! Invariants: the memory comes from the global allocator, not from an executor, so any thread may drop it. The memory
-//! cannot change while a write is in flight.
+//! Invariants: the memory comes from the global allocator, not from an executor, so any thread may
+//! drop it. The memory cannot change while a write is in flight.
 
 use glommio::io::DmaBuffer;
 use std::rc::Rc;
@@ -10,8 +10,8 @@ use std::rc::Rc;
 #[derive(Debug)]
 pub(crate) struct AlignedBuf(DmaBuffer);
 
-// SAFETY: the buffer holds only a pointer into the global allocator and a layout (`AlignedBuf::new` is the only
-// constructor). It refers to no executor, and shared references only read.
+// SAFETY: the buffer holds only a pointer into the global allocator and a layout (`AlignedBuf::new`
+// is the only constructor). It refers to no executor, and shared references only read.
 unsafe impl Send for AlignedBuf {}
 // SAFETY: as above.
 unsafe impl Sync for AlignedBuf {}

@@ -1,7 +1,8 @@
-//! The block size of a file: the alignment of positions and lengths in direct I/O. And its disk's physical sector
-//! and kind of cache.
+//! The block size of a file: the alignment of positions and lengths in direct I/O. And its disk's
+//! physical sector and kind of cache.
 //!
-//! Invariants: the size comes from the file itself or its own device. Logs, copies and the offline check all use it.
+//! Invariants: the size comes from the file itself or its own device. Logs, copies and the offline
+//! check all use it.
 
 use crate::limits::{MIN_BLOCK_BYTES, PAGE_BYTES};
 use nix::libc;
@@ -11,8 +12,8 @@ use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::{Path, PathBuf};
 
-/// The block size of an open file: from `statx` (Linux 6.1), else from sysfs, else 4096, which also suits every smaller
-/// size.
+/// The block size of an open file: from `statx` (Linux 6.1), else from sysfs, else 4096, which also
+/// suits every smaller size.
 ///
 /// # Errors
 /// The block is larger than the 4096 bytes in which the format lays out its files.
@@ -24,8 +25,8 @@ pub fn block_bytes(file: &impl AsRawFd) -> io::Result<u64> {
     usable(reported)
 }
 
-/// The least that a file's disk writes, and so the least that a power cut can tear; at most a page, which is also the
-/// answer for an unknown disk.
+/// The least that a file's disk writes, and so the least that a power cut can tear; at most a page,
+/// which is also the answer for an unknown disk.
 pub(crate) fn sector_bytes(file: &impl AsRawFd) -> u64 {
     thread_local! {
         /// A journal opens its file for every save, and sysfs is slow.
@@ -46,7 +47,8 @@ fn sector_of(device: &Path) -> u64 {
         .unwrap_or(PAGE_BYTES)
 }
 
-/// Whether a power cut may lose writes that the device with this major and minor number has completed. An unknown one may.
+/// Whether a power cut may lose writes that the device with this major and minor number has
+/// completed. An unknown one may.
 pub fn has_volatile_cache(device: (u32, u32)) -> bool {
     queue_setting(&in_sysfs(device), "write_cache").is_none_or(|mode| mode != "write through")
 }
@@ -86,7 +88,8 @@ fn usable(reported: Option<u64>) -> io::Result<u64> {
 fn stat(fd: RawFd) -> Option<libc::statx> {
     let mut stat = std::mem::MaybeUninit::<libc::statx>::zeroed();
     let (flags, mask) = (libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN);
-    // SAFETY: the path is a C string, and the kernel writes one `statx`, for which zeros are valid too.
+    // SAFETY: the path is a C string, and the kernel writes one `statx`, for which zeros are valid
+    // too.
     unsafe {
         (libc::statx(fd, c"".as_ptr(), flags, mask, stat.as_mut_ptr()) == 0)
             .then(|| stat.assume_init())

@@ -1,7 +1,7 @@
 //! Blocking reads that bypass the page cache.
 //!
-//! Invariants: reads return the bytes on the disk. The cache may hold bytes that the disk lost or never got, because
-//! the kernel marks pages clean even after a failed sync.
+//! Invariants: reads return the bytes on the disk. The cache may hold bytes that the disk lost or
+//! never got, because the kernel marks pages clean even after a failed sync.
 
 use crate::aligned::AlignedBuf;
 use crate::limits::IO_CHUNK_BYTES;
@@ -21,7 +21,8 @@ pub(crate) struct ChunkReader {
 }
 
 impl ChunkReader {
-    /// Opens a reader for the first `upto` bytes. Falls back to buffered reads on a file system without O_DIRECT.
+    /// Opens a reader for the first `upto` bytes. Falls back to buffered reads on a file system
+    /// without O_DIRECT.
     pub(crate) fn open(path: &Path, upto: u64) -> io::Result<Self> {
         let direct = File::options()
             .read(true)
@@ -54,8 +55,8 @@ impl ChunkReader {
     }
 }
 
-/// Reads the durable content of a file that is otherwise used through the page cache. Syncs the file and drops its
-/// cached pages, so that later reads and writes start from the same bytes.
+/// Reads the durable content of a file that is otherwise used through the page cache. Syncs the
+/// file and drops its cached pages, so that later reads and writes start from the same bytes.
 ///
 /// # Errors
 /// The operating system's error.

@@ -1,11 +1,12 @@
-//! All disk access of an executor: O_DIRECT files on io_uring, and blocking calls on helper threads.
+//! All disk access of an executor: O_DIRECT files on io_uring, and blocking calls on helper
+//! threads.
 //!
-//! [`dirs`] handles small files and directories. [`priority`], [`low_priority`] and [`shared`] let appends go before
-//! copies, also between nodes on one disk. [`flush`] lets several logs share a sync. [`progress`]
-//! shows whether writes end.
+//! [`dirs`] handles small files and directories. [`priority`], [`low_priority`] and [`shared`] let
+//! appends go before copies, also between nodes on one disk. [`flush`] lets several logs share a
+//! sync. [`progress`] shows whether writes end.
 //!
-//! Invariants: the executor never blocks. A write is complete or an error. In test builds the fault layer can record
-//! and fail every operation.
+//! Invariants: the executor never blocks. A write is complete or an error. In test builds the fault
+//! layer can record and fail every operation.
 
 use crate::error::StorageError;
 use crate::fault::{self, Op};
@@ -56,9 +57,10 @@ type Result<T> = std::result::Result<T, StorageError>;
 /// The shortest sleep that still passes through the reactor.
 const SUBMIT_WAIT: Duration = Duration::from_micros(1);
 
-/// Prepares this executor for O_DIRECT reads. Call it first on every executor, with a directory on the data disk. The
-/// runtime probes support for completion polling by reading the first file that it opens. An empty file gives a false
-/// positive on some disks, so this function opens a file with content.
+/// Prepares this executor for O_DIRECT reads. Call it first on every executor, with a directory on
+/// the data disk. The runtime probes support for completion polling by reading the first file that
+/// it opens. An empty file gives a false positive on some disks, so this function opens a file with
+/// content.
 ///
 /// # Errors
 /// When no file can be written in `dir`, or the disk's blocks are too large.
@@ -82,8 +84,8 @@ pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
         })
         .await;
         match written {
-            // A node must start on a full disk, so that retention can make room. With the link hooks the runtime never
-            // polls, so the probe is not needed.
+            // A node must start on a full disk, so that retention can make room. With the link
+            // hooks the runtime never polls, so the probe is not needed.
             Err(error) if error.is_full() => return remove_file(&path).await,
             written => written?,
         }
@@ -211,7 +213,8 @@ impl DiskFile {
         self.block_bytes
     }
 
-    /// The alignment that keeps a write off the physical sectors of its neighbours; a multiple of the block.
+    /// The alignment that keeps a write off the physical sectors of its neighbours; a multiple of
+    /// the block.
     pub(crate) fn sector(&self) -> u64 {
         let physical = || fault::sector(crate::block::sector_bytes(&self.file));
         (*self.sector_bytes.get_or_init(physical)).max(self.block_bytes)
@@ -282,8 +285,8 @@ impl DiskFile {
         Err(StorageError::io("write", &self.path, short))
     }
 
-    /// Writes aligned buffers consecutively from `pos`, in one request where possible. On return, also after a failure,
-    /// no write is in flight.
+    /// Writes aligned buffers consecutively from `pos`, in one request where possible. On return,
+    /// also after a failure, no write is in flight.
     pub(crate) async fn write_vectored(
         &self,
         buffers: &[Rc<DmaBuffer>],
@@ -398,7 +401,8 @@ impl DiskFile {
         })
     }
 
-    /// Asks the descriptor. glommio would look up the name under which it opened the file, which is gone by now.
+    /// Asks the descriptor. glommio would look up the name under which it opened the file, which is
+    /// gone by now.
     pub(crate) fn len(&self) -> Result<u64> {
         // SAFETY: the file is open for as long as `self` is borrowed.
         let fd = unsafe { BorrowedFd::borrow_raw(self.file.as_raw_fd()) };
@@ -421,8 +425,8 @@ thread_local! {
     static BUFFER_POOL: RefCell<VecDeque<DmaBuffer>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// An uninitialised buffer for part of a group. Large buffers are pooled, because consecutive groups tend to have the
-/// same size and fresh pages are slow to write to.
+/// An uninitialised buffer for part of a group. Large buffers are pooled, because consecutive
+/// groups tend to have the same size and fresh pages are slow to write to.
 pub(crate) fn write_buffer(len: usize) -> DmaBuffer {
     if len < POOLED_MIN_BYTES {
         return buffer(len);
@@ -458,8 +462,8 @@ pub(crate) async fn submit() {
     glommio::timer::sleep(SUBMIT_WAIT).await;
 }
 
-/// Durably writes `bytes` at the start of the file, padded with zeros to `room` or to the next block. Returns the
-/// length written.
+/// Durably writes `bytes` at the start of the file, padded with zeros to `room` or to the next
+/// block. Returns the length written.
 pub(crate) async fn write_whole(file: &DiskFile, bytes: &[u8], room: u64) -> Result<u64> {
     let block = file.block();
     let end = room.max(bytes.len() as u64).next_multiple_of(block);

@@ -1,7 +1,7 @@
 //! The errors of storage; each says where it happened and what to do next.
 //!
-//! Invariants: an error names its file or directory, distinguishes "nothing was changed" from "the log has stopped",
-//! and keeps the operating system's error.
+//! Invariants: an error names its file or directory, distinguishes "nothing was changed" from "the
+//! log has stopped", and keeps the operating system's error.
 
 use narad_core::ids::{CopyId, Offset, PartitionKey};
 use std::io;
@@ -131,14 +131,15 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 /// Why an append was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// The log was closed, or a write or sync failed. The outcome of this append is unknown: its records may reappear
-    /// after recovery.
+    /// The log was closed, or a write or sync failed. The outcome of this append is unknown: its
+    /// records may reappear after recovery.
     #[error("the log takes no appends: {reason}; reopen it to recover")]
     Closed {
         /// The failure that stopped the log, or "closed".
         reason: String,
     },
-    /// There is no room: the disk is (nearly) full or the WAL's cap is reached. Nothing was written.
+    /// There is no room: the disk is (nearly) full or the WAL's cap is reached. Nothing was
+    /// written.
     #[error("no room for {needed} bytes ({available} available); free space or raise the cap")]
     Full {
         /// Bytes wanted.
@@ -180,7 +181,8 @@ pub enum StageError {
         /// Bytes staged.
         staged: u64,
     },
-    /// The disk would be left with less free space than its reserve. Nothing of the chunk was taken.
+    /// The disk would be left with less free space than its reserve. Nothing of the chunk was
+    /// taken.
     #[error(
         "no room for {needed} bytes of the copy ({available} available beside the reserve); \
          free space on this disk, the copy then goes on from where it is"
@@ -191,8 +193,8 @@ pub enum StageError {
         /// Bytes that may still be used.
         available: u64,
     },
-    /// The received bytes cannot belong to this segment. The chunk is dropped and the segment is rewound; resume from
-    /// its staged length.
+    /// The received bytes cannot belong to this segment. The chunk is dropped and the segment is
+    /// rewound; resume from its staged length.
     #[error("segment {segment:?} at byte {at}: {what}")]
     BadBytes {
         /// The segment.
@@ -202,8 +204,8 @@ pub enum StageError {
         /// A description of the damage.
         what: String,
     },
-    /// The staged bytes differ from the capture, so no end state was written. Compare prefixes and copy the difference
-    /// again.
+    /// The staged bytes differ from the capture, so no end state was written. Compare prefixes and
+    /// copy the difference again.
     #[error("staged copy of {key} differs from the capture: {what}")]
     Mismatch {
         /// The partition.

@@ -1,7 +1,7 @@
 //! Finds the parts of a file that hold data, so that scans can skip preallocated space.
 //!
-//! Invariants: only ranges that the file system reports as holes are left out. They read as zeros, so a scan has the
-//! same result with and without them.
+//! Invariants: only ranges that the file system reports as holes are left out. They read as zeros,
+//! so a scan has the same result with and without them.
 
 use crate::disk;
 use crate::error::StorageError;
@@ -12,8 +12,8 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-/// The ranges between `from` and `upto` that hold data, in order. The whole range if the file system cannot report
-/// holes.
+/// The ranges between `from` and `upto` that hold data, in order. The whole range if the file
+/// system cannot report holes.
 pub(crate) async fn written(
     path: &Path,
     from: u64,

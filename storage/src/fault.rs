@@ -1,7 +1,7 @@
 //! Fault injection and tracing of disk operations, for tests.
 //!
-//! Invariants: without the `failpoints` feature the hooks are empty and free. With it, the thread's probe sees each
-//! operation before it starts, may fail it, and sees it again after success.
+//! Invariants: without the `failpoints` feature the hooks are empty and free. With it, the thread's
+//! probe sees each operation before it starts, may fail it, and sees it again after success.
 
 use std::path::Path;
 
@@ -38,7 +38,8 @@ pub enum Op<'a> {
         /// The file.
         path: &'a Path,
     },
-    /// Makes the ended writes of every file durable that lie in space which was written and synced before.
+    /// Makes the ended writes of every file durable that lie in space which was written and synced
+    /// before.
     Flush {
         /// The file that is synced to flush the disk's cache.
         path: &'a Path,
@@ -119,7 +120,8 @@ mod active {
             real
         }
 
-        /// Called before `after` of a sync that an O_DSYNC write implies, and that covers only the range of that write.
+        /// Called before `after` of a sync that an O_DSYNC write implies, and that covers only the
+        /// range of that write.
         fn syncs_only(&mut self, range: Range<u64>) {
             let _ = range;
         }

@@ -1,7 +1,7 @@
 //! Counts the files that an executor's logs and copies hold open.
 //!
-//! Invariants: an open file is counted until it is dropped. The waiter is woken by the very file that exceeds its
-//! limit.
+//! Invariants: an open file is counted until it is dropped. The waiter is woken by the very file
+//! that exceeds its limit.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -17,7 +17,8 @@ pub fn open_files() -> u64 {
     OPEN.with(Cell::get)
 }
 
-/// Waits until more than `limit` files are open. An executor has one waiter; a second one replaces the first.
+/// Waits until more than `limit` files are open. An executor has one waiter; a second one replaces
+/// the first.
 pub async fn more_open_files_than(limit: u64) {
     poll_fn(|cx| {
         if open_files() > limit {

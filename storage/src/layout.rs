@@ -1,7 +1,7 @@
 //! The directories of copies under a data directory: naming, listing and deleting them.
 //!
-//! Invariants: the directory name of a real copy carries topic incarnation, partition and epoch, and deleting a copy
-//! touches only that directory (rule R2).
+//! Invariants: the directory name of a real copy carries topic incarnation, partition and epoch,
+//! and deleting a copy touches only that directory (rule R2).
 
 pub(crate) mod copy_index;
 pub(crate) mod proof;
@@ -56,9 +56,9 @@ pub(crate) fn aside_dir(root: &Path, key: PartitionKey, move_id: MoveId, number:
     ))
 }
 
-/// The path in `damaged/` for a staged segment that its source has lost; creates the directory. `None` if this move has
-/// kept that segment already: the first version was the good one, and a source that keeps changing must not fill the
-/// disk.
+/// The path in `damaged/` for a staged segment that its source has lost; creates the directory.
+/// `None` if this move has kept that segment already: the first version was the good one, and a
+/// source that keeps changing must not fill the disk.
 pub(crate) async fn damaged_segment(
     root: &Path,
     key: PartitionKey,
@@ -218,7 +218,8 @@ fn scan_blocking(root: &Path) -> Result<Inventory, StorageError> {
             .copies
             .push(match read_copy_blocking(&path, key, epoch) {
                 Ok(copy) => copy.map_err(newer)?,
-                // Only this copy fails, when it is opened. Without an install mark it is never rolled back.
+                // Only this copy fails, when it is opened. Without an install mark it is never
+                // rolled back.
                 Err(_) => FoundCopy {
                     copy: CopyId { key, epoch },
                     path,
@@ -276,8 +277,8 @@ pub(crate) async fn real_copy(
     .await
 }
 
-/// Durably deletes the real copy with exactly this identity; its log must be closed. The directory is renamed first, so
-/// a crash never leaves half a copy under a real name.
+/// Durably deletes the real copy with exactly this identity; its log must be closed. The directory
+/// is renamed first, so a crash never leaves half a copy under a real name.
 ///
 /// # Errors
 /// [`StorageError::NoSuchCopy`], or the disk's error.
@@ -295,8 +296,8 @@ pub async fn delete_copy(root: &Path, copy: CopyId) -> Result<(), StorageError> 
     Ok(())
 }
 
-/// Durably moves a real copy into `damaged/`, which nodes neither scan nor delete. Its log must be closed. Returns the
-/// new path.
+/// Durably moves a real copy into `damaged/`, which nodes neither scan nor delete. Its log must be
+/// closed. Returns the new path.
 ///
 /// # Errors
 /// [`StorageError::NoSuchCopy`], or the disk's error.
@@ -316,7 +317,8 @@ pub async fn set_copy_aside(root: &Path, copy: CopyId) -> Result<PathBuf, Storag
     Ok(to)
 }
 
-/// Makes a closed copy that of a later epoch. It can be repeated after a crash. Acks beyond the frontier are dropped.
+/// Makes a closed copy that of a later epoch. It can be repeated after a crash. Acks beyond the
+/// frontier are dropped.
 pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyId, StorageError> {
     let dir = partition_dir(root, copy);
     let path = dir.join(META_FILE);

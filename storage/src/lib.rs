@@ -1,10 +1,11 @@
 //! Partition logs, copies in progress and the ingress WAL, on O_DIRECT io_uring.
 //!
-//! Invariants: an acked record is durable. Recovery and moves expose only records that a client sent. Damage is
-//! reported and skipped, never cut away. After a failed write or sync, a log takes no appends until it is reopened.
+//! Invariants: an acked record is durable. Recovery and moves expose only records that a client
+//! sent. Damage is reported and skipped, never cut away. After a failed write or sync, a log takes
+//! no appends until it is reopened.
 //!
-//! Every handle stays on the executor that opened it; records and batches may cross threads. `FORMAT.md` describes the
-//! bytes of every file.
+//! Every handle stays on the executor that opened it; records and batches may cross threads.
+//! `FORMAT.md` describes the bytes of every file.
 
 #[cfg(test)]
 narad_hooks::runtime_hooks!();
@@ -63,8 +64,8 @@ pub use store::report::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;
 pub use wal::{Wal, WalEntry, WalOptions, WalPending, WalRecovery};
 
-/// A test directory on the build's disk, because `/tmp` may lack O_DIRECT. Only `close` removes the directory, so a
-/// failed test keeps its files.
+/// A test directory on the build's disk, because `/tmp` may lack O_DIRECT. Only `close` removes the
+/// directory, so a failed test keeps its files.
 #[cfg(test)]
 fn temp_dir() -> tempfile::TempDir {
     let program = std::env::current_exe().unwrap();

@@ -1,7 +1,7 @@
 //! Every bound of the storage crate, with its reason.
 //!
-//! Invariants: nothing in this crate grows without one of these limits. Compile-time assertions tie dependent limits
-//! together.
+//! Invariants: nothing in this crate grows without one of these limits. Compile-time assertions tie
+//! dependent limits together.
 
 use std::time::Duration;
 
@@ -10,24 +10,27 @@ pub const FORMAT_VERSION: u32 = 3;
 /// The format of files that hold or list records with extras, but no compacted segment.
 pub const EXTRAS_VERSION: u32 = 2;
 
-/// The format of every file that holds or lists no record with extras, so that every release reads it.
+/// The format of every file that holds or lists no record with extras, so that every release reads
+/// it.
 pub const PLAIN_VERSION: u32 = 1;
 
 /// Smallest logical block of a disk; every position that is written is a multiple of it.
 pub const MIN_BLOCK_BYTES: u64 = 512;
 
-/// A page of the file system, and the largest supported logical block. Files are trimmed to pages, so that trimming
-/// never rewrites a block with acked bytes.
+/// A page of the file system, and the largest supported logical block. Files are trimmed to pages,
+/// so that trimming never rewrites a block with acked bytes.
 pub const PAGE_BYTES: u64 = 4096;
 
 /// The most nodes on one disk that coordinate write priority; further nodes run uncoordinated.
 pub const DISK_NODES_MAX: usize = 32;
 
-/// How long a copy waits for another node's request on a shared disk: enough for a few of the smallest pieces on a
-/// healthy disk. On a disk that needs this long for each piece, the lock has no effect.
+/// How long a copy waits for another node's request on a shared disk: enough for a few of the
+/// smallest pieces on a healthy disk. On a disk that needs this long for each piece, the lock has
+/// no effect.
 pub const DISK_REQUEST_LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// How long a copy waits for another node's chunk: its pieces, and the priority writes between them.
+/// How long a copy waits for another node's chunk: its pieces, and the priority writes between
+/// them.
 pub const DISK_FLUSH_LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Bytes of a frame header.
@@ -36,11 +39,14 @@ pub const FRAME_HEADER_BYTES: usize = 72;
 /// Frames start at multiples of this.
 pub const FRAME_ALIGN_BYTES: usize = 8;
 
-/// Longest file of a journal that is read: several times the description of the largest lease table.
+/// Longest file of a journal that is read: several times the description of the largest lease
+/// table.
 pub const JOURNAL_MAX_BYTES: usize = 256 << 20;
-/// Bytes of changes that a journal takes before a small table is described again: some ten seconds of saves.
+/// Bytes of changes that a journal takes before a small table is described again: some ten seconds
+/// of saves.
 pub const JOURNAL_SLACK_BYTES: u64 = 256 << 10;
-/// A journal's file grows in these steps, because a write that lengthens a file costs a commit of the file system.
+/// A journal's file grows in these steps, because a write that lengthens a file costs a commit of
+/// the file system.
 pub const JOURNAL_GROWTH_BYTES: u64 = 32 << 10;
 /// Bytes of one slot of the `acked` file: whole pages, with room for all ranges that are kept.
 pub const ACKED_SLOT_BYTES: usize = 5 * PAGE_BYTES as usize;
@@ -57,8 +63,8 @@ pub const MAX_FRAME_PAYLOAD_BYTES: usize = 4 << 20;
 /// Most records in one frame.
 pub const MAX_FRAME_RECORDS: usize = 1 << 16;
 
-/// The size up to which a group write takes further frames: large enough for the disk's full bandwidth, small enough
-/// that an append never waits long for the rest of its group.
+/// The size up to which a group write takes further frames: large enough for the disk's full
+/// bandwidth, small enough that an append never waits long for the rest of its group.
 pub const GROUP_BYTES: usize = 4 << 20;
 
 /// The longest record header in a payload: four varints of at most ten bytes each.
@@ -70,48 +76,51 @@ pub const RECORD_HEAD_BYTES: usize = 12;
 /// The fewest bytes that a record takes in a compacted segment beside its content: five varints.
 pub const COMPACTED_HEAD_MIN_BYTES: usize = 5;
 
-/// A batch of this capacity or more lies in aligned memory and is written in place. For smaller batches a copy costs
-/// less than another buffer in the request.
+/// A batch of this capacity or more lies in aligned memory and is written in place. For smaller
+/// batches a copy costs less than another buffer in the request.
 pub const DIRECT_MIN_BYTES: usize = 64 << 10;
 
-/// A batch written in place may exceed [`IO_CHUNK_BYTES`] by one part in this many, so that 1 MiB of records and their
-/// framing is one request. The kernel splits requests that are too large for the disk.
+/// A batch written in place may exceed [`IO_CHUNK_BYTES`] by one part in this many, so that 1 MiB
+/// of records and their framing is one request. The kernel splits requests that are too large for
+/// the disk.
 pub const DIRECT_SLACK_SHARE: usize = 8;
 
-/// A group of this size or more is aligned to [`PAGE_BYTES`], which covers every physical block size and wastes half a
-/// page on average. On a disk with 4096-byte physical blocks, a 1 MiB write that began 512 bytes into a page took four
-/// times as long as an aligned one.
+/// A group of this size or more is aligned to [`PAGE_BYTES`], which covers every physical block
+/// size and wastes half a page on average. On a disk with 4096-byte physical blocks, a 1 MiB write
+/// that began 512 bytes into a page took four times as long as an aligned one.
 pub const PAGE_GROUP_BYTES: usize = 64 << 10;
 
-/// The same for a group that goes into space without zeros. There the file system clears the rest of each partial page,
-/// with writes of its own: 64 logs with groups of 50 KiB needed three requests for each.
+/// The same for a group that goes into space without zeros. There the file system clears the rest
+/// of each partial page, with writes of its own: 64 logs with groups of 50 KiB needed three
+/// requests for each.
 pub const UNFILLED_PAGE_GROUP_BYTES: usize = 16 << 10;
 
-/// A batch of this size or more is checksummed while it is filled. Combining that CRC with a seed or digest is cheaper
-/// than a second pass.
+/// A batch of this size or more is checksummed while it is filled. Combining that CRC with a seed
+/// or digest is cheaper than a second pass.
 pub const COMBINE_MIN_BYTES: usize = 64 << 10;
 
-/// From this length on, deriving a payload's checksum and the segment's digest from each other costs less than a
-/// second pass over its bytes.
+/// From this length on, deriving a payload's checksum and the segment's digest from each other
+/// costs less than a second pass over its bytes.
 pub const DERIVE_CRC_MIN_BYTES: usize = 8 << 10;
 
-/// A group of at least twice this size is written in chunks of about this size, so the first chunks are in flight while
-/// the rest is copied.
+/// A group of at least twice this size is written in chunks of about this size, so the first chunks
+/// are in flight while the rest is copied.
 pub const GROUP_CHUNK_BYTES: usize = 512 << 10;
 
-/// Vectored writes that an executor has in flight; further groups are written buffer by buffer. A log has one at a
-/// time, and this many logs saturate a disk.
+/// Vectored writes that an executor has in flight; further groups are written buffer by buffer. A
+/// log has one at a time, and this many logs saturate a disk.
 pub const GATHER_DEPTH: u32 = 64;
 
 /// Buffers in one vectored write: the kernel's limit (`UIO_MAXIOV`). A group has far fewer.
 pub const GATHER_PIECES_MAX: usize = 1024;
 
-/// How often an ending executor polls, a millisecond apart, for its last vectored writes before it leaks their memory.
-/// A working disk finishes sooner.
+/// How often an ending executor polls, a millisecond apart, for its last vectored writes before it
+/// leaks their memory. A working disk finishes sooner.
 pub const GATHER_SHUTDOWN_POLLS: u32 = 30_000;
 
-/// The step of a batch's running checksum: small enough to be in the CPU cache after the copy, and three streams of 8
-/// KiB, the largest step of the `crc32c` crate. Steps of 24 KiB reached 28 GB/s, steps of 32 KiB 23 GB/s.
+/// The step of a batch's running checksum: small enough to be in the CPU cache after the copy, and
+/// three streams of 8 KiB, the largest step of the `crc32c` crate. Steps of 24 KiB reached 28 GB/s,
+/// steps of 32 KiB 23 GB/s.
 pub const CRC_STEP_BYTES: usize = 24 << 10;
 
 /// Buffers that an executor pools for its next groups: enough for one group of [`GROUP_BYTES`].
@@ -132,7 +141,8 @@ pub const IO_DEPTH: usize = 4;
 /// Distance between entries of the sparse offset and time index, in bytes of the segment.
 pub const INDEX_STEP_BYTES: u64 = 64 << 10;
 
-/// A read of a few records requests this much beyond their estimated position. Each further request is twice as long.
+/// A read of a few records requests this much beyond their estimated position. Each further request
+/// is twice as long.
 pub const NARROW_READ_BYTES: u64 = 8 << 10;
 
 /// The part of a larger frame that is read for one record, once the whole frame has been verified.
@@ -140,15 +150,16 @@ pub const PIECE_BYTES: usize = 32 << 10;
 /// Pieces that one log remembers: those of 1 GiB of frames, in about 5 MiB of memory.
 pub const PIECES_MAX: usize = 1 << 15;
 
-/// The payload at which a frame of a compacted segment ends: its header hardly counts, and damage costs few records.
+/// The payload at which a frame of a compacted segment ends: its header hardly counts, and damage
+/// costs few records.
 pub const SPARSE_FRAME_BYTES: usize = 16 << 10;
 /// Records that a compaction reads before it lets other tasks run.
 pub const COMPACT_READ_RECORDS: u64 = 1024;
 /// Bytes of one slot of the partition meta file.
 pub const META_SLOT_BYTES: usize = 4096;
 
-/// The most dispatch marks that one partition keeps; the least recently used are evicted. There is one mark for each
-/// WAL identity.
+/// The most dispatch marks that one partition keeps; the least recently used are evicted. There is
+/// one mark for each WAL identity.
 pub const MAX_MARKS: usize = 1 << 14;
 
 /// Most segments of one log: 256 MiB each make 16 TiB.
@@ -160,8 +171,8 @@ pub const MAX_LIST_BYTES: usize = 16 << 20;
 /// No frame begins at a higher offset, so that sums of offsets and counts never overflow.
 pub const MAX_OFFSET: u64 = u64::MAX >> 1;
 
-/// The most bytes, and the most records, that a file may claim for one segment: far more than a disk holds, and small
-/// enough that sums over all segments fit.
+/// The most bytes, and the most records, that a file may claim for one segment: far more than a
+/// disk holds, and small enough that sums over all segments fit.
 pub const MAX_SEGMENT_SUM: u64 = 1 << 46;
 
 /// Holes that one scan reports separately; further ones are merged into the last.
@@ -170,85 +181,89 @@ pub const MAX_HOLES: usize = 1 << 12;
 /// Sealed segment files that one log keeps open, and read-ahead states that it keeps.
 pub const OPEN_SEGMENTS: usize = 4;
 
-/// The largest internal read, in bytes. A log keeps at most twice this much decoded read-ahead, because a replay reads
-/// the disk in large chunks and returns small batches.
+/// The largest internal read, in bytes. A log keeps at most twice this much decoded read-ahead,
+/// because a replay reads the disk in large chunks and returns small batches.
 pub const READ_AHEAD_BYTES: usize = 4 << 20;
 
-/// Recent frames kept in memory over all logs of one executor, in bytes, and as much read-ahead, unless the program
-/// sets another limit.
+/// Recent frames kept in memory over all logs of one executor, in bytes, and as much read-ahead,
+/// unless the program sets another limit.
 pub const EXECUTOR_CACHE_BYTES: usize = 64 << 20;
 
-/// Bytes of a segment that one reader has requested ahead: [`IO_DEPTH`] requests of the largest size keep
-/// a disk busy while the piece before them is decoded.
+/// Bytes of a segment that one reader has requested ahead: [`IO_DEPTH`] requests of the largest
+/// size keep a disk busy while the piece before them is decoded.
 pub const READ_WINDOW_BYTES: u64 = (IO_DEPTH * IO_CHUNK_BYTES) as u64;
 
-/// Allocations of this size or more get huge pages where the system has them. A mover's registered memory is larger;
-/// the allocations of a call are smaller.
+/// Allocations of this size or more get huge pages where the system has them. A mover's registered
+/// memory is larger; the allocations of a call are smaller.
 pub const HUGE_PAGES_FROM_BYTES: usize = 8 << 20;
 
 const _: () =
     assert!(HUGE_PAGES_FROM_BYTES > STAGE_CHUNK_BYTES && HUGE_PAGES_FROM_BYTES > IO_CHUNK_BYTES);
 
-/// How long freed memory stays with the process, in ms: longer than the pauses between bursts of work, and short enough
-/// to release the memory of a busy hour.
+/// How long freed memory stays with the process, in ms: longer than the pauses between bursts of
+/// work, and short enough to release the memory of a busy hour.
 pub const FREED_MEMORY_KEPT_MS: u32 = 10_000;
 
 /// Zeros are written ahead of groups above [`FILL_ALWAYS_BYTES`] in units of this.
 pub const FILL_BYTES: u64 = 512 << 10;
 
-/// The unit ahead of smaller groups. The next group's sync waits for a fill, so a large one would be their p99.
+/// The unit ahead of smaller groups. The next group's sync waits for a fill, so a large one would
+/// be their p99.
 pub const SMALL_FILL_BYTES: u64 = 128 << 10;
 
 /// The next fill begins when less than this is filled ahead of the appends.
 pub const FILL_LEAD_BYTES: u64 = 256 << 10;
 
-/// Groups written to a segment before zero-filling starts; it does not pay for a partition with occasional records.
+/// Groups written to a segment before zero-filling starts; it does not pay for a partition with
+/// occasional records.
 pub const FILL_AFTER_GROUPS: u64 = 12;
 
 /// A log gets no more zeros ahead than its groups would use in this time, because a pause of this
 /// length has them trimmed unused. It gets none for fewer groups than [`FILL_AFTER_GROUPS`].
 pub const FILL_HORIZON: Duration = Duration::from_secs(10);
 
-/// Larger groups get no zero-filling: it would double the bytes written, which costs more than the metadata write that
-/// it saves.
+/// Larger groups get no zero-filling: it would double the bytes written, which costs more than the
+/// metadata write that it saves.
 pub const FILL_GROUP_BYTES: u64 = 128 << 10;
 
-/// Groups up to this size always get zero-filling. Up to [`FILL_GROUP_BYTES`] the benefit depends on the disk and is
-/// measured.
+/// Groups up to this size always get zero-filling. Up to [`FILL_GROUP_BYTES`] the benefit depends
+/// on the disk and is measured.
 pub const FILL_ALWAYS_BYTES: u64 = 16 << 10;
 
-/// The first extent of a new or idle log: one record in each of 100,000 partitions must not fill the disk.
+/// The first extent of a new or idle log: one record in each of 100,000 partitions must not fill
+/// the disk.
 pub const IDLE_EXTENT_BYTES: u64 = 64 << 10;
 
 /// The next extent of a log that keeps growing; further extents double.
 pub const FIRST_EXTENT_BYTES: u64 = 1 << 20;
 
-/// One extent is at most the free space divided by this, so that a few partitions cannot take all of a nearly full
-/// disk.
+/// One extent is at most the free space divided by this, so that a few partitions cannot take all
+/// of a nearly full disk.
 pub const SPACE_SHARE: u64 = 16;
 
-/// The growth after which the active segment is checkpointed in `segments.list`; it bounds the scan after a crash.
+/// The growth after which the active segment is checkpointed in `segments.list`; it bounds the scan
+/// after a crash.
 pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
 /// Largest chunk that staging takes at once.
 pub const STAGE_CHUNK_BYTES: usize = 4 << 20;
 
-/// The longest tail that is synced together with the install mark. Whoever finds that mark reads such a tail back; beside a
-/// longer one, a further sync hardly counts.
+/// The longest tail that is synced together with the install mark. Whoever finds that mark reads
+/// such a tail back; beside a longer one, a further sync hardly counts.
 pub const PROVEN_TAIL_BYTES: u64 = 4 << 20;
 
 /// Bytes that one step of a removal frees.
 pub const REMOVE_STEP_BYTES: u64 = 4 << 20;
 
-/// The pause after a step, as a multiple of the step's duration. The removals of a process's copies together get at
-/// most a fifth of the disk's time.
+/// The pause after a step, as a multiple of the step's duration. The removals of a process's copies
+/// together get at most a fifth of the disk's time.
 pub const REMOVE_PAUSE_FACTOR: u32 = 4;
 
 /// The longest pause, so that a copy of 10 GiB is gone within two minutes even if steps are slow.
 pub const REMOVE_PAUSE_MAX: Duration = Duration::from_millis(40);
 
-/// Bytes that one low-priority step frees. One disk took 0.4 ms for each freed MiB, so a normal step delayed small
-/// writes by 1.8 ms.
+/// Bytes that one low-priority step frees. One disk took 0.4 ms for each freed MiB, so a normal
+/// step delayed small writes by 1.8 ms.
 pub const REMOVE_LOW_PRIORITY_STEP_BYTES: u64 = 512 << 10;
 
 /// The pause factor at low priority: a removal gets a sixteenth of the disk's time.

@@ -1,7 +1,7 @@
 //! The log of one partition.
 //!
-//! Invariants: an acked append is durable, and visible unless a fence hides it. The manifest describes only durable
-//! bytes.
+//! Invariants: an acked append is durable, and visible unless a fence hides it. The manifest
+//! describes only durable bytes.
 
 use crate::disk;
 use crate::error::{AppendError, StorageError};
@@ -89,12 +89,12 @@ impl Log {
         )))
     }
 
-    /// Opens a copy and recovers it. The work is bounded by the active segment. When the newest segment
-    /// is of an earlier epoch it is sealed; the next append starts one of this epoch.
+    /// Opens a copy and recovers it. The work is bounded by the active segment. When the newest
+    /// segment is of an earlier epoch it is sealed; the next append starts one of this epoch.
     ///
     /// # Errors
-    /// [`StorageError::NoSuchCopy`], [`StorageError::NewerVersion`], [`StorageError::Foreign`], or the
-    /// disk's error. Damage is not an error: it is in the report, and reads skip it.
+    /// [`StorageError::NoSuchCopy`], [`StorageError::NewerVersion`], [`StorageError::Foreign`], or
+    /// the disk's error. Damage is not an error: it is in the report, and reads skip it.
     pub async fn open(
         root: &Path,
         copy: CopyId,
@@ -109,8 +109,8 @@ impl Log {
         Ok((Self(store), report))
     }
 
-    /// As [`Self::open`], for a copy that was just installed: the state comes from the install. The disk is read only
-    /// if a staged segment holds no records.
+    /// As [`Self::open`], for a copy that was just installed: the state comes from the install. The
+    /// disk is read only if a staged segment holds no records.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -147,11 +147,13 @@ impl Log {
         &self.0.dir
     }
 
-    /// Appends records as one frame and returns when they are durable. Concurrent appends share one write and one sync.
-    /// Dropping the future after its first poll does not undo the append. An empty batch succeeds without a write.
+    /// Appends records as one frame and returns when they are durable. Concurrent appends share one
+    /// write and one sync. Dropping the future after its first poll does not undo the append. An
+    /// empty batch succeeds without a write.
     ///
     /// # Errors
-    /// [`AppendError`]. After `Closed` the outcome is unknown; after the other errors nothing was written.
+    /// [`AppendError`]. After `Closed` the outcome is unknown; after the other errors nothing was
+    /// written.
     pub async fn append(
         &self,
         records: impl Into<Batch>,
@@ -160,8 +162,8 @@ impl Log {
         self.submit(records, origin)?.durable().await
     }
 
-    /// The first half of [`Self::append`]. It queues the records without awaiting, so the caller's preceding checks
-    /// still hold.
+    /// The first half of [`Self::append`]. It queues the records without awaiting, so the caller's
+    /// preceding checks still hold.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -174,8 +176,8 @@ impl Log {
         Ok(PendingAppend { appended, done })
     }
 
-    /// Sets the callback that receives the key and value bytes of each durable group, even if the appends were
-    /// abandoned. Replaces the previous callback.
+    /// Sets the callback that receives the key and value bytes of each durable group, even if the
+    /// appends were abandoned. Replaces the previous callback.
     pub fn on_durable(&self, callback: impl Fn(u64) + 'static) {
         let callback = OnDurable(Rc::new(callback));
         self.0.on_durable.replace(Some(callback));
@@ -224,8 +226,8 @@ impl Log {
         state.meta.raise_frontier(frontier);
     }
 
-    /// The ranges acked above the frontier, as the move that brought this copy told them. A lease table has
-    /// the later ones.
+    /// The ranges acked above the frontier, as the move that brought this copy told them. A lease
+    /// table has the later ones.
     pub fn acked(&self) -> Vec<OffsetRange> {
         self.0.state.borrow().acked.to_vec()
     }
@@ -243,8 +245,9 @@ impl Log {
     /// Makes the frontier, cursors and the rest of the meta file durable.
     ///
     /// # Errors
-    /// The disk's error: the previous state stays intact, and the call may be repeated. [`StorageError::Closed`]: the
-    /// log has stopped or was closed, and nothing was written; a successful close has saved the state.
+    /// The disk's error: the previous state stays intact, and the call may be repeated.
+    /// [`StorageError::Closed`]: the log has stopped or was closed, and nothing was written; a
+    /// successful close has saved the state.
     pub async fn persist_meta(&self) -> Result<(), StorageError> {
         // A close waits for every save that has passed this check.
         self.0.ensure_open()?;
@@ -256,9 +259,10 @@ impl Log {
         self.0.state.borrow().queue.mark(wal)
     }
 
-    /// Reads visible records from `from`: at most `max_records`, and at most `max_bytes` of keys and values, but at
-    /// least one record. An empty batch with `next == from` means that nothing is visible there yet. Damaged and
-    /// deleted records are skipped and counted; those that compaction has removed are listed apart.
+    /// Reads visible records from `from`: at most `max_records`, and at most `max_bytes` of keys
+    /// and values, but at least one record. An empty batch with `next == from` means that nothing
+    /// is visible there yet. Damaged and deleted records are skipped and counted; those that
+    /// compaction has removed are listed apart.
     pub async fn read(
         &self,
         from: Offset,
@@ -268,8 +272,8 @@ impl Log {
         self.0.read(from, max_records, max_bytes).await
     }
 
-    /// As [`Self::read`], but blocks that the disk cannot read count as damage: their records are skipped and the
-    /// others are returned. Meant for read errors that persist.
+    /// As [`Self::read`], but blocks that the disk cannot read count as damage: their records are
+    /// skipped and the others are returned. Meant for read errors that persist.
     ///
     /// # Errors
     /// The disk's error if no block at all is readable, because the data may then be intact.
@@ -283,8 +287,8 @@ impl Log {
         self.0.read_as(from, max_records, max_bytes, on_error).await
     }
 
-    /// Continues after [`Self::read_skipping_bad_blocks`]: bad blocks that its read-ahead skipped are not retried. Any
-    /// other read error is returned.
+    /// Continues after [`Self::read_skipping_bad_blocks`]: bad blocks that its read-ahead skipped
+    /// are not retried. Any other read error is returned.
     pub async fn read_without_retry(
         &self,
         from: Offset,
@@ -295,8 +299,8 @@ impl Log {
         self.0.read_as(from, max_records, max_bytes, on_error).await
     }
 
-    /// First visible offset whose record has this time or a later one; the high-watermark when there is
-    /// none.
+    /// First visible offset whose record has this time or a later one; the high-watermark when
+    /// there is none.
     pub async fn offset_at(&self, time: WallMs) -> Result<Offset, StorageError> {
         self.0.offset_at(time).await
     }
@@ -351,8 +355,8 @@ impl Log {
         }
     }
 
-    /// Digest of the first `len` bytes of a segment, from the disk; `None` when there is no such segment
-    /// or it is shorter.
+    /// Digest of the first `len` bytes of a segment, from the disk; `None` when there is no such
+    /// segment or it is shorter.
     pub async fn digest_prefix(
         &self,
         segment: SegmentId,
@@ -410,7 +414,8 @@ impl Log {
         self.0.state.borrow_mut().tail.set_wanted(keeps);
     }
 
-    /// What a copy that ends with this segment and length lacks of the last segment, if that is in memory.
+    /// What a copy that ends with this segment and length lacks of the last segment, if that is in
+    /// memory.
     pub fn tail_after(&self, staged: (SegmentId, u64)) -> Option<BufferedLogTail> {
         let state = self.0.state.borrow();
         state.tail.after(staged, state.active_segment()?)
@@ -421,7 +426,8 @@ impl Log {
         self.0.stats()
     }
 
-    /// A counter that changes whenever the log appends, reads from the disk or writes its meta file.
+    /// A counter that changes whenever the log appends, reads from the disk or writes its meta
+    /// file.
     pub fn activity(&self) -> u64 {
         self.0.activity()
     }
@@ -439,8 +445,8 @@ impl Log {
     /// Removes the install mark once the flip is known, which makes this an ordinary copy.
     ///
     /// # Errors
-    /// The disk's error, or [`StorageError::Closed`] if the log has stopped or was closed. The mark stays unless the
-    /// meta file was written.
+    /// The disk's error, or [`StorageError::Closed`] if the log has stopped or was closed. The mark
+    /// stays unless the meta file was written.
     pub async fn clear_install_mark(&self) -> Result<(), StorageError> {
         self.0.ensure_open()?;
         if !self.0.remove_install_mark().await? {
@@ -451,8 +457,8 @@ impl Log {
         self.0.trim_copied().await
     }
 
-    /// Releases the reserved space, memory and open files of an idle partition. Appends and reads may continue at any
-    /// time.
+    /// Releases the reserved space, memory and open files of an idle partition. Appends and reads
+    /// may continue at any time.
     pub async fn trim(&self) -> Result<(), StorageError> {
         self.0.trim().await
     }
@@ -462,18 +468,20 @@ impl Log {
         self.0.has_open_files()
     }
 
-    /// Closes the files without disk I/O, for a process near its descriptor limit. Appends and reads reopen them on
-    /// demand.
+    /// Closes the files without disk I/O, for a process near its descriptor limit. Appends and
+    /// reads reopen them on demand.
     pub fn close_files(&self) {
         self.0.close_files();
     }
 
-    /// As [`Self::close`], for a copy that will not be served: the files stay as a crash would leave them.
+    /// As [`Self::close`], for a copy that will not be served: the files stay as a crash would
+    /// leave them.
     pub async fn abandon(self) {
         self.0.abandon().await;
     }
 
-    /// Stops appends on all clones, waits for those in flight, and saves the list and the meta file.
+    /// Stops appends on all clones, waits for those in flight, and saves the list and the meta
+    /// file.
     ///
     /// # Errors
     /// The disk's error; the next open recovers.

@@ -1,8 +1,8 @@
 //! The programs' global allocator: its purge delay and its use of huge pages.
 //!
-//! Invariants: the memory of per-request buffers stays with the process during short pauses, because clearing and
-//! mapping its pages again costs more than the disk write. No call waits for a huge page to be cleared: only long-lived
-//! copy buffers get huge pages.
+//! Invariants: the memory of per-request buffers stays with the process during short pauses,
+//! because clearing and mapping its pages again costs more than the disk write. No call waits for a
+//! huge page to be cleared: only long-lived copy buffers get huge pages.
 
 use crate::limits::{FREED_MEMORY_KEPT_MS, HUGE_PAGES_FROM_BYTES};
 use mimalloc::MiMalloc;
@@ -11,12 +11,13 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_long, c_void};
 use std::ptr::NonNull;
 
-/// mimalloc, with huge pages only from [`HUGE_PAGES_FROM_BYTES`] on, the size of an executor's registered copy buffers.
-/// Elsewhere a client's call would be the first to touch a huge page, and clearing one took 2 to 4 ms on a virtual
-/// machine whose host maps memory lazily.
+/// mimalloc, with huge pages only from [`HUGE_PAGES_FROM_BYTES`] on, the size of an executor's
+/// registered copy buffers. Elsewhere a client's call would be the first to touch a huge page, and
+/// clearing one took 2 to 4 ms on a virtual machine whose host maps memory lazily.
 pub struct Allocator;
 
-// SAFETY: all memory is that of `MiMalloc`, which keeps the contract; advice on pages changes no content.
+// SAFETY: all memory is that of `MiMalloc`, which keeps the contract; advice on pages changes no
+// content.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         narad_hooks::counts::add(|counts| &mut counts.allocations);
@@ -24,7 +25,8 @@ unsafe impl GlobalAlloc for Allocator {
             return on_huge_pages(layout);
         }
         if layout.align() <= size_of::<usize>() {
-            // SAFETY: every block of mimalloc is aligned to a word. Asking for an alignment takes a longer way.
+            // SAFETY: every block of mimalloc is aligned to a word. Asking for an alignment takes a
+            // longer way.
             return unsafe { libmimalloc_sys::mi_malloc(layout.size()) }.cast();
         }
         // SAFETY: the caller keeps the same contract.
@@ -68,18 +70,20 @@ fn on_huge_pages(layout: Layout) -> *mut u8 {
 /// Size and alignment of a huge page, where there is one.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The index of mimalloc's option `purge_delay`, which the bindings do not name. The index has never changed.
+/// The index of mimalloc's option `purge_delay`, which the bindings do not name. The index has
+/// never changed.
 const PURGE_DELAY: i32 = 15;
 
-/// Makes mimalloc keep freed memory for [`FREED_MEMORY_KEPT_MS`], unless `MIMALLOC_PURGE_DELAY` is set. Call it first
-/// in `main`, while there is only one thread.
+/// Makes mimalloc keep freed memory for [`FREED_MEMORY_KEPT_MS`], unless `MIMALLOC_PURGE_DELAY` is
+/// set. Call it first in `main`, while there is only one thread.
 pub fn keep_freed() {
-    // SAFETY: sets a number in the allocator's table of options, which has one with this index; no other
-    // thread reads it meanwhile.
+    // SAFETY: sets a number in the allocator's table of options, which has one with this index; no
+    // other thread reads it meanwhile.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, FREED_MEMORY_KEPT_MS as c_long) };
 }
 
-/// Returns freed memory to the system: `all`, or what has been kept long enough. An idle allocator returns nothing by itself.
+/// Returns freed memory to the system: `all`, or what has been kept long enough. An idle allocator
+/// returns nothing by itself.
 pub fn return_freed(all: bool) {
     // SAFETY: it may be called on any thread at any time, and touches no block that is in use.
     unsafe { libmimalloc_sys::mi_collect(all) };
@@ -108,7 +112,8 @@ mod tests {
             (HUGE_PAGES_FROM_BYTES + 1, true),
         ] {
             let layout = Layout::from_size_align(len, 4096).unwrap();
-            // SAFETY: the size is not zero; the block is written inside its size, and freed once, as it was made.
+            // SAFETY: the size is not zero; the block is written inside its size, and freed once,
+            // as it was made.
             unsafe {
                 let block = Allocator.alloc(layout);
                 assert!(!block.is_null());

@@ -10,7 +10,8 @@ use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, MOVE_MIN_FREE_DISK_BYTES}
 pub struct Options {
     /// A segment is sealed when it would grow beyond this.
     pub segment_bytes: u64,
-    /// The largest extent reserved ahead of the appends. Extents start small and double up to this size.
+    /// The largest extent reserved ahead of the appends. Extents start small and double up to this
+    /// size.
     pub extent_bytes: u64,
     /// Recent frames kept in memory, at most, by one log.
     pub cache_bytes: usize,
@@ -22,8 +23,8 @@ pub struct Options {
     pub queue_bytes: usize,
     /// Appends are refused as full while the disk has less free space than this.
     pub reserve_bytes: u64,
-    /// Copies are refused as full while the disk has less free space than this. It is well above the reserve of
-    /// appends, so that inbound copies cannot stop the node's own partitions.
+    /// Copies are refused as full while the disk has less free space than this. It is well above
+    /// the reserve of appends, so that inbound copies cannot stop the node's own partitions.
     pub staging_reserve_bytes: u64,
 }
 

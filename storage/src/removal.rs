@@ -1,11 +1,12 @@
 //! Paced removal of large files and directories.
 //!
-//! Invariants: space is freed in small steps with pauses, so other I/O never waits long. A process removes one large
-//! copy at a time. Callers first give the file or directory a name that a restart removes, because a crash can leave
-//! half of it. A file that is still being read keeps its bytes.
+//! Invariants: space is freed in small steps with pauses, so other I/O never waits long. A process
+//! removes one large copy at a time. Callers first give the file or directory a name that a restart
+//! removes, because a crash can leave half of it. A file that is still being read keeps its bytes.
 //!
-//! With the `discard` mount option, freeing space stalls some disks. A sync took 25 to 30 ms during the removal of 256
-//! MiB at once, and at most 2 ms during its removal in steps of 8 MiB with pauses.
+//! With the `discard` mount option, freeing space stalls some disks. A sync took 25 to 30 ms during
+//! the removal of 256 MiB at once, and at most 2 ms during its removal in steps of 8 MiB with
+//! pauses.
 
 use crate::disk::{blocking, with_low_priority};
 use crate::error::StorageError;
@@ -25,24 +26,24 @@ use std::time::{Duration, Instant};
 
 type Result<T> = std::result::Result<T, StorageError>;
 
-/// Set while an executor of this process removes a copy. A drain removes many copies at once, and a fifth of the disk's
-/// time for each would saturate the disk. Single segments do not take this lock, because appends may be waiting for
-/// their space.
+/// Set while an executor of this process removes a copy. A drain removes many copies at once, and a
+/// fifth of the disk's time for each would saturate the disk. Single segments do not take this
+/// lock, because appends may be waiting for their space.
 static REMOVAL_LOCKED: AtomicBool = AtomicBool::new(false);
 
 /// See [`removed_bytes`].
 static REMOVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Bytes that this process has freed by removing whole copies. While the count grows, small writes are slower than
-/// usual.
+/// Bytes that this process has freed by removing whole copies. While the count grows, small writes
+/// are slower than usual.
 pub fn removed_bytes() -> u64 {
     REMOVED_BYTES.load(Ordering::Relaxed)
 }
 
 static LOW_PRIORITY: AtomicBool = AtomicBool::new(false);
 
-/// Sets whether removals of whole copies run at low priority, from their next step on. At normal priority they take a
-/// fifth of the disk's time.
+/// Sets whether removals of whole copies run at low priority, from their next step on. At normal
+/// priority they take a fifth of the disk's time.
 pub fn set_low_priority_removal(enabled: bool) {
     LOW_PRIORITY.store(enabled, Ordering::Relaxed);
 }
@@ -99,8 +100,8 @@ impl Drop for RemovalLock {
     }
 }
 
-/// Truncates an unused file to zero in paced steps. Does nothing to a missing path or a non-file, nor to a small file
-/// unless it is part of a large copy (`whole_copy`).
+/// Truncates an unused file to zero in paced steps. Does nothing to a missing path or a non-file,
+/// nor to a small file unless it is part of a large copy (`whole_copy`).
 async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
     let name = path.to_path_buf();
     let opened = blocking("remove", path, move || {
@@ -127,7 +128,8 @@ async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
     Ok(())
 }
 
-/// Frees part of a file's `len` bytes; blocks. Returns the remaining length and the pause to make next.
+/// Frees part of a file's `len` bytes; blocks. Returns the remaining length and the pause to make
+/// next.
 fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64, Duration)> {
     // Appends may wait for the space of single segments.
     let low_priority = whole_copy && LOW_PRIORITY.load(Ordering::Relaxed);
@@ -169,8 +171,8 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
 #[derive(Debug)]
 pub(crate) struct Tombstone(PathBuf);
 
-/// Renames a file, if it exists, to a name that a restart removes. The directory is not synced. Until it is, a power
-/// cut may restore the old name, so the file must stay whole.
+/// Renames a file, if it exists, to a name that a restart removes. The directory is not synced.
+/// Until it is, a power cut may restore the old name, so the file must stay whole.
 pub(crate) async fn rename_to_tombstone(path: &Path) -> Result<Option<Tombstone>> {
     let op = Op::Remove { path };
     fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
@@ -200,7 +202,8 @@ impl Tombstone {
     }
 }
 
-/// Removes a directory tree. A power cut may bring the tree back, so `path` must be a place that a restart cleans.
+/// Removes a directory tree. A power cut may bring the tree back, so `path` must be a place that a
+/// restart cleans.
 pub(crate) fn remove_tree(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let op = Op::Remove { path };

@@ -1,7 +1,8 @@
 //! The incremental verifier of a segment's bytes, used by recovery, staging, scrub and `verify`.
 //!
-//! Invariants: whatever the sizes of the input chunks, the scanner reports each intact frame once and every place where
-//! frames are damaged or missing, and keeps the running digest. It trusts only checksums and never panics.
+//! Invariants: whatever the sizes of the input chunks, the scanner reports each intact frame once
+//! and every place where frames are damaged or missing, and keeps the running digest. It trusts
+//! only checksums and never panics.
 
 use crate::format::FormatError;
 use crate::format::batch::STAMP_BYTES;
@@ -51,8 +52,9 @@ pub enum ScanEvent {
     },
 }
 
-/// Finds the hole at which the tail of the newest segment is torn, given that all offsets below `durable` were synced.
-/// A torn tail was never acked and is cut off; an earlier hole is damage and stays.
+/// Finds the hole at which the tail of the newest segment is torn, given that all offsets below
+/// `durable` were synced. A torn tail was never acked and is cut off; an earlier hole is damage and
+/// stays.
 pub fn torn_tail(holes: &[Hole], durable: Offset) -> Option<Hole> {
     holes
         .iter()
@@ -82,13 +84,15 @@ enum State {
         pos: u64,
         left: usize,
         pad: usize,
-        /// The checksum of the payload so far. A long payload's is derived at its end; until then this is the digest before it.
+        /// The checksum of the payload so far. A long payload's is derived at its end; until then
+        /// this is the digest before it.
         crc: u32,
         before: Totals,
     },
 }
 
-/// Whether a payload's checksum is derived from the digest, which saves a second pass over its bytes.
+/// Whether a payload's checksum is derived from the digest, which saves a second pass over its
+/// bytes.
 const fn is_derived(header: &FrameHeader) -> bool {
     header.payload_len as usize >= DERIVE_CRC_MIN_BYTES
 }
@@ -195,7 +199,8 @@ impl FrameScanner {
     /// Scans the next bytes.
     ///
     /// # Errors
-    /// [`ScanError`] when the header is of another segment or a newer version; the scanner is then unusable.
+    /// [`ScanError`] when the header is of another segment or a newer version; the scanner is then
+    /// unusable.
     pub fn feed(&mut self, data: &[u8], sink: &mut dyn FnMut(ScanEvent)) -> Result<(), ScanError> {
         let mut at = 0;
         while at < data.len() {
@@ -214,7 +219,8 @@ impl FrameScanner {
                 }
                 continue;
             }
-            // A header straddles two chunks: examine it in the carry, then count the bytes used from this chunk.
+            // A header straddles two chunks: examine it in the carry, then count the bytes used
+            // from this chunk.
             let old = self.carry.len();
             let take = rest
                 .len()

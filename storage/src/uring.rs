@@ -55,7 +55,8 @@ fn disabled() -> Option<u8> {
     level.ok()?.trim().parse().ok()
 }
 
-/// Keeps the kernel's io_uring workers of the calling thread on these CPUs: they do not inherit an affinity.
+/// Keeps the kernel's io_uring workers of the calling thread on these CPUs: they do not inherit an
+/// affinity.
 ///
 /// # Errors
 /// The operating system's error; Linux before 5.14 lacks this setting.

@@ -1,4 +1,5 @@
-//! Short writes. The file size limit that causes them applies to the whole process, so this test is a separate program.
+//! Short writes. The file size limit that causes them applies to the whole process, so this test is
+//! a separate program.
 
 mod common;
 

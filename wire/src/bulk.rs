@@ -1,5 +1,5 @@
-//! The bulk channel: a TCP protocol beside RPC that copies a moving partition's segments from the source node's disk
-//! to the target node.
+//! The bulk channel: a TCP protocol beside RPC that copies a moving partition's segments from the
+//! source node's disk to the target node.
 //!
 //! Invariants: a node sends only bytes below the durable length that an open copy session has
 //! published, and only to a caller with that session's token; refusals are typed; an interrupted
@@ -8,7 +8,8 @@
 //! Wire format: the receiver pipelines fixed-size request headers ([`header`]). The server answers
 //! them in order, each with a fixed-size response header and, if accepted, exactly the bytes of the
 //! range. These bytes have no extra checksum, because they are frames and are verified as frames on
-//! arrival. Since release 0.15.0 a range can also be answered in [pieces](Piece), as it becomes durable.
+//! arrival. Since release 0.15.0 a range can also be answered in [pieces](Piece), as it becomes
+//! durable.
 //!
 //! One stream alternates between disk and socket at the source; two or more overlap them.
 

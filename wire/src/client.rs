@@ -1,8 +1,8 @@
 //! The Rust client: admin calls, a producer and a consumer that go to the owners directly, replay.
 //!
-//! Invariants: a client needs the address of one live node and discovers the others. Partition moves are transparent:
-//! a request refused because of a move is retried at the new owner or at any node. Records may be duplicated, but none
-//! is lost silently.
+//! Invariants: a client needs the address of one live node and discovers the others. Partition
+//! moves are transparent: a request refused because of a move is retried at the new owner or at any
+//! node. Records may be duplicated, but none is lost silently.
 //!
 //! Everything here runs on one thread of any executor ([`Runtime`](crate::runtime::Runtime)).
 //!

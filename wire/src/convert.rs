@@ -1,7 +1,7 @@
 //! Conversions between Cap'n Proto structs and Rust types, in both directions.
 //!
-//! Invariants: decoding any bytes gives a value or a [`WireError`](crate::error::WireError), never a panic; encoding
-//! cannot fail for values that this program creates.
+//! Invariants: decoding any bytes gives a value or a [`WireError`](crate::error::WireError), never
+//! a panic; encoding cannot fail for values that this program creates.
 
 mod children;
 mod fault;

@@ -1,6 +1,7 @@
 //! How a client proves who it is: a certificate, a password or a token.
 //!
-//! Secrets come from files or the environment. They are sent in clear text only if TLS is explicitly switched off.
+//! Secrets come from files or the environment. They are sent in clear text only if TLS is
+//! explicitly switched off.
 
 use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of, read_credential_file};
 use narad_core::access::Principal;
@@ -19,14 +20,16 @@ pub struct Credentials {
     pub login: Option<(String, Secret)>,
 }
 
-/// The settings from which a client loads its credentials: certificate directory, user and secret files.
+/// The settings from which a client loads its credentials: certificate directory, user and secret
+/// files.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Sources {
     /// The directory with `ca.crt`.
     pub certs_dir: Option<PathBuf>,
     /// The TLS mode. The default is `required` with a certificate directory, else `off`.
     pub tls: Option<TlsMode>,
-    /// The user to log in as: with a password if there is one, else with the certificate `user.NAME.crt`.
+    /// The user to log in as: with a password if there is one, else with the certificate
+    /// `user.NAME.crt`.
     pub user: Option<String>,
     /// The id of a node whose certificate the client uses to authenticate.
     pub as_node: Option<String>,
@@ -82,8 +85,8 @@ pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
 }
 
 impl Credentials {
-    /// Loads credentials from `NARAD_CERTS_DIR`, `NARAD_TLS`, `NARAD_USER`, `NARAD_AS_NODE`, `NARAD_PASSWORD`,
-    /// `NARAD_TOKEN`, and the last two with `_FILE`.
+    /// Loads credentials from `NARAD_CERTS_DIR`, `NARAD_TLS`, `NARAD_USER`, `NARAD_AS_NODE`,
+    /// `NARAD_PASSWORD`, `NARAD_TOKEN`, and the last two with `_FILE`.
     pub fn from_env() -> Result<Self, CredentialsError> {
         let path = |name| variable(name).map(PathBuf::from);
         let tls = variable("NARAD_TLS")
@@ -103,7 +106,8 @@ impl Credentials {
 }
 
 impl Sources {
-    /// Loads the certificates and secrets. `ask` may prompt for the password of a user who has no other credential.
+    /// Loads the certificates and secrets. `ask` may prompt for the password of a user who has no
+    /// other credential.
     pub fn load(
         &self,
         ask: impl FnOnce(&str) -> Option<Secret>,

@@ -3,7 +3,8 @@
 use narad_core::leases::Backoff;
 use std::time::Duration;
 
-/// Parses a length of time as `500ms`, `30s`, `1h30m` or `7d`, in ms. A bare number counts in `bare_ms`.
+/// Parses a length of time as `500ms`, `30s`, `1h30m` or `7d`, in ms. A bare number counts in
+/// `bare_ms`.
 ///
 /// # Errors
 /// A message for the user if the text is not a duration.
@@ -13,7 +14,8 @@ pub fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
         Ok(number) => number.checked_mul(bare_ms),
         // Reject `5M` as ambiguous: humantime reads five months, but users may mean minutes.
         Err(_) if text.contains('M') => None,
-        // Round up to whole ms, so that a tiny duration does not become 0, which often means "no limit".
+        // Round up to whole ms, so that a tiny duration does not become 0, which often means "no
+        // limit".
         Err(_) => humantime::parse_duration(text)
             .ok()
             .and_then(|time| time.as_nanos().div_ceil(1_000_000).try_into().ok()),
@@ -21,7 +23,8 @@ pub fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
     ms.ok_or_else(|| format!("'{text}' is not a length of time; write 500ms, 30s, 15m, 2h or 7d"))
 }
 
-/// Parses a retry backoff: `1s..10m`, or one length of time for a constant wait. Empty, `0` and `none` mean none.
+/// Parses a retry backoff: `1s..10m`, or one length of time for a constant wait. Empty, `0` and
+/// `none` mean none.
 ///
 /// # Errors
 /// A message for the user if the text is not a backoff.

@@ -1,7 +1,7 @@
 //! The error types of RPC calls.
 //!
-//! Invariants: an error says whether the call may still have taken effect ([`WireError::outcome_unknown`]); an unknown
-//! outcome is never reported as a failure.
+//! Invariants: an error says whether the call may still have taken effect
+//! ([`WireError::outcome_unknown`]); an unknown outcome is never reported as a failure.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,7 +14,8 @@ pub mod refused {
     pub const REASON_NODE_REMOVED: &str = "member_removed";
     /// An operator removed the dead member with `narad cluster forget`.
     pub const REASON_NODE_FORGOTTEN: &str = "member_forgotten";
-    /// Registration is refused because a different data directory is registered under the node's id.
+    /// Registration is refused because a different data directory is registered under the node's
+    /// id.
     pub const REASON_DISK_ID_MISMATCH: &str = "other_disk";
     /// A node restored from a backup is refused because the original process is still running.
     pub const REASON_ORIGINAL_STILL_RUNNING: &str = "original_runs";
@@ -42,8 +43,9 @@ pub mod denied {
     pub const TOO_MANY_LOGINS: &str = "too_many_logins";
 }
 
-/// The reason in the `Abort` message with which a stopping node ends a connection. It promises that no unanswered call
-/// was started, so the client may send those to another node. An `Abort` has no other field that libraries pass on.
+/// The reason in the `Abort` message with which a stopping node ends a connection. It promises that
+/// no unanswered call was started, so the client may send those to another node. An `Abort` has no
+/// other field that libraries pass on.
 pub const GOODBYE: &str = "narad:goodbye";
 
 /// The reason in the `Abort` with which a closing client says that it has read none of the answers
@@ -245,7 +247,8 @@ impl WireError {
         }
     }
 
-    /// Whether the failed call may still have taken effect. Check the actual state before undoing anything.
+    /// Whether the failed call may still have taken effect. Check the actual state before undoing
+    /// anything.
     pub fn outcome_unknown(&self) -> bool {
         match self {
             Self::Connect { .. } => false,
@@ -281,8 +284,8 @@ impl WireError {
         self.fault().map(|fault| fault.code)
     }
 
-    /// Converts the error of a forwarded call into a response for the original caller. A timeout or a lost connection
-    /// becomes an unknown outcome.
+    /// Converts the error of a forwarded call into a response for the original caller. A timeout or
+    /// a lost connection becomes an unknown outcome.
     pub fn into_fault(self) -> WireFault {
         match self {
             Self::Fault(fault) => fault,
@@ -360,8 +363,8 @@ impl From<std::str::Utf8Error> for WireFault {
     }
 }
 
-/// Rewrites the "unimplemented" error of a node too old for `produceFull` (records with headers) so that users
-/// understand it.
+/// Rewrites the "unimplemented" error of a node too old for `produceFull` (records with headers) so
+/// that users understand it.
 pub(crate) fn explain_unsupported_headers(fault: WireFault) -> WireFault {
     if fault.code != ErrorCode::Unsupported {
         return fault;

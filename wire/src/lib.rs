@@ -1,9 +1,9 @@
 //! How Narad's processes talk: Cap'n Proto RPC between clients and nodes and among nodes, the bulk
 //! channel that carries a partition's bytes during a move, and the Rust client.
 //!
-//! Invariants: no bytes from a peer cause a panic; every call has a deadline and one of three outcomes (done, refused,
-//! unknown); executor-independent code is generic over futures' `AsyncRead` and `AsyncWrite`, and only thin adapters
-//! use glommio.
+//! Invariants: no bytes from a peer cause a panic; every call has a deadline and one of three
+//! outcomes (done, refused, unknown); executor-independent code is generic over futures'
+//! `AsyncRead` and `AsyncWrite`, and only thin adapters use glommio.
 
 #[cfg(test)]
 crate::runtime_hooks!();

@@ -1,36 +1,39 @@
 //! Every bound of this crate, with its reason.
 //!
-//! Invariants: every queue, buffer, retry and wait in this crate has its limit here, and assertions tie together
-//! limits that depend on each other.
+//! Invariants: every queue, buffer, retry and wait in this crate has its limit here, and assertions
+//! tie together limits that depend on each other.
 
-/// The size of an RPC connection's write buffer, in bytes. It coalesces small segments into few system calls; larger
-/// data is written without copying.
+/// The size of an RPC connection's write buffer, in bytes. It coalesces small segments into few
+/// system calls; larger data is written without copying.
 pub const RPC_WRITE_BUFFER_BYTES: usize = 64 << 10;
 /// The write buffer capacity that an idle connection keeps, in bytes.
 pub const RPC_WRITE_KEPT_BYTES: usize = 4 << 10;
-/// The minimum read buffer of an RPC connection, in bytes, so that one system call reads many small calls.
+/// The minimum read buffer of an RPC connection, in bytes, so that one system call reads many small
+/// calls.
 pub const RPC_READ_BUFFER_BYTES: usize = 16 << 10;
-/// The largest message buffer that is pooled, in bytes; 100 records of 1 KiB fit in half of it. A larger message is
-/// read into its own allocation.
+/// The largest message buffer that is pooled, in bytes; 100 records of 1 KiB fit in half of it. A
+/// larger message is read into its own allocation.
 pub const MESSAGE_KEPT_BYTES: usize = 256 << 10;
 /// The size of a thread's pool of message buffers, in bytes: 64 batches of 100 KiB in flight.
 pub const MESSAGES_KEPT_BYTES: usize = 8 << 20;
-/// The maximum memory of a thread's partially received messages, in bytes. Beyond it, the connection that has stalled
-/// longest is closed. It also covers connections without a memory budget.
+/// The maximum memory of a thread's partially received messages, in bytes. Beyond it, the
+/// connection that has stalled longest is closed. It also covers connections without a memory
+/// budget.
 pub const PARTIAL_MESSAGES_MAX_BYTES: usize = 512 << 20;
-/// While partially received messages hold less than this, a message's whole buffer is allocated at once, which saves
-/// copies: 16 of the largest batches.
+/// While partially received messages hold less than this, a message's whole buffer is allocated at
+/// once, which saves copies: 16 of the largest batches.
 pub const PARTIAL_MESSAGES_PREALLOCATION_BYTES: usize = 64 << 20;
-/// Bytes of unwritten responses at which a connection is no longer read. Calls with large responses are held back much
-/// earlier.
+/// Bytes of unwritten responses at which a connection is no longer read. Calls with large responses
+/// are held back much earlier.
 pub const UNSENT_RESPONSES_MAX_BYTES: u64 = 96 << 20;
-/// The memory charged for the handler state of a pending RPC call, in addition to its message, in bytes.
+/// The memory charged for the handler state of a pending RPC call, in addition to its message, in
+/// bytes.
 pub const CALL_COST_BYTES: usize = 6 << 10;
-/// The initial buffer size of an outgoing message of unknown size, in 8-byte words. A consume request with one ack
-/// fits.
+/// The initial buffer size of an outgoing message of unknown size, in 8-byte words. A consume
+/// request with one ack fits.
 pub const MESSAGE_FIRST_WORDS: u32 = 64;
-/// The largest unsupported RPC message that is echoed in an Unimplemented reply, in words. Overlapping pointers could
-/// make the echo far larger than the original.
+/// The largest unsupported RPC message that is echoed in an Unimplemented reply, in words.
+/// Overlapping pointers could make the echo far larger than the original.
 pub const UNKNOWN_MESSAGE_MAX_WORDS: u64 = 128;
 /// The memory charged for each Cap'n Proto capability that a client holds on a node, in bytes.
 pub const CAPABILITY_MEMORY_BYTES: u64 = 256;
@@ -67,17 +70,20 @@ pub const READ_MAX_BYTES: usize = 4 << 20;
 /// The maximum long-poll timeout, in ms.
 pub const WAIT_MAX_MS: u32 = 60_000;
 
-/// The maximum encoding overhead of a record, in bytes: its list entry and the padding of key and value.
+/// The maximum encoding overhead of a record, in bytes: its list entry and the padding of key and
+/// value.
 pub const RECORD_WIRE_BYTES: usize = 96;
 /// The encoded size of a successful produce result, in bytes: its list entry, partition and offset.
 pub const OUTCOME_WIRE_BYTES: usize = 32;
-/// The further encoding overhead of a delivered or replayed record, in bytes: position, lease and counters.
+/// The further encoding overhead of a delivered or replayed record, in bytes: position, lease and
+/// counters.
 pub const DELIVERY_WIRE_BYTES: usize = 56;
-/// The size and traversal limit of a response, in 8-byte words. The library's default of 64 MiB would disconnect a
-/// client that lists all topics of a large cluster.
+/// The size and traversal limit of a response, in 8-byte words. The library's default of 64 MiB
+/// would disconnect a client that lists all topics of a large cluster.
 pub const ANSWER_LIMIT_WORDS: usize = (256 << 20) / 8;
-/// The size and traversal limit of a request, in 8-byte words. Each connection buffers a whole request before it is
-/// validated, so the limit is low; yet a batch of several times the allowed size still gets a proper error.
+/// The size and traversal limit of a request, in 8-byte words. Each connection buffers a whole
+/// request before it is validated, so the limit is low; yet a batch of several times the allowed
+/// size still gets a proper error.
 pub const CALL_LIMIT_WORDS: usize = (32 << 20) / 8;
 /// Deepest nesting of a message; the interfaces nest to less than ten.
 pub const NESTING_LIMIT: i32 = 32;
@@ -97,8 +103,8 @@ pub const KEEPALIVE_PROBES: u32 = 4;
 /// Sent bytes that stay unacknowledged this long end the connection, in ms. Shorter than dead-after
 /// (15 s), so that calls to a vanished machine end before its death is decided.
 pub const TCP_USER_TIMEOUT_MS: u32 = 12_000;
-/// The longest interval at which a node probes a client whose receive window is full, in ms. Several probes fit into
-/// the timeout, so one that is lost ends no connection.
+/// The longest interval at which a node probes a client whose receive window is full, in ms.
+/// Several probes fit into the timeout, so one that is lost ends no connection.
 pub const TCP_BACKOFF_MAX_MS: u32 = 3_000;
 
 const _: () = {
@@ -113,38 +119,44 @@ const _: () = {
 /// How long closing a connection may take before it is cut, in ms.
 pub const CLOSE_GRACE_MS: u64 = 1_000;
 
-/// The alignment of the byte ranges that a partition move copies over the bulk channel, as O_DIRECT requires.
+/// The alignment of the byte ranges that a partition move copies over the bulk channel, as O_DIRECT
+/// requires.
 pub const BULK_ALIGN: u64 = 512;
 /// The largest disk block size that the bulk channel's sender supports, in bytes: a page.
 pub const BULK_BLOCK_MAX_BYTES: usize = 4 << 10;
 /// Bytes of one splice, and the size asked of a pipe: larger reads have hung on old kernels, and a
 /// pipe of 64 KiB halves the throughput.
 pub const BULK_CHUNK_BYTES: usize = 1 << 20;
-/// Short disk reads are coalesced into sends of this many bytes. Two loaded nodes that copied 280 MiB/s used 0.9 CPUs
-/// when each 128 KiB was sent, received and written separately, and 0.6 with this size.
+/// Short disk reads are coalesced into sends of this many bytes. Two loaded nodes that copied 280
+/// MiB/s used 0.9 CPUs when each 128 KiB was sent, received and written separately, and 0.6 with
+/// this size.
 pub const BULK_GATHER_BYTES: usize = 512 << 10;
-/// The receive low-water mark of a bulk stream, in bytes. Less causes a dozen wake-ups per chunk; with more, reading
-/// would not overlap with the arrival of the rest.
+/// The receive low-water mark of a bulk stream, in bytes. Less causes a dozen wake-ups per chunk;
+/// with more, reading would not overlap with the arrival of the rest.
 pub const BULK_WAKE_BYTES: usize = 256 << 10;
-/// A rate-limited stream sends this much time's worth of bytes at once, in µs. It bounds how long one stream delays
-/// the others, while a short tail takes only its own time. Less would make reads too small for a slow disk.
+/// A rate-limited stream sends this much time's worth of bytes at once, in µs. It bounds how long
+/// one stream delays the others, while a short tail takes only its own time. Less would make reads
+/// too small for a slow disk.
 pub const BULK_QUANTUM_US: u64 = 10_000;
 /// The smallest send under a rate limit, in bytes: a page.
 pub const BULK_QUANTUM_MIN_BYTES: usize = 4 << 10;
-/// The burst credit that a rate-limited copy earns while idle, in µs: round trips between passes cost no bandwidth,
-/// and a burst is no longer than a freeze may be.
+/// The burst credit that a rate-limited copy earns while idle, in µs: round trips between passes
+/// cost no bandwidth, and a burst is no longer than a freeze may be.
 pub const BULK_BURST_US: u64 = 5_000;
-/// How much oversleeping a rate-limited sender may catch up on, in µs. A busy machine wakes threads a few ms late;
-/// catching up runs at full speed, so the credit is kept small.
+/// How much oversleeping a rate-limited sender may catch up on, in µs. A busy machine wakes threads
+/// a few ms late; catching up runs at full speed, so the credit is kept small.
 pub const BULK_OVERSLEEP_CREDIT_US: u64 = 20_000;
-/// A rate-limited piece holds at most this many sends, so that the target soon learns what holds the copy back.
+/// A rate-limited piece holds at most this many sends, so that the target soon learns what holds
+/// the copy back.
 pub const BULK_SENDS_PER_PIECE: usize = 16;
-/// How long a source waits for new bytes before it sends an empty piece, in ms. That shows the target that the source
-/// lives, and frees the thread if the target has gone.
+/// How long a source waits for new bytes before it sends an empty piece, in ms. That shows the
+/// target that the source lives, and frees the thread if the target has gone.
 pub const BULK_KEEP_ALIVE_MS: u64 = 250;
-/// The longest byte range of one bulk channel request. It bounds what is still sent after a copy session is closed.
+/// The longest byte range of one bulk channel request. It bounds what is still sent after a copy
+/// session is closed.
 pub const RANGE_MAX_BYTES: u64 = 64 << 20;
-/// The maximum partition copy sessions that a node serves at once; far more than its concurrent outgoing moves.
+/// The maximum partition copy sessions that a node serves at once; far more than its concurrent
+/// outgoing moves.
 pub const BULK_MAX_SESSIONS: usize = 256;
 
 const _: () = {
@@ -163,8 +175,8 @@ pub const CONNECT_DEADLINE_MS: u64 = 2_000;
 pub const BACKOFF_MIN_MS: u64 = 50;
 /// Longest wait between two attempts, in ms: a node that is back is found within a second.
 pub const BACKOFF_MAX_MS: u64 = 1_000;
-/// For this many ms, a new connection is kept even if a caller reports it broken: the caller saw the previous
-/// connection fail.
+/// For this many ms, a new connection is kept even if a caller reports it broken: the caller saw
+/// the previous connection fail.
 pub const NEW_CONNECTION_GRACE_MS: u64 = 100;
 /// Addresses that a pool remembers; more than any cluster has nodes.
 pub const POOL_MAX_ADDRS: usize = 1_024;
@@ -174,15 +186,16 @@ const _: () = {
     assert!(2 * CONNECT_DEADLINE_MS < narad_core::defaults::MOVE_WRITE_LEASE_MS);
 };
 
-/// The smallest splice pipe to fall back to when the kernel's per-user limit on pipe memory is reached, in bytes.
+/// The smallest splice pipe to fall back to when the kernel's per-user limit on pipe memory is
+/// reached, in bytes.
 pub const PIPE_MIN_BYTES: usize = 64 << 10;
-/// The maximum bulk streams that a node serves at once, on a thread each: enough for several per outgoing partition
-/// move.
+/// The maximum bulk streams that a node serves at once, on a thread each: enough for several per
+/// outgoing partition move.
 pub const BULK_MAX_STREAMS: usize = 64;
 /// The maximum pipelined byte range requests on one bulk stream.
 pub const BULK_PIPELINE: usize = 16;
-/// The idle timeout of a bulk stream on both sides, in ms. Less than a freeze's time to live would cut slow links;
-/// more would tie up threads.
+/// The idle timeout of a bulk stream on both sides, in ms. Less than a freeze's time to live would
+/// cut slow links; more would tie up threads.
 pub const BULK_IDLE_MS: u64 = 30_000;
 /// How long a node waits for the request of a bulk stream that it is going to refuse, in ms.
 pub const BULK_REFUSAL_READ_TIMEOUT_MS: u64 = 200;
@@ -205,16 +218,17 @@ pub const CLIENT_ATTEMPT_MS: u64 = 5_000;
 pub const CLIENT_PAUSE_MS: u64 = 50;
 /// A client's maximum backoff, in ms; see [`CLIENT_PAUSE_MS`].
 pub const CLIENT_PAUSE_MAX_MS: u64 = 1_000;
-/// A call is retried only with at least this much time left, in ms. A hopeless attempt would hide the earlier error,
-/// and leave a command's outcome unknown.
+/// A call is retried only with at least this much time left, in ms. A hopeless attempt would hide
+/// the earlier error, and leave a command's outcome unknown.
 pub const CLIENT_LEAST_ATTEMPT_MS: u64 = 100;
-/// The connect timeout for a discovered address, in ms. It is short, because behind a proxy none of these addresses is
-/// reachable.
+/// The connect timeout for a discovered address, in ms. It is short, because behind a proxy none of
+/// these addresses is reachable.
 pub const DISCOVERED_NODE_CONNECT_MS: u64 = 500;
-/// How often a client refreshes its list of cluster members, in ms: sooner than a node can join and another be
-/// drained.
+/// How often a client refreshes its list of cluster members, in ms: sooner than a node can join and
+/// another be drained.
 pub const CLIENT_MEMBERS_MS: u64 = 2_000;
-/// The interval of member list refreshes after a failure, or where the node forwards them to the leader, in ms.
+/// The interval of member list refreshes after a failure, or where the node forwards them to the
+/// leader, in ms.
 pub const CLIENT_MEMBERS_SLOW_MS: u64 = 10_000;
 /// Node addresses that a client remembers.
 pub const CLIENT_MAX_SERVERS: usize = 256;
@@ -225,12 +239,13 @@ const _: () = {
     assert!(CLIENT_LEAST_ATTEMPT_MS < CLIENT_ATTEMPT_MS);
 };
 
-/// The number of records at which a producer sends a batch: enough to share a group commit, yet few enough that
-/// several batches are in flight.
+/// The number of records at which a producer sends a batch: enough to share a group commit, yet few
+/// enough that several batches are in flight.
 pub const PRODUCER_BATCH_RECORDS: usize = 2_000;
 /// Bytes after which a producer sends a batch; see [`PRODUCER_BATCH_RECORDS`].
 pub const PRODUCER_BATCH_BYTES: usize = 1 << 20;
-/// How long a producer's batch waits for more records, in ms: none, so that an idle connection is used at once.
+/// How long a producer's batch waits for more records, in ms: none, so that an idle connection is
+/// used at once.
 pub const PRODUCER_LINGER_MS: u64 = 0;
 /// The default number of batches that a producer has in flight.
 pub const PRODUCER_IN_FLIGHT: usize = 16;
@@ -249,13 +264,14 @@ pub const RECORD_COST_BYTES: usize = 128;
 pub const LOCATE_PAUSE_MS: u64 = 100;
 /// The age at which cached partition owners are refreshed on use, in ms.
 pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
-/// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because no produce
-/// response reveals a new owner.
+/// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because
+/// no produce response reveals a new owner.
 pub const KEYLESS_OWNER_REFRESH_MS: u64 = 1_000;
-/// How long a [`RoundRobinProducer`](crate::client::RoundRobinProducer) waits to connect to an owner, in ms, before it sends the batch to
-/// the client's preferred node.
+/// How long a [`RoundRobinProducer`](crate::client::RoundRobinProducer) waits to connect to an
+/// owner, in ms, before it sends the batch to the client's preferred node.
 pub const OWNER_CONNECT_TIMEOUT_MS: u64 = 500;
-/// How long batches avoid an owner after a failure, in ms, so that an unreachable address costs little.
+/// How long batches avoid an owner after a failure, in ms, so that an unreachable address costs
+/// little.
 pub const FAILED_OWNER_COOLDOWN_MS: u64 = 10_000;
 
 const _: () = {
@@ -270,29 +286,31 @@ const _: () = {
 pub const CONSUMER_BATCH_RECORDS: u32 = 500;
 /// Bytes that a consumer requests per poll; see [`CONSUMER_BATCH_RECORDS`].
 pub const CONSUMER_BATCH_BYTES: u32 = 1 << 20;
-/// A consumer's long-poll timeout, in ms, which also bounds how long it keeps polling a former owner.
+/// A consumer's long-poll timeout, in ms, which also bounds how long it keeps polling a former
+/// owner.
 pub const CONSUMER_WAIT_MS: u32 = 5_000;
 /// How often a consumer refreshes the partition owners, in ms.
 pub const CONSUMER_OWNER_REFRESH_MS: u64 = 1_000;
 /// Nodes that a consumer polls at a time.
 pub const CONSUMER_MAX_POLLERS: usize = 256;
-/// How long an ack is repeated in the background while its owner is away, in ms: longer than a restart takes.
+/// How long an ack is repeated in the background while its owner is away, in ms: longer than a
+/// restart takes.
 pub const SETTLE_RETRY_TIMEOUT_MS: u64 = 120_000;
-/// Maximum ack and nack calls that a client retries in the background: one per lease of a partition. Further ones are
-/// dropped.
+/// Maximum ack and nack calls that a client retries in the background: one per lease of a
+/// partition. Further ones are dropped.
 pub const BACKGROUND_SETTLE_CALLS_MAX: usize = 1_024;
-/// After this many consecutive failed polls of a partition owner, a consumer fetches that owner's records through
-/// other nodes.
+/// After this many consecutive failed polls of a partition owner, a consumer fetches that owner's
+/// records through other nodes.
 pub const CONSUMER_UNREACHABLE_FAILURES: u32 = 2;
 
-/// The initial prefetch limit, in records, before the application's speed is known. It is low, because a record may
-/// take seconds.
+/// The initial prefetch limit, in records, before the application's speed is known. It is low,
+/// because a record may take seconds.
 pub const CONSUMER_FIRST_RECORDS: u32 = 8;
-/// A consumer prefetches at most what it can process in the visibility timeout divided by this. The application holds
-/// as much again, which leaves half of the timeout for slower records.
+/// A consumer prefetches at most what it can process in the visibility timeout divided by this. The
+/// application holds as much again, which leaves half of the timeout for slower records.
 pub const CONSUMER_PREFETCH_DIVISOR: u32 = 4;
-/// Prefetched leases are extended when their age plus their expected processing time reaches the visibility timeout
-/// divided by this.
+/// Prefetched leases are extended when their age plus their expected processing time reaches the
+/// visibility timeout divided by this.
 pub const CONSUMER_RENEW_PART: u32 = 2;
 
 const _: () = {
@@ -303,21 +321,25 @@ const _: () = {
     assert!((CONSUMER_WAIT_MS as u64) < narad_core::defaults::VISIBILITY_MS);
 };
 
-/// A worker's long-poll timeout, in ms. A stopping worker waits for its last poll, to return that poll's records.
+/// A worker's long-poll timeout, in ms. A stopping worker waits for its last poll, to return that
+/// poll's records.
 pub const WORKER_WAIT_MS: u32 = 1_000;
-/// How long handlers may go on after a worker's stop, in ms: within the 30 s after which Kubernetes kills.
+/// How long handlers may go on after a worker's stop, in ms: within the 30 s after which Kubernetes
+/// kills.
 pub const WORKER_GRACE_MS: u64 = 20_000;
-/// How long a stopping worker waits for its last poll, and for acks and nacks after its grace period, in ms.
+/// How long a stopping worker waits for its last poll, and for acks and nacks after its grace
+/// period, in ms.
 pub const WORKER_LAST_CALL_MS: u64 = CLIENT_ATTEMPT_MS;
 /// Lease extensions per visibility timeout: if one is lost, the next is still in time.
 pub const LEASE_EXTENSIONS_PER_TIMEOUT: u32 = 3;
-/// The longest interval between a worker's lease extensions, in ms: only an extension reveals a lost lease.
+/// The longest interval between a worker's lease extensions, in ms: only an extension reveals a
+/// lost lease.
 pub const LEASE_EXTENSION_INTERVAL_MAX_MS: u64 = 10_000;
-/// After this long, a job with a pending ack or nack frees its concurrency slot, in ms, so that a dead owner does not
-/// stall other partitions.
+/// After this long, a job with a pending ack or nack frees its concurrency slot, in ms, so that a
+/// dead owner does not stall other partitions.
 pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
-/// How many acks of a partition are sent separately after a piggybacked ack failed. Piggybacking is then tried again,
-/// since the partition may have moved.
+/// How many acks of a partition are sent separately after a piggybacked ack failed. Piggybacking is
+/// then tried again, since the partition may have moved.
 pub const WORKER_ACKS_WITHOUT_PIGGYBACK: u32 = 100;
 /// The most records that a worker holds beyond its slots.
 pub const WORKER_AHEAD_MAX: u32 = narad_core::defaults::AHEAD_MAX as u32;
@@ -329,26 +351,30 @@ pub const WORKER_AHEAD_VISIBILITY_MIN_MS: u32 = 1_000;
 pub const WORKER_ACK_WAIT_MS: u64 = 8;
 /// The timeout of a worker's call to an owner, in ms. Its one poll must not hang with that owner.
 pub const WORKER_OWNER_CALL_MS: u64 = 2_000;
-/// The timeout for fetching the topic's backoff setting after a job fails, in ms: enough to find another node.
+/// The timeout for fetching the topic's backoff setting after a job fails, in ms: enough to find
+/// another node.
 pub const WORKER_SETTINGS_FETCH_TIMEOUT_MS: u64 = 2_000;
-/// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.
+/// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails
+/// makes no busy loop.
 pub const WORKER_RETRY_MS: u32 = 1_000;
-/// How long a failed job waits for a stop signal that may have caused the failure, in ms, since a service manager's
-/// signal can reach a handler's child process first. This time is deducted from the retry delay.
+/// How long a failed job waits for a stop signal that may have caused the failure, in ms, since a
+/// service manager's signal can reach a handler's child process first. This time is deducted from
+/// the retry delay.
 pub const WORKER_STOP_SIGNAL_WAIT_MS: u32 = 500;
-/// A failed job's wait for a stop signal if the topic has a backoff, in ms. It is short, because it adds to that
-/// backoff.
+/// A failed job's wait for a stop signal if the topic has a backoff, in ms. It is short, because it
+/// adds to that backoff.
 pub const WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS: u32 = 100;
-/// A failed job's wait for a stop signal in its last delivery, in ms. It is long, because the nack would make a dead
-/// letter.
+/// A failed job's wait for a stop signal in its last delivery, in ms. It is long, because the nack
+/// would make a dead letter.
 pub const WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS: u32 = 1_000;
-/// After a job fails to start, how long a worker waits for another job to show whether any job can start, in ms:
-/// longer than a poll.
+/// After a job fails to start, how long a worker waits for another job to show whether any job can
+/// start, in ms: longer than a poll.
 pub const WORKER_START_FAILURE_WAIT_MS: u64 = 3_000;
-/// How many jobs that failed to start may free their concurrency slots. Each keeps its lease, so other workers cannot
-/// have it.
+/// How many jobs that failed to start may free their concurrency slots. Each keeps its lease, so
+/// other workers cannot have it.
 pub const WORKER_START_FAILURES_HELD_MAX: usize = 100;
-/// How many records a worker remembers as the cause of their own start failure. A forgotten one is tested again.
+/// How many records a worker remembers as the cause of their own start failure. A forgotten one is
+/// tested again.
 pub const WORKER_UNSTARTABLE_RECORDS_MAX: usize = 1_024;
 /// How many times a worker doubles the retry delay of a failing record: up to about four minutes.
 pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
@@ -363,11 +389,14 @@ pub const REPLAY_BATCH_BYTES: u32 = 2 << 20;
 const _: () = assert!(REPLAY_BATCH_BYTES as usize <= READ_MAX_BYTES);
 /// Maximum topics per worker. A job from the last topic costs one poll of each earlier topic.
 pub const WORKER_TOPICS_MAX: usize = 64;
-/// The highest weight of a topic in a worker's topic list. A higher one would act like strict priority.
+/// The highest weight of a topic in a worker's topic list. A higher one would act like strict
+/// priority.
 pub const WORKER_WEIGHT_MAX: u32 = 1_000_000;
-/// If a non-waiting poll takes this many ms, the worker assumes that a partition owner is unresponsive.
+/// If a non-waiting poll takes this many ms, the worker assumes that a partition owner is
+/// unresponsive.
 pub const WORKER_SLOW_PROBE_MS: u64 = 1_000;
-/// After a slow poll, how long a worker's polls skip slow owners, in ms, so that such waits take a tenth of the time.
+/// After a slow poll, how long a worker's polls skip slow owners, in ms, so that such waits take a
+/// tenth of the time.
 pub const WORKER_SKIP_SLOW_OWNERS_MS: u64 = 10_000;
 /// The cap on a handler's time limit, in ms: ten years. More could overflow a timer.
 pub const WORKER_TIME_LIMIT_MAX_MS: u64 = 3_650 * 86_400_000;

@@ -1,5 +1,5 @@
-//! The former names of renamed methods, for programs written against earlier releases. Aliases of types, functions and
-//! constants are in the modules that export them.
+//! The former names of renamed methods, for programs written against earlier releases. Aliases of
+//! types, functions and constants are in the modules that export them.
 
 use crate::client::{Client, FullRecord, Produced, Record, RoundRobinProducer, Stored};
 use crate::error::{WireError, WireFault};

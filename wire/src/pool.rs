@@ -1,8 +1,8 @@
 //! Connection pools, with one connection per node address that all tasks of an executor share.
 //!
-//! Invariants: each address has at most one connection or connection attempt, which concurrent callers share. A failed
-//! attempt starts a bounded exponential backoff with jitter, during which callers get the last error at once. A closed
-//! connection is never handed out.
+//! Invariants: each address has at most one connection or connection attempt, which concurrent
+//! callers share. A failed attempt starts a bounded exponential backoff with jitter, during which
+//! callers get the last error at once. A closed connection is never handed out.
 
 mod connection;
 mod roster;
@@ -40,8 +40,8 @@ impl<R: Runtime> Clone for PeerPool<R> {
 }
 
 impl PeerPool<DefaultRuntime> {
-    /// A pool for this thread's glommio executor. A connection runs in the task queue of its first caller, so call
-    /// from a latency-sensitive queue.
+    /// A pool for this thread's glommio executor. A connection runs in the task queue of its first
+    /// caller, so call from a latency-sensitive queue.
     pub fn new(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         Self::with(
             DefaultRuntime {},
@@ -51,7 +51,8 @@ impl PeerPool<DefaultRuntime> {
         )
     }
 
-    /// As [`Self::new`], but connects directly to each peer's control core (its Raft thread), bypassing the shards.
+    /// As [`Self::new`], but connects directly to each peer's control core (its Raft thread),
+    /// bypassing the shards.
     pub fn for_control_plane(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         let options = PoolOptions {
             door: Endpoint::Control,
@@ -91,8 +92,8 @@ impl<R: Runtime> PeerPool<R> {
         }
     }
 
-    /// Sends this node's cluster id, if known, on every new connection, so that a node of another cluster at a reused
-    /// address refuses the connection.
+    /// Sends this node's cluster id, if known, on every new connection, so that a node of another
+    /// cluster at a reused address refuses the connection.
     #[must_use]
     pub fn in_cluster(self, cluster: impl Fn() -> Option<ClusterId> + 'static) -> Self {
         Self {
@@ -101,8 +102,8 @@ impl<R: Runtime> PeerPool<R> {
         }
     }
 
-    /// The peer interface of node `node` at `addr`. Fails if a different node responds there, because addresses can be
-    /// reassigned.
+    /// The peer interface of node `node` at `addr`. Fails if a different node responds there,
+    /// because addresses can be reassigned.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection (nothing was sent; it says when the next
@@ -176,7 +177,8 @@ impl<R: Runtime> PeerPool<R> {
         let response = match response {
             Ok(response) => response,
             Err(error) => {
-                // Only the handshake was sent, so report a connect error, which means that nothing took effect.
+                // Only the handshake was sent, so report a connect error, which means that nothing
+                // took effect.
                 self.failed(addr);
                 return Err(WireError::Connect {
                     addr: addr.to_owned(),
@@ -197,8 +199,8 @@ impl<R: Runtime> PeerPool<R> {
         Ok(results.get_peer()?)
     }
 
-    /// The client interface of node `node` at `addr`. That interface does not check the cluster id, so the peer
-    /// handshake runs first.
+    /// The client interface of node `node` at `addr`. That interface does not check the cluster id,
+    /// so the peer handshake runs first.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection, or the node is of another cluster.
@@ -231,8 +233,8 @@ impl<R: Runtime> PeerPool<R> {
         self.nodes.node(addr).await
     }
 
-    /// Discards a connection that a caller found broken ([`WireError::connection_lost`]), so that the next caller
-    /// reconnects.
+    /// Discards a connection that a caller found broken ([`WireError::connection_lost`]), so that
+    /// the next caller reconnects.
     pub fn failed(&self, addr: &str) {
         self.nodes.failed(addr);
     }

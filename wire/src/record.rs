@@ -1,11 +1,12 @@
-//! The client's plain and full record types. Programs build the plain one with a struct literal, so adding a field
-//! would break them.
+//! The client's plain and full record types. Programs build the plain one with a struct literal, so
+//! adding a field would break them.
 
 use narad_core::ids::WallMs;
 pub use narad_core::record::{Record as FullRecord, RecordRef as FullRecordRef};
 use std::time::Duration;
 
-/// A record without headers, a due time or a dedup id. The calls whose names end in `_full` take and give a [`FullRecord`].
+/// A record without headers, a due time or a dedup id. The calls whose names end in `_full` take
+/// and give a [`FullRecord`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// The record's timestamp; with 0, the node that accepts the record sets it.

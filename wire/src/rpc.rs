@@ -1,7 +1,8 @@
 //! Cap'n Proto connections: both sides, over any stream, and their glommio shortcuts.
 //!
-//! Invariants: many small messages are read in one system call, and large ones are sent without copying; request and
-//! response sizes are bounded; a closed connection is noticed at once, not at the next call ([`Link::is_closed`]).
+//! Invariants: many small messages are read in one system call, and large ones are sent without
+//! copying; request and response sizes are bounded; a closed connection is noticed at once, not at
+//! the next call ([`Link::is_closed`]).
 //!
 //! Cancellation: dropping the future of a call cancels the handler at the server at an unknown
 //! point. Handlers whose work must not be cut in half run it in a task of their own.
@@ -159,8 +160,9 @@ pub async fn connect(addr: &str, deadline: Duration) -> Result<node::Client, Wir
     Ok(connect_link(&Glommio, addr, deadline).await?.detach())
 }
 
-/// Serves one accepted glommio connection until the peer disconnects or the future is dropped, which closes it.
-/// Returns `Ok` if the peer closed it. `line` is marked as ended before the peer's remaining capabilities are dropped.
+/// Serves one accepted glommio connection until the peer disconnects or the future is dropped,
+/// which closes it. Returns `Ok` if the peer closed it. `line` is marked as ended before the peer's
+/// remaining capabilities are dropped.
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol; nothing to do but log.

@@ -1,7 +1,7 @@
 //! The abstraction over async runtimes (glommio and tokio): connect, sleep and spawn.
 //!
-//! Invariants: the RPC, pool and client code does not depend on a particular executor. Cap'n Proto capabilities are
-//! not `Send`, so everything stays on one thread.
+//! Invariants: the RPC, pool and client code does not depend on a particular executor. Cap'n Proto
+//! capabilities are not `Send`, so everything stays on one thread.
 
 use crate::error::WireError;
 use futures::future::{Either, LocalBoxFuture, select};
@@ -46,8 +46,9 @@ pub type DefaultRuntime = Glommio;
 #[cfg(not(feature = "glommio"))]
 pub type DefaultRuntime = Tokio;
 
-/// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer. The timeout also ends a
-/// connection whose peer reads nothing. A caller wants that, since its retries would pile up; a server lifts it.
+/// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer. The timeout
+/// also ends a connection whose peer reads nothing. A caller wants that, since its retries would
+/// pile up; a server lifts it.
 pub(crate) fn set_socket_options(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
     use crate::limits;
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
@@ -91,8 +92,8 @@ pub trait Runtime: Clone + 'static {
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
 }
 
-/// Runs `f` with a timeout, and drops it when `deadline` passes. For an RPC call, that cancels the remote handler at
-/// an unknown point, so a write may or may not have taken effect.
+/// Runs `f` with a timeout, and drops it when `deadline` passes. For an RPC call, that cancels the
+/// remote handler at an unknown point, so a write may or may not have taken effect.
 ///
 /// # Errors
 /// [`WireError::Timeout`], or what `f` failed with.

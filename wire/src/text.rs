@@ -2,8 +2,8 @@
 
 /// How many leading bytes are sampled to detect the encoding: many lines, yet cheap.
 pub const SAMPLE_BYTES: usize = 4 << 10;
-/// The minimum number of characters for detecting an encoding without a byte order mark; fewer may look like text by
-/// chance.
+/// The minimum number of characters for detecting an encoding without a byte order mark; fewer may
+/// look like text by chance.
 const EVIDENCE_CHARS: usize = 4;
 const MARK: char = '\u{feff}';
 
@@ -16,8 +16,8 @@ pub struct WideEncoding {
     pub certain: bool,
 }
 
-/// Each encoding's name, bytes per code unit, and whether it is big-endian. UTF-32LE comes first, because its byte
-/// order mark begins with that of UTF-16LE.
+/// Each encoding's name, bytes per code unit, and whether it is big-endian. UTF-32LE comes first,
+/// because its byte order mark begins with that of UTF-16LE.
 const ENCODINGS: [(&str, usize, bool); 4] = [
     ("UTF-32LE", 4, false),
     ("UTF-32BE", 4, true),
@@ -64,7 +64,8 @@ fn decode(bytes: &[u8], unit_bytes: usize, big_endian: bool) -> Vec<char> {
         .collect()
 }
 
-/// Judges a trial decoding: `None` if it is implausible as text, otherwise whether the encoding is certain.
+/// Judges a trial decoding: `None` if it is implausible as text, otherwise whether the encoding is
+/// certain.
 fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     let is_text = chars
         .iter()
@@ -80,11 +81,11 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     if !chars.contains(&'\n') {
         return (count >= EVIDENCE_CHARS && chars.iter().all(char::is_ascii)).then_some(false);
     }
-    // In UTF-16, the high byte of an alphabet's letter is an ASCII control code. 8-bit text has none, except line
-    // ends.
+    // In UTF-16, the high byte of an alphabet's letter is an ASCII control code. 8-bit text has
+    // none, except line ends.
     let alphabetic = printed().filter(|c| matches!(**c, ..'\u{a00}' | '\u{b00}'..'\u{2000}'));
-    // Any two ASCII letters decode as a UTF-16 ideograph, so ideographs suggest UTF-16 only if the bytes are not
-    // UTF-8.
+    // Any two ASCII letters decode as a UTF-16 ideograph, so ideographs suggest UTF-16 only if the
+    // bytes are not UTF-8.
     let east_asian = count >= EVIDENCE_CHARS
         && std::str::from_utf8(sample).is_err()
         && printed().all(|c| {

@@ -1,7 +1,8 @@
 //! TLS 1.3 on rustls, from a directory of certificates that is read again when it changes.
 //!
-//! A certificate names a node or a user in a URI, never an address. Every node's certificate also has the DNS name
-//! [`NODE_NAME`], which clients verify, so they can follow partitions to any node of the authority.
+//! A certificate names a node or a user in a URI, never an address. Every node's certificate also
+//! has the DNS name [`NODE_NAME`], which clients verify, so they can follow partitions to any node
+//! of the authority.
 
 mod files;
 mod formats;
@@ -82,7 +83,8 @@ pub fn uri(holder: &Principal) -> String {
     format!("narad:{holder}")
 }
 
-/// The paths of a node's or user's certificate and key: `node.ID.crt` or `user.NAME.crt`, and `.key`.
+/// The paths of a node's or user's certificate and key: `node.ID.crt` or `user.NAME.crt`, and
+/// `.key`.
 pub fn files_of(dir: &Path, holder: &Principal) -> [PathBuf; 2] {
     let stem = holder.to_string().replace(':', ".");
     ["crt", "key"].map(|end| dir.join(format!("{stem}.{end}")))

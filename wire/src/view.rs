@@ -1,7 +1,7 @@
 //! What clients and operators see of a cluster, as plain data.
 //!
-//! Invariants: a view is printed as it was sent; its JSON field names are stable (fields are only added) and carry
-//! their units.
+//! Invariants: a view is printed as it was sent; its JSON field names are stable (fields are only
+//! added) and carry their units.
 
 mod children;
 
@@ -35,7 +35,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Stands for the name of a private topic on which the caller has no grant. No topic can be called this.
+/// Stands for the name of a private topic on which the caller has no grant. No topic can be called
+/// this.
 pub const HIDDEN_TOPIC: &str = "(hidden)";
 
 /// The identity and limits of the node that serves a connection.
@@ -99,7 +100,8 @@ pub struct PartitionView {
 }
 
 impl PartitionView {
-    /// The number of records that are not acked: ready, in flight, delayed, blocked and spent ones together.
+    /// The number of records that are not acked: ready, in flight, delayed, blocked and spent ones
+    /// together.
     pub const fn unfinished(&self) -> u64 {
         self.waiting().saturating_add(self.backlog.in_flight)
     }
@@ -128,7 +130,8 @@ pub struct TopicView {
     pub id: u64,
     /// The topic's name.
     pub name: String,
-    /// The parent topic; this topic's partitions are placed away from the parent's nodes. Empty: none.
+    /// The parent topic; this topic's partitions are placed away from the parent's nodes. Empty:
+    /// none.
     pub parent: String,
     /// Whether this topic receives a copy of the parent's records.
     #[serde(default)]
@@ -139,7 +142,8 @@ pub struct TopicView {
     /// The child topics, which receive a copy of this topic's records.
     #[serde(default)]
     pub children: Vec<ChildView>,
-    /// Whether the dead-letter topic is missing, so that exhausted records wait in their partitions.
+    /// Whether the dead-letter topic is missing, so that exhausted records wait in their
+    /// partitions.
     #[serde(default)]
     pub dead_letter_missing: bool,
     /// Whether the topic has reached its byte quota, so that produce is refused.
@@ -161,7 +165,8 @@ pub struct TopicView {
 }
 
 impl TopicView {
-    /// The number of blocked records by cause. Records whose owner's release does not report a cause are left out.
+    /// The number of blocked records by cause. Records whose owner's release does not report a
+    /// cause are left out.
     pub fn blocked_by(&self) -> BTreeMap<Block, u64> {
         let paused = self.all_settings.paused.then_some(Block::Paused);
         let mut sums = BTreeMap::<_, u64>::new();
@@ -227,7 +232,8 @@ pub struct MemberView {
     pub disk_free_bytes: Option<u64>,
     /// Used bytes on the node's data disk; unknown until the node reports to the current leader.
     pub disk_used_bytes: Option<u64>,
-    /// Records waiting in the node's ingress WALs, as last reported to the current leader; known only there.
+    /// Records waiting in the node's ingress WALs, as last reported to the current leader; known
+    /// only there.
     pub undispatched: Option<u64>,
     /// What blocks the removal of this draining node; empty if nothing does.
     pub held: String,
@@ -273,7 +279,8 @@ pub struct MembersView {
     pub term: u64,
     /// Last log index applied at the answering node.
     pub applied: u64,
-    /// Whether the leader was unreachable, so that this is the called node's own metadata, which may be stale.
+    /// Whether the leader was unreachable, so that this is the called node's own metadata, which
+    /// may be stale.
     #[serde(default)]
     pub local: bool,
 }
@@ -287,7 +294,8 @@ pub struct FreezeSplitView {
     pub drain_us: u64,
     /// Time writing and syncing the files that make the target's copy a complete log.
     pub persist_us: u64,
-    /// Time renaming the partition's copy into place; 0 unless an older release does that while appends are stopped.
+    /// Time renaming the partition's copy into place; 0 unless an older release does that while
+    /// appends are stopped.
     pub install_us: u64,
     /// Time changing the partition's owner in the metadata, by compare-and-swap.
     pub flip_us: u64,
@@ -308,16 +316,17 @@ pub struct MoveView {
     pub target: String,
     /// The move's id.
     pub move_id: u64,
-    /// The move's phase: `waiting`, `open`, `catch_up`, `begin_handoff`, `freeze`, `finalize`, `install`, `flip` (the
-    /// ownership change), `flip_unknown` (its response was lost, the metadata is being checked), `roll_back` (it was
-    /// refused for good, the copy goes back into staging), `serve`, `done` or `failed`.
+    /// The move's phase: `waiting`, `open`, `catch_up`, `begin_handoff`, `freeze`, `finalize`,
+    /// `install`, `flip` (the ownership change), `flip_unknown` (its response was lost, the
+    /// metadata is being checked), `roll_back` (it was refused for good, the copy goes back into
+    /// staging), `serve`, `done` or `failed`.
     pub phase: String,
     /// Bytes copied to the move's target so far.
     pub bytes_done: u64,
     /// Bytes that the move has yet to copy.
     pub bytes_left: u64,
-    /// Copy bandwidth in bytes/s, from the latest pass that was long enough to measure, or else from all bytes so far;
-    /// 0: nothing was copied yet.
+    /// Copy bandwidth in bytes/s, from the latest pass that was long enough to measure, or else
+    /// from all bytes so far; 0: nothing was copied yet.
     pub bytes_per_s: u64,
     /// The rate at which the partition is written at the source, in bytes/s.
     pub write_bytes_per_s: u64,
@@ -335,9 +344,9 @@ pub struct MoveView {
     pub last_error: String,
     /// Id of the metadata entry that lets the move stop the partition's appends; 0: none.
     pub handoff_id: u64,
-    /// How the move ended: `flipped` (ownership changed), `promoted` (the source was dead, the copy took its place),
-    /// `superseded` (by another move), `cancelled` (by an operator, the planner, or with its topic) or `no_room`;
-    /// empty while it runs.
+    /// How the move ended: `flipped` (ownership changed), `promoted` (the source was dead, the copy
+    /// took its place), `superseded` (by another move), `cancelled` (by an operator, the planner,
+    /// or with its topic) or `no_room`; empty while it runs.
     pub outcome: String,
     /// Bytes left to copy after each catch-up pass.
     pub tails: Vec<u64>,
@@ -365,8 +374,8 @@ impl MoveView {
         self.sized().then_some(self.bytes_left)
     }
 
-    /// Share of the bytes that are at the target, 0 to 100; an empty partition counts as copied. `None` before it is
-    /// known how much there is.
+    /// Share of the bytes that are at the target, 0 to 100; an empty partition counts as copied.
+    /// `None` before it is known how much there is.
     pub fn percent(&self) -> Option<u8> {
         let all = u128::from(self.bytes_done) + u128::from(self.bytes_left);
         if all == 0 {
@@ -375,7 +384,8 @@ impl MoveView {
         u8::try_from(u128::from(self.bytes_done) * 100 / all).ok()
     }
 
-    /// Estimated time to the end of the copy, in ms; `None` unless the copy bandwidth exceeds the write rate.
+    /// Estimated time to the end of the copy, in ms; `None` unless the copy bandwidth exceeds the
+    /// write rate.
     pub fn eta_ms(&self) -> Option<u64> {
         if self.bytes_left == 0 {
             return self.sized().then_some(0);
@@ -391,7 +401,8 @@ impl MoveView {
 /// The running and recently finished partition moves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MovesView {
-    /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while unknown.
+    /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while
+    /// unknown.
     #[serde(serialize_with = "schemas::serialize_running_moves")]
     #[schemars(with = "Vec<schemas::RunningMove<MoveView>>")]
     pub moves: Vec<MoveView>,
@@ -425,22 +436,25 @@ pub struct PlanView {
     /// Moves that wait until running ones end.
     #[serde(default)]
     pub later: Vec<PlanStepView>,
-    /// Total number of planned moves, including those not listed. For a decommission, also the running ones and those
-    /// that cannot be planned yet.
+    /// Total number of planned moves, including those not listed. For a decommission, also the
+    /// running ones and those that cannot be planned yet.
     #[serde(default)]
     pub total_steps: u64,
-    /// Total bytes of those moves. It is a lower bound while a note says that sizes are not reported yet.
+    /// Total bytes of those moves. It is a lower bound while a note says that sizes are not
+    /// reported yet.
     #[serde(default)]
     pub total_bytes: u64,
     /// Reasons why moves are held back, one sentence each.
     pub notes: Vec<String>,
-    /// For a decommission: the obstacles that an operator must remove before it can finish, one sentence each.
+    /// For a decommission: the obstacles that an operator must remove before it can finish, one
+    /// sentence each.
     #[serde(default)]
     pub blocked: Vec<String>,
 }
 
 impl PlanView {
-    /// Whether the leader has all reports, so that `total_bytes` is the whole size and not a lower bound.
+    /// Whether the leader has all reports, so that `total_bytes` is the whole size and not a lower
+    /// bound.
     pub fn are_all_sizes_known(&self) -> bool {
         let awaits = |note: &String| note.ends_with(narad_core::planner::AWAITS_REPORTS);
         !self.notes.iter().any(awaits)
@@ -456,13 +470,14 @@ pub struct LocationView {
     pub nodes: Vec<MemberView>,
 }
 
-/// A node's removal status and the cluster's topics, confirmed by a leader. Checked before that node's disk is
-/// salvaged.
+/// A node's removal status and the cluster's topics, confirmed by a leader. Checked before that
+/// node's disk is salvaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FarewellView {
     /// Whether the cluster has removed or forgotten the node.
     pub removed: bool,
-    /// Whether the node was a member only in metadata that a forced recovery of the Raft quorum lost.
+    /// Whether the node was a member only in metadata that a forced recovery of the Raft quorum
+    /// lost.
     #[serde(default)]
     pub lost: bool,
     /// The id of the responding cluster; 0 if not reported.
@@ -499,8 +514,8 @@ pub struct LostCopyView {
     pub epoch: u64,
     /// How the node's ownership ended: completed, promoted or forgotten.
     pub end: String,
-    /// Records from this offset on may exist only on the dead node's disk. If its ownership ended as `forgotten`, so
-    /// may unacked records at any offset.
+    /// Records from this offset on may exist only on the dead node's disk. If its ownership ended
+    /// as `forgotten`, so may unacked records at any offset.
     pub from: u64,
 }
 
@@ -518,7 +533,8 @@ pub struct LossView {
     /// Leftover partition copies on the dead node's disk that were not salvaged and deleted yet.
     #[serde(default)]
     pub copies: Vec<LostCopyView>,
-    /// How many times the node has been marked dead. Pass it back to accept exactly this list of losses.
+    /// How many times the node has been marked dead. Pass it back to accept exactly this list of
+    /// losses.
     #[serde(default)]
     pub deaths: u64,
     /// Reasons not to forget the node yet, and what to do first, one sentence each.

@@ -15,7 +15,8 @@ use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
 
-/// 1 Gbit/s. On a faster link the disk or the processor may be the limit, so a copy's share has no bound.
+/// 1 Gbit/s. On a faster link the disk or the processor may be the limit, so a copy's share has no
+/// bound.
 const JUDGED_UP_TO_BYTES_PER_S: u64 = 125_000_000;
 
 /// The share of a bare stream that a copy has to reach.

@@ -32,7 +32,8 @@ pub(super) struct Round {
 }
 
 impl Round {
-    /// Bytes/s at which the bare splice loop and a checksum use up all cores, or the one that receives.
+    /// Bytes/s at which the bare splice loop and a checksum use up all cores, or the one that
+    /// receives.
     fn processor(&self) -> f64 {
         let bare = self.bare_splice;
         let all = (bare.machine_cpu.unwrap_or(0.0) + self.checksum_cpu) / self.cores as f64;
@@ -105,7 +106,8 @@ pub(super) struct Outcome {
     lost: u64,
 }
 
-/// Both ways are held against the bare splice loop: it is what the hardware gives for the least work.
+/// Both ways are held against the bare splice loop: it is what the hardware gives for the least
+/// work.
 fn bars(rounds: &[Round], lost: u64, in_memory: bool) -> Vec<Bar> {
     let ratios = |of: &dyn Fn(&Round) -> f64| rounds.iter().map(of).collect::<Vec<f64>>();
     let mut bars = Vec::new();

@@ -1,6 +1,7 @@
 //! What workers that only wait cost a cluster, and how soon jobs reach them.
 //!
-//! Invariants: packets are those of the whole network namespace, so other traffic on the machine counts too.
+//! Invariants: packets are those of the whole network namespace, so other traffic on the machine
+//! counts too.
 
 use super::Figures;
 use super::cases::{BURST_ARRIVES, Case, JOB_ARRIVES, PACKETS};

@@ -29,7 +29,8 @@ const COUNTERS: [(&str, &str); 6] = [
     ("node_missed_wakeups", "missed_wakeups"),
 ];
 
-/// The jobs a second that one shard reaches, by protocol. Each is measured once, so that all paced cases have one rate.
+/// The jobs a second that one shard reaches, by protocol. Each is measured once, so that all paced
+/// cases have one rate.
 #[derive(Default)]
 pub(super) struct Peaks(BTreeMap<&'static str, f64>);
 

@@ -1,4 +1,5 @@
-//! Delayed records: how late they come, what they cost until they are due, and how fast many of them leave.
+//! Delayed records: how late they come, what they cost until they are due, and how fast many of
+//! them leave.
 //!
 //! Invariants: a delay counts from before the produce call; a consumer parks for so long that only
 //! the node can wake it in time.
@@ -21,10 +22,12 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 const EMPTY_TOPIC: &str = "narad-bench-extras-empty";
-/// Records whose lateness is measured, and the pause after each: few enough that they do not wake each other.
+/// Records whose lateness is measured, and the pause after each: few enough that they do not wake
+/// each other.
 const LATE_RECORDS: usize = 50;
 const LATE_EVERY: Duration = Duration::from_millis(50);
-/// How long a consumer parks. It covers one round of a node's upkeep, and is longer than any measured delay.
+/// How long a consumer parks. It covers one round of a node's upkeep, and is longer than any
+/// measured delay.
 const PARK: Duration = Duration::from_secs(10);
 /// Ready records of one side of a pair: one alone would measure a single sync.
 const READY_RECORDS: u32 = 20;

@@ -1,4 +1,5 @@
-//! The server's processor time for a record that is produced, consumed and acked, against another program's.
+//! The server's processor time for a record that is produced, consumed and acked, against another
+//! program's.
 //!
 //! Invariants: both programs run side by side and get the same flows in turns; the time counts
 //! until the last ack.

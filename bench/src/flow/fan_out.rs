@@ -93,7 +93,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits until the node keeps no more than so many logs: deleting the others would share the disk with a measurement.
+    /// Waits until the node keeps no more than so many logs: deleting the others would share the
+    /// disk with a measurement.
     async fn removed(&self, kept: u32) {
         let began = Instant::now();
         let entries = |name: &str| {

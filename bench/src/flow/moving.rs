@@ -1,8 +1,8 @@
 //! What a produce and a consume on other partitions cost while eight partitions move at full speed.
 //!
-//! Invariants: the same load on the same cluster, before and while; copies are not limited, and
-//! the limit that was in force is told; the moves are waited for through the client interface, and what is
-//! told of them is what their target says.
+//! Invariants: the same load on the same cluster, before and while; copies are not limited, and the
+//! limit that was in force is told; the moves are waited for through the client interface, and what
+//! is told of them is what their target says.
 
 use super::{CONSUMERS, FlowArgs, consume};
 use crate::error::RigError;

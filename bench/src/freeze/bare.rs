@@ -1,14 +1,14 @@
-//! The steps of a freeze without the product around them: the same round trips, syncs, renames and one
-//! Raft write, on the same disk and over loopback.
+//! The steps of a freeze without the product around them: the same round trips, syncs, renames and
+//! one Raft write, on the same disk and over loopback.
 //!
 //! Invariants: nothing is done here that a freeze with an empty tail does not do, and
 //! what can go side by side there goes side by side here.
 //!
-//! One replay is: the round trip of the freeze; list and meta file written over and synced, side by side;
-//! the rename of a directory and the syncs of both parents; and one Raft write of a cluster of three, asked
-//! for by a node that does not lead: the command goes to the leader, who sends it to both voters and
-//! writes and syncs it meanwhile, as they do; with the first voter's answer and its own sync it is committed, and the
-//! leader's answer says so.
+//! One replay is: the round trip of the freeze; list and meta file written over and synced, side by
+//! side; the rename of a directory and the syncs of both parents; and one Raft write of a cluster
+//! of three, asked for by a node that does not lead: the command goes to the leader, who sends it
+//! to both voters and writes and syncs it meanwhile, as they do; with the first voter's answer and
+//! its own sync it is committed, and the leader's answer says so.
 
 use crate::rig::disk::Circle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -48,7 +48,8 @@ fn pair() -> io::Result<(TcpStream, TcpStream)> {
     Ok((outward, inward))
 }
 
-/// A thread that does `work` for each message and answers it, until its socket ends or the work fails.
+/// A thread that does `work` for each message and answers it, until its socket ends or the work
+/// fails.
 fn answering(
     name: &str,
     mut work: impl FnMut(u8) -> io::Result<()> + Send + 'static,

@@ -14,7 +14,8 @@ const CONVERGES_UP_TO: f64 = 0.9;
 /// The longest median freeze up to that ratio.
 const FREEZE_MAX_MS: f64 = 5.0;
 
-/// Bounds over a link, in trips. A freeze at rest needs one trip to the source, one to the leader and one to a quorum.
+/// Bounds over a link, in trips. A freeze at rest needs one trip to the source, one to the leader
+/// and one to a quorum.
 const AT_REST_TRIPS_MAX: f64 = 3.5;
 const TO_LEADER_TRIPS_MAX: f64 = 2.5;
 const WRITTEN_TRIPS_MAX: f64 = 4.5;

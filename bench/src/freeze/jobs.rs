@@ -18,7 +18,8 @@ use narad_wire::client::calls::Settle;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// Between two deliveries: short beside a freeze, and long enough to leave the processors to the move.
+/// Between two deliveries: short beside a freeze, and long enough to leave the processors to the
+/// move.
 const WORKER_PAUSE: Duration = Duration::from_micros(300);
 /// Ready records before each move: the worker needs half a minute for them.
 const BACKLOG: u64 = 100_000;
@@ -177,7 +178,8 @@ fn longest_us(spans: &[Span], from: Instant) -> u64 {
         .unwrap_or(0)
 }
 
-/// Takes one record after the other, and returns the gaps between them. The topic's `max_leases` bounds the channel.
+/// Takes one record after the other, and returns the gaps between them. The topic's `max_leases`
+/// bounds the channel.
 async fn take_each(
     stock: &Stock,
     next_offset: &mut u64,

@@ -1,8 +1,8 @@
 //! One partition that is moved again and again at one W/B: filled, written to, consumed, checked.
 //!
-//! Invariants: a partition that the writer has made larger than half as much again is made
-//! anew, so that the moves of a point compare; what clients saw during a move is kept apart from what
-//! they saw before it; before a partition is dropped, every acknowledged record is looked up in it.
+//! Invariants: a partition that the writer has made larger than half as much again is made anew, so
+//! that the moves of a point compare; what clients saw during a move is kept apart from what they
+//! saw before it; before a partition is dropped, every acknowledged record is looked up in it.
 
 use super::point::Point;
 use crate::error::{RigError, call};
@@ -38,7 +38,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 struct Filled {
     load: Rc<Load>,
     bytes: u64,
-    /// Bytes of the log for each byte of the records: what the copy carries for what the writer sends.
+    /// Bytes of the log for each byte of the records: what the copy carries for what the writer
+    /// sends.
     overhead: f64,
 }
 
@@ -71,7 +72,8 @@ impl<'a> Partition<'a> {
         }
     }
 
-    /// See [`Point::sibling`]. The writer calls the owner, so all goes to this partition unless it is steered.
+    /// See [`Point::sibling`]. The writer calls the owner, so all goes to this partition unless it
+    /// is steered.
     pub(super) fn with_sibling(mut self) -> Self {
         self.point.sibling = true;
         self
@@ -157,7 +159,8 @@ impl<'a> Partition<'a> {
         })
     }
 
-    /// Lets the writer run, then moves; the clients' calls count from when the consumer is at the tail.
+    /// Lets the writer run, then moves; the clients' calls count from when the consumer is at the
+    /// tail.
     async fn measured(&mut self, load: &Rc<Load>, rate: u64) -> Result<(), RigError> {
         if rate > 0 {
             self.caught_up(load).await?;

@@ -20,7 +20,8 @@ pub struct Carried {
     /// Give each record a dedup id, send some again, and prove that none is stored twice
     #[arg(long)]
     pub dedup: bool,
-    /// Give each record a key, and prove that a key's records come one after the other; the topic must be ordered
+    /// Give each record a key, and prove that a key's records come one after the other; the topic
+    /// must be ordered
     #[arg(long)]
     pub ordered: bool,
 }
@@ -65,7 +66,8 @@ impl Ledger {
         }
     }
 
-    /// Counts a record of this run as wrong if its headers are not those that were sent, and says whether they are.
+    /// Counts a record of this run as wrong if its headers are not those that were sent, and says
+    /// whether they are.
     pub fn check_headers(&mut self, record: &FullRecord) -> bool {
         let Some(number) = self.number_of(&record.value) else {
             return true;

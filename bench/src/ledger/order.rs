@@ -1,7 +1,8 @@
 //! The order of the keys of a ledger's records.
 //!
-//! Invariants: a key belongs to one lane, which has one call under way, so its records are acknowledged
-//! in the order of their numbers; only first deliveries are judged, since a crash may bring done records back.
+//! Invariants: a key belongs to one lane, which has one call under way, so its records are
+//! acknowledged in the order of their numbers; only first deliveries are judged, since a crash may
+//! bring done records back.
 
 use super::Ledger;
 use crate::limits::{KEY_RECORDS, KEYS_AT_ONCE};
@@ -49,8 +50,8 @@ impl Ledger {
         format!("{lane}-{round}-{nth}").into()
     }
 
-    /// Judges the records of one consume call. One is in order if the previous one of its key is done, or stands before
-    /// it in this call.
+    /// Judges the records of one consume call. One is in order if the previous one of its key is
+    /// done, or stands before it in this call.
     pub fn check_order(&mut self, numbers: &[usize]) {
         let order = &mut self.order;
         for (nth, number) in numbers.iter().enumerate() {

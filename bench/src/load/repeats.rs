@@ -1,7 +1,8 @@
 //! The records that a load with dedup ids sends again on purpose.
 //!
-//! Invariants: a record is repeated at most once, so what waits here is a fraction of a few seconds' load;
-//! a later repeat follows an acknowledged record only, so it cannot overtake the previous one of its key.
+//! Invariants: a record is repeated at most once, so what waits here is a fraction of a few
+//! seconds' load; a later repeat follows an acknowledged record only, so it cannot overtake the
+//! previous one of its key.
 
 use crate::limits::{BATCH_BYTES, BATCH_RECORDS, REPEAT_AFTER, REPEAT_EVERY};
 use narad_wire::client::FullRecord;
@@ -20,7 +21,8 @@ impl Repeats {
         }
     }
 
-    /// Adds repeats to a new batch: of some of its own records, and of earlier ones whose time has come.
+    /// Adds repeats to a new batch: of some of its own records, and of earlier ones whose time has
+    /// come.
     pub(super) fn add_to(
         &mut self,
         numbers: &mut Vec<usize>,

@@ -1,7 +1,7 @@
 //! Moves of a partition with dedup ids in its window, in turns with one that has none.
 //!
-//! Invariants: both logs have as many records and about as many bytes; a new owner that stores a repeat
-//! fails the run.
+//! Invariants: both logs have as many records and about as many bytes; a new owner that stores a
+//! repeat fails the run.
 
 use super::{OnceArgs, check_stored};
 use crate::error::{RigError, call};
@@ -106,7 +106,8 @@ async fn client_of(any: &Client, id: &str) -> Result<Client, RigError> {
     Ok(Client::with(Glommio, ClientOptions::new(addr.collect())))
 }
 
-/// Repeats the oldest and the newest id until the new owner answers them itself, without its ingress WAL.
+/// Repeats the oldest and the newest id until the new owner answers them itself, without its
+/// ingress WAL.
 async fn until_judged(stock: &Stock, owner: &str, ids: u64) -> Result<(), RigError> {
     let (began, client) = (Instant::now(), client_of(&stock.client, owner).await?);
     let repeats = [0, ids - 1].map(record);

@@ -1,7 +1,8 @@
-//! Whole jobs on Narad and its peers: each worker has a connection, and produces, takes and acks one job at a time.
+//! Whole jobs on Narad and its peers: each worker has a connection, and produces, takes and acks
+//! one job at a time.
 //!
-//! Invariants: a job counts only if it has come back with its body; all sides run under one driver, in turns, with
-//! no round trip for an ack. All but the Rust client encode their requests once.
+//! Invariants: a job counts only if it has come back with its body; all sides run under one driver,
+//! in turns, with no round trip for an ack. All but the Rust client encode their requests once.
 
 mod amqp;
 mod bare;
@@ -175,7 +176,8 @@ impl Workers {
         Ok(Self::new(workers))
     }
 
-    /// Workers at each node in turn. Those of several nodes have names, as on machines of their own.
+    /// Workers at each node in turn. Those of several nodes have names, as on machines of their
+    /// own.
     pub(crate) async fn of_node(
         node: &Measured,
         protocol: Protocol,
@@ -270,7 +272,8 @@ async fn measure(
         }
         Side::Bare => {
             for (workers, ..) in ROWS {
-                // Its thread ends with the workers' connections, and a failure there fails their job.
+                // Its thread ends with the workers' connections, and a failure there fails their
+                // job.
                 let addr = bare::start(&args.cluster.dir, workers)?;
                 rows.push(row(None, &addr, workers, Cpu::default()).await?);
             }

@@ -1,7 +1,9 @@
-//! Clients of Redis streams and NATS JetStream, on the executor and under the driver that Narad's client has.
+//! Clients of Redis streams and NATS JetStream, on the executor and under the driver that Narad's
+//! client has.
 //!
-//! Requests are encoded once, and those of tasks that share a connection go out in one write. A record counts when the
-//! server has answered it with its id. Both servers answer one stream's requests in order.
+//! Requests are encoded once, and those of tasks that share a connection go out in one write. A
+//! record counts when the server has answered it with its id. Both servers answer one stream's
+//! requests in order.
 
 use super::server::Kind;
 use crate::error::wrong;

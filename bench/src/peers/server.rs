@@ -103,7 +103,8 @@ impl Kind {
         let out = match self {
             Self::Redis(_) | Self::Nats => printed("--version"),
             Self::Beanstalkd => printed("-v"),
-            // `rabbitmqctl version` would leave a port mapper behind, which listens on every address.
+            // `rabbitmqctl version` would leave a port mapper behind, which listens on every
+            // address.
             Self::RabbitMq => greeted_version(&Server::start(self, dir, port)?.addr),
         };
         let out = out.map_err(|error| self.failed(error))?;

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 /// Clients of the bars about small calls, one call each.
 const CLIENTS: usize = 64;
-/// Batches at a time where bytes a second are measured: (records, bytes of each, batches at a time).
+/// Batches at a time where bytes a second are measured: (records, bytes of each, batches at a
+/// time).
 const SHAPES: [(usize, usize, usize, &str); 3] = [
     (
         100,
@@ -210,7 +211,8 @@ async fn against_disk(
     let drive = async |caller: &Rc<ProduceCaller>, calls, cpu: &Cpu| {
         drive::closed(caller, concurrent, Until::Calls(calls), cpu, bench.stop).await
     };
-    // A process that answers the same calls and stores nothing shows what a node could pass on to the disk at most.
+    // A process that answers the same calls and stores nothing shows what a node could pass on to
+    // the disk at most.
     let echo = [bench.own_echo.addr().to_owned()];
     let echo = ProduceCaller::connect(&echo, concurrent, TOPIC, shape).await;
     let echo = Rc::new(call("connecting to the echo", echo)?);

@@ -1,4 +1,5 @@
-//! Produce over HTTP against the same calls over Cap'n Proto. Bodies are text and are made beforehand.
+//! Produce over HTTP against the same calls over Cap'n Proto. Bodies are text and are made
+//! beforehand.
 
 use super::{Bench, PARTITIONS, TOPIC};
 use crate::error::RigError;

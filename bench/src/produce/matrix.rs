@@ -1,5 +1,5 @@
-//! The table of rates: records a second for numbers of clients and batch sizes, and times of calls at half
-//! of each rate.
+//! The table of rates: records a second for numbers of clients and batch sizes, and times of calls
+//! at half of each rate.
 //!
 //! Invariants: a rate is the median of several runs with its spread; times are taken at a
 //! fixed rate, from when each call was due.

@@ -28,13 +28,15 @@ const KEYED: [(usize, &str); 2] = [
     ),
 ];
 const KEYED_SHARE: Bound = Bound::AtLeast(0.8);
-/// Partitions, and the least share of one partition's rate that single records with keys keep over them.
+/// Partitions, and the least share of one partition's rate that single records with keys keep over
+/// them.
 const KEYED_OVER_ONE: [(u32, f64); 2] = [(3, 0.85), (KEYED_PARTITIONS, 0.45)];
 const SPREAD_RECORDS: u64 = 200_000;
 /// How far a partition's records may be from the mean, as a share of it.
 const SPREAD_DEVIATION: Bound = Bound::AtMost(0.2);
 
-/// Records that all have different keys, against records without. Single ones need a write each, so their bar is a bare loop.
+/// Records that all have different keys, against records without. Single ones need a write each, so
+/// their bar is a bare loop.
 pub(super) async fn keyed(
     bench: &Bench<'_>,
     figures: &mut Map<String, Value>,
@@ -120,7 +122,8 @@ async fn bare_files(bench: &Bench<'_>) -> Result<Slot, RigError> {
     .await
 }
 
-/// What the disk alone keeps of its speed when the bytes of all clients go to a file for each partition, and not to one.
+/// What the disk alone keeps of its speed when the bytes of all clients go to a file for each
+/// partition, and not to one.
 async fn bare_share(bench: &Bench<'_>, round_bytes: usize) -> Result<Option<Pairs>, RigError> {
     const ROUNDS: u64 = 20;
     let [many, one] = Turns::USUAL

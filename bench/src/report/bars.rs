@@ -1,5 +1,5 @@
-//! Bars: a figure, the bound that it has to keep, and whether it does; and the document around them that
-//! every benchmark prints.
+//! Bars: a figure, the bound that it has to keep, and whether it does; and the document around them
+//! that every benchmark prints.
 //!
 //! Invariants: a ratio is the median of pairs that were measured in turns, with its spread
 //! beside it; too few pairs, or a figure that is no number, is a bar that is not kept.
@@ -18,7 +18,8 @@ pub enum Bound {
     AtMost(f64),
     /// This, or more.
     AtLeast(f64),
-    /// Nothing: the figure is shown without a verdict, since it says more about the machine than about Narad.
+    /// Nothing: the figure is shown without a verdict, since it says more about the machine than
+    /// about Narad.
     None,
 }
 

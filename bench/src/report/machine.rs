@@ -34,7 +34,8 @@ pub struct Machine {
     pub build: &'static str,
     /// When the run began, in ms since the Unix epoch.
     pub began_ms: u64,
-    /// Shown as the share of the processors' time that a hypervisor has held back since then, which shapes every p99.
+    /// Shown as the share of the processors' time that a hypervisor has held back since then, which
+    /// shapes every p99.
     #[serde(rename = "stolen_percent", serialize_with = "serialize_stolen")]
     began: Ticks,
 }

@@ -82,7 +82,8 @@ impl Measured {
         Ok((dir, clusters))
     }
 
-    /// One node that requires logins and also takes clear text. The client has its key, from a directory that must outlive it.
+    /// One node that requires logins and also takes clear text. The client has its key, from a
+    /// directory that must outlive it.
     pub(crate) fn start_with_logins(
         args: &ClusterArgs,
         more: &[&str],

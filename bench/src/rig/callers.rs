@@ -29,7 +29,8 @@ pub(crate) const CONSUME_ROUND: ConsumeRequest = ConsumeRequest {
 
 /// Something that is called over several connections.
 pub trait Caller {
-    /// One call, over the connection of this number modulo how many there are; how many records it was for.
+    /// One call, over the connection of this number modulo how many there are; how many records it
+    /// was for.
     fn call(&self, at: usize) -> impl Future<Output = Result<u64, WireError>>;
     /// Payload bytes of one record.
     fn record_bytes(&self) -> u64;
@@ -149,7 +150,8 @@ impl ProduceCaller {
         Self { marks, ..self }
     }
 
-    /// The keys or the extras of the next batch, all of one length. They share a buffer, so that the client's work stays small.
+    /// The keys or the extras of the next batch, all of one length. They share a buffer, so that
+    /// the client's work stays small.
     fn next_marks(&self) -> Vec<u8> {
         let first = self.sent.replace(self.sent.get() + self.batch.len() as u64);
         let (numbers, mut bytes) = (first..self.sent.get(), Vec::new());

@@ -1,7 +1,7 @@
 //! The bare disk: what it gives to loops that have nothing of a queue around them.
 //!
-//! Invariants: files are read and written past the page cache, as the product's are; written bytes are synced before the
-//! clock stops; a measurement removes what it has written.
+//! Invariants: files are read and written past the page cache, as the product's are; written bytes
+//! are synced before the clock stops; a measurement removes what it has written.
 
 use super::ring::{Aligned, CHUNK_BYTES, Ring, chunks};
 use crate::report::{histogram, record_since};
@@ -69,12 +69,14 @@ pub(crate) fn source_file(path: &Path, bytes: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Gets what the step before has written or freed off the disk, so that no measurement pays for another.
+/// Gets what the step before has written or freed off the disk, so that no measurement pays for
+/// another.
 pub(crate) fn settle(dir: &Path) -> io::Result<()> {
     Ok(nix::unistd::syncfs(File::open(dir)?)?)
 }
 
-/// Bytes a second of reading the file `from`, of writing the file `to` with one sync at the end, or of a copy.
+/// Bytes a second of reading the file `from`, of writing the file `to` with one sync at the end, or
+/// of a copy.
 pub(crate) fn bandwidth(
     from: Option<&Path>,
     to: Option<&Path>,
@@ -114,7 +116,8 @@ pub(crate) fn durable_writes(dir: &Path, time: Duration) -> io::Result<Histogram
     Ok(times)
 }
 
-/// Seconds for `rounds` in each of which `round_bytes` are divided among so many files, and written and synced at once.
+/// Seconds for `rounds` in each of which `round_bytes` are divided among so many files, and written
+/// and synced at once.
 pub(crate) fn scattered_seconds(
     dir: &Path,
     files: usize,

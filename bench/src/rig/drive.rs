@@ -1,7 +1,7 @@
 //! Driving calls: as many at a time as wanted, or as many a second.
 //!
-//! Invariants: at a wanted rate the time of a call counts from when it was due, not from
-//! when there was room to send it, so a server that stalls cannot hide it by being asked less often.
+//! Invariants: at a wanted rate the time of a call counts from when it was due, not from when there
+//! was room to send it, so a server that stalls cannot hide it by being asked less often.
 
 use super::callers::Caller;
 use crate::cpu::{Cpu, Ticks};
@@ -135,7 +135,8 @@ impl Tally {
     }
 }
 
-/// Keeps `concurrent` calls under way, each over a connection of its own as far as there are so many.
+/// Keeps `concurrent` calls under way, each over a connection of its own as far as there are so
+/// many.
 ///
 /// # Errors
 /// [`RigError::Failed`] when one failed, [`RigError::Stopped`].
@@ -193,8 +194,8 @@ pub async fn open<C: Caller + 'static>(
     open_while(caller, connections, rate, |n| n < calls, watched).await
 }
 
-/// Makes `rate` calls a second, over `connections` in turn, as long as `more` says so, which is asked
-/// before each with the number of those before it.
+/// Makes `rate` calls a second, over `connections` in turn, as long as `more` says so, which is
+/// asked before each with the number of those before it.
 ///
 /// # Errors
 /// As [`closed`].

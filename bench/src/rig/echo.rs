@@ -1,11 +1,13 @@
-//! The echo: a process that answers a Cap'n Proto call with the bytes that came, and does nothing else. It answers a
-//! produce as a node does, too, and looks at no record.
+//! The echo: a process that answers a Cap'n Proto call with the bytes that came, and does nothing
+//! else. It answers a produce as a node does, too, and looks at no record.
 //!
-//! There are two. The bare one is what anybody gets from the RPC library and glommio as they come: what a node is
-//! compared with. The other one has a node's own connection code and rings: the most that a node could carry.
+//! There are two. The bare one is what anybody gets from the RPC library and glommio as they come:
+//! what a node is compared with. The other one has a node's own connection code and rings: the most
+//! that a node could carry.
 //!
-//! Invariants: the bare one has nothing of the project's in it, so that it does not become faster with a
-//! node. The process ends when the run does, also when that is killed: it reads its standard input to the end.
+//! Invariants: the bare one has nothing of the project's in it, so that it does not become faster
+//! with a node. The process ends when the run does, also when that is killed: it reads its standard
+//! input to the end.
 
 use capnp::capability::Rc;
 use capnp::message::ReaderOptions;
@@ -76,8 +78,8 @@ impl EchoKind {
     }
 }
 
-/// Serves until standard input ends. Prints its address first. For the bare one `rings::make_as_asked` has to be called
-/// before the executor is made.
+/// Serves until standard input ends. Prints its address first. For the bare one
+/// `rings::make_as_asked` has to be called before the executor is made.
 ///
 /// # Errors
 /// When it cannot listen.

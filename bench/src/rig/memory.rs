@@ -1,4 +1,5 @@
-//! A disk in memory: ext4 on a loop device. Without a real disk in the way, a run shows what processor and link allow.
+//! A disk in memory: ext4 on a loop device. Without a real disk in the way, a run shows what
+//! processor and link allow.
 
 use crate::error::{RigError, cannot};
 use std::io;
@@ -20,7 +21,8 @@ fn run(command: &mut Command) -> io::Result<()> {
 }
 
 impl MemoryDisk {
-    /// If one is wanted, mounts it below `dir` with room for `bytes` beside the nodes' own needs, and points `dir` to it.
+    /// If one is wanted, mounts it below `dir` with room for `bytes` beside the nodes' own needs,
+    /// and points `dir` to it.
     pub(crate) fn replace(
         dir: &mut PathBuf,
         is_wanted: bool,

@@ -1,7 +1,8 @@
 //! Ordering moves and waiting for them, as any client can.
 //!
-//! Invariants: what is told of a move is what its target says; a move that does not end is an error that says where it
-//! stands; what is refused for a moment, because an old copy is still being reclaimed, is ordered again.
+//! Invariants: what is told of a move is what its target says; a move that does not end is an error
+//! that says where it stands; what is refused for a moment, because an old copy is still being
+//! reclaimed, is ordered again.
 
 use crate::error::{RigError, call};
 use crate::servers::Servers;
@@ -98,13 +99,15 @@ impl Mover {
         call("calling the controller", paused)
     }
 
-    /// Lifts the throttle, and pauses the controller, whose own moves would share B with those that are measured.
+    /// Lifts the throttle, and pauses the controller, whose own moves would share B with those that
+    /// are measured.
     pub(crate) async fn take_over(&self) -> Result<(), RigError> {
         self.pause(Some(true)).await?;
         self.throttle(Some((0, false))).await.map(drop)
     }
 
-    /// Takes over for some work, and leaves the throttle and the controller as they were, also after a failure.
+    /// Takes over for some work, and leaves the throttle and the controller as they were, also
+    /// after a failure.
     pub(crate) async fn borrow<T>(
         &self,
         work: impl Future<Output = Result<T, RigError>>,
@@ -153,7 +156,8 @@ impl Mover {
         })
     }
 
-    /// Returns the move's id, when the order that counted was sent, and whether others were refused before it.
+    /// Returns the move's id, when the order that counted was sent, and whether others were refused
+    /// before it.
     async fn order(
         &self,
         topic: &str,
@@ -208,8 +212,8 @@ impl Mover {
         }
     }
 
-    /// Moves the first partition of a topic and waits until that is over; `bytes` at `bandwidth` (0: unthrottled) say how
-    /// long it may take. Also says when the order was answered.
+    /// Moves the first partition of a topic and waits until that is over; `bytes` at `bandwidth`
+    /// (0: unthrottled) say how long it may take. Also says when the order was answered.
     pub(crate) async fn once(
         &self,
         topic: &str,
@@ -265,8 +269,8 @@ impl Mover {
         })
     }
 
-    /// Waits until no old copy of moves before is left at any node: their removal costs others something, and a move back
-    /// has to wait for it. A node that does not tell is not waited for.
+    /// Waits until no old copy of moves before is left at any node: their removal costs others
+    /// something, and a move back has to wait for it. A node that does not tell is not waited for.
     pub(crate) async fn reclaimed(&self) {
         let until = Instant::now() + RECLAIMED_WITHIN;
         for node in &self.nodes {

@@ -1,7 +1,7 @@
 //! A plain io_uring and its buffers, with nothing in it but requests.
 //!
-//! Invariants: every request is whole or the run fails; a buffer outlives its requests, because every call waits for all
-//! that it has submitted before it returns, failed or not.
+//! Invariants: every request is whole or the run fails; a buffer outlives its requests, because
+//! every call waits for all that it has submitted before it returns, failed or not.
 
 use glommio::io::DmaBuffer;
 use io_uring::{IoUring, opcode, squeue, types};
@@ -42,8 +42,8 @@ fn fill_huge_pages(bytes: &mut [u8]) {
     advise(bytes, MADV_COLLAPSE);
 }
 
-/// A buffer that O_DIRECT takes. A bare loop needs the same kind of pages as what it is compared with: on small ones, a
-/// request of 1 MiB has 256 pieces, which fill the queue of a virtual disk.
+/// A buffer that O_DIRECT takes. A bare loop needs the same kind of pages as what it is compared
+/// with: on small ones, a request of 1 MiB has 256 pieces, which fill the queue of a virtual disk.
 pub(crate) struct Aligned(Vec<u8>, Range<usize>);
 
 impl Aligned {
@@ -87,7 +87,8 @@ impl DerefMut for Aligned {
 
 /// As [`Aligned::huge`], for the executor's writes of a chunk.
 pub(crate) fn huge_buffer() -> DmaBuffer {
-    // The program's allocator aligns a block of this size to a huge page. Only its first one is touched.
+    // The program's allocator aligns a block of this size to a huge page. Only its first one is
+    // touched.
     let mut buffer = glommio::allocate_dma_buffer_global(HUGE_PAGES_FROM_BYTES);
     fill_huge_pages(&mut buffer.as_bytes_mut()[..HUGE_PAGE_BYTES]);
     buffer.trim_to_size(CHUNK_BYTES);
@@ -131,8 +132,8 @@ impl Ring {
         unsafe { self.submit(files.into_iter().map(|file| (request(file), 0)).collect()) }
     }
 
-    /// Reads the first `len` bytes of one file, writes those of another, or copies them. Each buffer has one request in
-    /// flight at any time.
+    /// Reads the first `len` bytes of one file, writes those of another, or copies them. Each
+    /// buffer has one request in flight at any time.
     pub(crate) fn stream(
         &mut self,
         (from, to): (Option<&File>, Option<&File>),
@@ -163,7 +164,8 @@ impl Ring {
                     None => write(to.expect("a stream has a file"), bytes, at),
                 };
                 held[slot] = (at, from.is_some() && to.is_some());
-                // SAFETY: one request at a time uses a buffer, and the loop ends only when none is in flight.
+                // SAFETY: one request at a time uses a buffer, and the loop ends only when none is
+                // in flight.
                 unsafe { self.push(entry, slot) };
                 flying += 1;
             }
@@ -218,7 +220,8 @@ fn wait(ring: &IoUring, count: usize) {
             | io::ErrorKind::ResourceBusy
             | io::ErrorKind::WouldBlock => {}
             _ => {
-                // The kernel may still write to buffers of requests in flight: nothing may be freed.
+                // The kernel may still write to buffers of requests in flight: nothing may be
+                // freed.
                 eprintln!("narad-bench: io_uring does not answer any more: {error}");
                 std::process::abort();
             }

@@ -1,4 +1,5 @@
-//! A topic of one partition whose records are put into a wanted state: ready, leased, waiting or acked.
+//! A topic of one partition whose records are put into a wanted state: ready, leased, waiting or
+//! acked.
 //!
 //! Invariants: a record that is refused or does not come is an error, so no figure is of fewer
 //! records than it says.

@@ -1,6 +1,7 @@
 //! Sides that are measured in turns, and the bar of their ratio.
 //!
-//! Invariants: whatever else the machine does meets all sides alike, because each turn has another side go first.
+//! Invariants: whatever else the machine does meets all sides alike, because each turn has another
+//! side go first.
 
 use crate::error::RigError;
 use crate::limits::PAIRS_MIN;

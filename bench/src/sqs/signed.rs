@@ -40,7 +40,8 @@ fn to_queue(fields: &str) -> Bytes {
     format!(r#"{{"QueueUrl":"http://narad/{ACCOUNT}/{QUEUE}",{fields}}}"#).into()
 }
 
-/// The body of a call that has one entry for each of these texts, or no entries if its action takes no batch.
+/// The body of a call that has one entry for each of these texts, or no entries if its action takes
+/// no batch.
 fn with_each(name: &str, texts: &[String], batch: usize) -> Bytes {
     if batch == 1 {
         return to_queue(&format!(r#""{name}":"{}""#, texts[0]));

@@ -1,9 +1,9 @@
 //! Appends: bandwidth of batches, time of one small durable append, and how many share a sync.
 //!
-//! Invariants: an append counts when it is durable; the raw loop writes as many bytes in
-//! as many requests, and syncs as often. As the raw loop's bytes, batches are made before the clock runs;
-//! making them, the one copy and the checksum that a node pays when it takes records out of a message, is
-//! measured as a figure of its own.
+//! Invariants: an append counts when it is durable; the raw loop writes as many bytes in as many
+//! requests, and syncs as often. As the raw loop's bytes, batches are made before the clock runs;
+//! making them, the one copy and the checksum that a node pays when it takes records out of a
+//! message, is measured as a figure of its own.
 
 use super::Figures;
 use super::place::{Place, records};

@@ -1,8 +1,8 @@
-//! The load that must not notice that things move: produce calls at a fixed rate, and consumers that lease
-//! and ack what they bring.
+//! The load that must not notice that things move: produce calls at a fixed rate, and consumers
+//! that lease and ack what they bring.
 //!
-//! Invariants: a record carries which slot it belongs to and when it was sent, so that a
-//! delivery counts for the slot in which its record was sent, however late it comes; the first delivery of a
+//! Invariants: a record carries which slot it belongs to and when it was sent, so that a delivery
+//! counts for the slot in which its record was sent, however late it comes; the first delivery of a
 //! record counts, and a slot ends only when every acknowledged record has been delivered.
 
 use super::{CONNECTIONS, FOREGROUND};

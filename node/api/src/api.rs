@@ -116,8 +116,8 @@ impl Api {
             self.admit()?;
         }
         faults::check_name_length(name)?;
-        // Even a small response waits if this connection has many unread ones. The user's other connections are
-        // unaffected.
+        // Even a small response waits if this connection has many unread ones. The user's other
+        // connections are unaffected.
         if self.connection.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
             drop(
                 self.connection
@@ -131,7 +131,8 @@ impl Api {
                     .reserve_response_memory(LargeResponseKind::List, &self.connection)
                     .await?,
             ),
-            // Producers wait for this call, so it does not queue behind listing requests. It is answered from memory.
+            // Producers wait for this call, so it does not queue behind listing requests. It is
+            // answered from memory.
             Operation::Locate => {
                 self.connection
                     .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
@@ -146,7 +147,8 @@ impl Api {
         })
     }
 
-    /// Ensures that the connection is charged to a memory account. Its user may have been created after it connected.
+    /// Ensures that the connection is charged to a memory account. Its user may have been created
+    /// after it connected.
     fn admit(&self) -> Result<(), WireFault> {
         if self.memory_slot.is_admitted() {
             return Ok(());
@@ -188,8 +190,8 @@ impl Api {
         self.caller.authorize(self.ctx(), operation, name)
     }
 
-    /// Authorises a change again after a Raft read barrier, because the name may then belong to another creator's
-    /// topic.
+    /// Authorises a change again after a Raft read barrier, because the name may then belong to
+    /// another creator's topic.
     fn may_still_change(&self, name: &str) -> Result<(), WireFault> {
         self.caller
             .authorize(self.ctx(), Operation::ChangeTopic, name)

@@ -63,7 +63,8 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
         hosts,
         arrivals,
     } = unstarted;
-    // HTTP starts first and ends last: health probes get answers during a long recovery and a slow stop.
+    // HTTP starts first and ends last: health probes get answers during a long recovery and a slow
+    // stop.
     let (opened, opening) = oneshot::channel();
     let _http = http.map(|listener| {
         // SAFETY: the descriptor is a listening socket, and its owner gives it up here.

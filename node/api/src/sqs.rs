@@ -38,7 +38,8 @@ impl From<WireFault> for SqsCallError {
     }
 }
 
-/// Converts a fault to an SQS error. Transient errors get a status above 500, which every SDK retries.
+/// Converts a fault to an SQS error. Transient errors get a status above 500, which every SDK
+/// retries.
 fn error(fault: &WireFault) -> Error {
     use ErrorCode as C;
     let is_quota = |detail| {
@@ -86,7 +87,8 @@ fn error(fault: &WireFault) -> Error {
     }
 }
 
-/// A callback that leases records for an SQS client that is still connected, and returns them with their topic's id.
+/// A callback that leases records for an SQS client that is still connected, and returns them with
+/// their topic's id.
 pub(crate) trait LeaseRecordsFn:
     AsyncFnOnce(ConsumeCallParams) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>
 {

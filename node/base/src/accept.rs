@@ -1,9 +1,10 @@
 //! New connections: the accept loop, the TLS handshake, and the bounds for unauthenticated clients.
 //!
-//! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has completed them. A client
-//! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
-//! deadline, and one is closed when there are too many. That is one which has cost nothing yet, if
-//! there are enough of those, so that the handshakes of a storm of connections can end.
+//! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has
+//! completed them. A client that exceeds its share of connections is treated the same. Such
+//! connections have a small byte limit and a short deadline, and one is closed when there are too
+//! many. That is one which has cost nothing yet, if there are enough of those, so that the
+//! handshakes of a storm of connections can end.
 //!
 //! A connection that finds no descriptor but in the [reserve](crate::process::files) stays a
 //! stranger unless it is a member's. That is enough for a probe, and a client's calls are answered
@@ -60,7 +61,8 @@ const _: () = assert!(4 * ACCEPTS_IN_ROUND as usize <= STRANGERS_MAX / NEWCOMERS
 const STRANGER_TIME: Duration = Duration::from_secs(10);
 /// Most message bytes that a client may send before it logs in.
 const STRANGER_BYTES: usize = 64 << 10;
-/// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
+/// How long input is discarded before a close. Unread input would reset the connection and could
+/// lose the answer.
 const LINGER: Duration = Duration::from_millis(500);
 
 /// The stream of an accepted connection, after the TLS handshake if there is one.
@@ -127,7 +129,8 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
     }
 }
 
-/// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
+/// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or
+/// the shard evicts it.
 async fn run_client_connection(
     ctx: Arc<NodeContext>,
     memory_slot: Rc<ConnectionMemorySlot>,
@@ -157,14 +160,16 @@ async fn run_client_connection(
     select(pin!(bounded), pin!(memory_slot.closing.notified())).await;
 }
 
-/// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
+/// Admits a connection whose certificate is enough, or that needs none. Others wait for their
+/// login.
 pub fn admit_if_authenticated(
     ctx: &Arc<NodeContext>,
     memory_slot: &ConnectionMemorySlot,
     caller: &Caller,
 ) {
     if !memory_slot.is_admitted() && caller.is_authenticated(ctx) {
-        // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
+        // Over the connection limit, the client keeps the unauthenticated limits, and its calls
+        // fail with the reason.
         let _ = ShardMemory::for_current_shard(ctx).charge_connection_to_caller(
             ctx,
             memory_slot,
@@ -173,8 +178,8 @@ pub fn admit_if_authenticated(
     }
 }
 
-/// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
-/// once the byte allowance of its connection is lifted.
+/// Runs a connection, and closes it if the client does not authenticate in time. The client counts
+/// as authenticated once the byte allowance of its connection is lifted.
 pub async fn with_login_deadline(
     is_stranger: bool,
     memory_slot: &ConnectionMemorySlot,
@@ -278,7 +283,8 @@ pub async fn negotiate_tls(
     Some((stream, caller))
 }
 
-/// Builds the stream of a connection that has moved here from another shard. Returns it with its descriptor.
+/// Builds the stream of a connection that has moved here from another shard. Returns it with its
+/// descriptor.
 pub async fn resume_stream(
     ctx: &NodeContext,
     socket: OwnedFd,
@@ -307,7 +313,8 @@ pub async fn close_gracefully(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     select(pin!(drained), pin!(sleep(LINGER))).await;
 }
 
-/// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the client and closes.
+/// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the
+/// client and closes.
 pub async fn run_rpc_until_shutdown(
     ctx: &NodeContext,
     connection: &ConnectionState,
@@ -319,7 +326,8 @@ pub async fn run_rpc_until_shutdown(
         let _ = goodbye.wait_for(|now| *now).await;
         connection.begin_closing();
         connection.answered().await;
-        // Closing would return the leases of any consume response whose receipt the client has not released yet.
+        // Closing would return the leases of any consume response whose receipt the client has not
+        // released yet.
         select(pin!(connection.receipts_released()), pin!(sleep(LINGER))).await;
         connection.say_goodbye();
         connection.answered().await;
@@ -343,7 +351,8 @@ pub async fn run_rpc_task(
     }
     ctx.metrics.connections.inc();
     let _counted = Counted(ctx);
-    // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends it.
+    // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends
+    // it.
     if let Err(error) = glommio::spawn_local(message_loop).await {
         tracing::debug!(port, %error, "a connection ended");
     }

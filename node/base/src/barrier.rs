@@ -1,7 +1,9 @@
-//! Raft read barriers. Deleting records requires a `RaftReadBarrier`, the proof that this node's metadata is current.
+//! Raft read barriers. Deleting records requires a `RaftReadBarrier`, the proof that this node's
+//! metadata is current.
 //!
-//! Invariants: no other module of the node calls the storage functions that delete records (`tests/architecture.rs`). A caller
-//! reads the metadata that allows a deletion after it has got the proof.
+//! Invariants: no other module of the node calls the storage functions that delete records
+//! (`tests/architecture.rs`). A caller reads the metadata that allows a deletion after it has got
+//! the proof.
 
 use crate::context::NodeContext;
 use crate::messages::{ControlPlaneRequest, ProposeError};
@@ -11,13 +13,14 @@ use narad_core::retention::SizeLimit;
 use narad_storage::{Compacted, Log, StorageError, layout};
 use std::path::Path;
 
-/// A leader has just confirmed this node's metadata. Only [`NodeContext::raft_read_barrier`] makes one.
+/// A leader has just confirmed this node's metadata. Only [`NodeContext::raft_read_barrier`] makes
+/// one.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftReadBarrier(());
 
 impl NodeContext {
-    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::applied_metadata`] holds everything that
-    /// was committed before the call.
+    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::applied_metadata`]
+    /// holds everything that was committed before the call.
     ///
     /// # Errors
     /// [`ProposeError`] when no leader confirmed it.
@@ -58,7 +61,8 @@ impl RaftReadBarrier {
         log.retain(stored_before, max_bytes).await
     }
 
-    /// Deletes the records of the first segment that are beyond the limit; see [`Log::cut_to_limit`].
+    /// Deletes the records of the first segment that are beyond the limit; see
+    /// [`Log::cut_to_limit`].
     pub async fn cut_log_to_limit(
         self,
         log: &Log,

@@ -1,10 +1,12 @@
-//! What a node's shards tell each other about a topic: which of them may have records, and which consumers wait.
+//! What a node's shards tell each other about a topic: which of them may have records, and which
+//! consumers wait.
 //!
-//! Each open partition has a [`ReadinessMark`] on its topic's [`TopicBoard`]. A consume asks only flagged shards, and
-//! then waits for a [`Turn`]. [`narad_core::waiters`] chooses who gets it.
+//! Each open partition has a [`ReadinessMark`] on its topic's [`TopicBoard`]. A consume asks only
+//! flagged shards, and then waits for a [`Turn`]. [`narad_core::waiters`] chooses who gets it.
 //!
-//! Invariants: a shard's flag may be set in vain, but is never clear while a consume could get a record or an error
-//! there; only a partition's shard changes its mark; a dropped turn goes to the next consumer.
+//! Invariants: a shard's flag may be set in vain, but is never clear while a consume could get a
+//! record or an error there; only a partition's shard changes its mark; a dropped turn goes to the
+//! next consumer.
 
 pub mod lines;
 pub(crate) mod unreadable;
@@ -148,7 +150,8 @@ impl TopicBoard {
     }
 }
 
-/// A consumer's turn at a partition that has records. Dropping it wakes the next consumer if records are left.
+/// A consumer's turn at a partition that has records. Dropping it wakes the next consumer if
+/// records are left.
 pub struct Turn {
     board: Arc<TopicBoard>,
     at: waiters::Turn,
@@ -162,7 +165,8 @@ impl Turn {
         self.at.owner
     }
 
-    /// Passes the turn on. A consumer that was served wakes two, so that a burst reaches all in a few steps.
+    /// Passes the turn on. A consumer that was served wakes two, so that a burst reaches all in a
+    /// few steps.
     pub fn pass_on(mut self, was_served: bool) {
         self.successors += u8::from(was_served);
     }
@@ -229,8 +233,9 @@ impl ReadinessMark {
         }
     }
 
-    /// Lets one waiting consumer try a partition that has had records since the last sweep. Newer records are on their way
-    /// to the first consumer, and a second one would take them from it, or lose its place for nothing.
+    /// Lets one waiting consumer try a partition that has had records since the last sweep. Newer
+    /// records are on their way to the first consumer, and a second one would take them from it, or
+    /// lose its place for nothing.
     pub fn sweep(&self) {
         let at = self.at;
         if self.published() != Readiness::Empty && self.was_swept.replace(true) {

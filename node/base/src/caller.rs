@@ -38,7 +38,8 @@ impl Caller {
         !self.encrypted && ctx.config.security.tls == TlsMode::Required
     }
 
-    /// Whether the caller needs no further authentication. A deleted user's certificate does not authenticate.
+    /// Whether the caller needs no further authentication. A deleted user's certificate does not
+    /// authenticate.
     pub(crate) fn is_authenticated(&self, ctx: &NodeContext) -> bool {
         !self.lacks_required_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
     }
@@ -80,7 +81,8 @@ impl Caller {
         if decided.is_ok() && !self.lacks_required_tls(ctx) {
             return Ok(());
         }
-        // Show the supplied name only if it is a real one: a user name may be a password in the wrong field.
+        // Show the supplied name only if it is a real one: a user name may be a password in the
+        // wrong field.
         let is_name = match operation {
             Operation::ManageUsers | Operation::Account => {
                 ctx.applied_metadata().access.users.contains_key(name)

@@ -27,8 +27,8 @@ pub fn boot_time() -> BootTime {
     BootTime::from_clocks(wall_ms(), mono_ms())
 }
 
-/// The wall clock for retention and due times, guarded against jumps. Every reading is checked, so an undetected jump
-/// has no effect.
+/// The wall clock for retention and due times, guarded against jumps. Every reading is checked, so
+/// an undetected jump has no effect.
 #[derive(Debug)]
 pub struct JumpGuardedClock(AtomicI64);
 
@@ -47,8 +47,8 @@ impl JumpGuardedClock {
             .then_some(now)
     }
 
-    /// The timestamp for a record: the later of the system time and the trusted time, so that a jump never shortens a
-    /// delay.
+    /// The timestamp for a record: the later of the system time and the trusted time, so that a
+    /// jump never shortens a delay.
     pub fn timestamp_for_record(&self) -> WallMs {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
         if trusted.is_close_to(BootTime::from_clocks(now, mono)) {
@@ -58,8 +58,8 @@ impl JumpGuardedClock {
         }
     }
 
-    /// Both clocks at one moment, for due times that outlive the process. After a jump, the wall time is derived from
-    /// the trusted boot time.
+    /// Both clocks at one moment, for due times that outlive the process. After a jump, the wall
+    /// time is derived from the trusted boot time.
     pub fn mono_and_trusted_wall(&self) -> (MonoMs, WallMs) {
         let ClockSnapshot { mono, wall, .. } = self.time_for_lease_table();
         (mono, wall)

@@ -1,8 +1,8 @@
 //! The configuration of a node, resolved from flags, environment and file, and checked as a whole.
 //!
-//! Invariants: nothing on disk or on the network is touched before a configuration passed; every problem is reported
-//! at once; the timeouts that fencing relies on stay in ascending order (heartbeat, lease plus drift, dead-after,
-//! force-promote-after), whatever an operator sets.
+//! Invariants: nothing on disk or on the network is touched before a configuration passed; every
+//! problem is reported at once; the timeouts that fencing relies on stay in ascending order
+//! (heartbeat, lease plus drift, dead-after, force-promote-after), whatever an operator sets.
 
 mod advertise;
 mod args;
@@ -24,7 +24,8 @@ use std::path::PathBuf;
 /// How this node becomes part of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMode {
-    /// The node founds a cluster. Holds all founding members with their addresses, this node included.
+    /// The node founds a cluster. Holds all founding members with their addresses, this node
+    /// included.
     Found(Vec<(NodeId, String)>),
     /// The node joins through any of these members.
     Join(Vec<String>),

@@ -1,5 +1,5 @@
-//! State shared by all executors of one node: its identity, configuration, applied metadata and move lease, and the
-//! channels for requests between executors.
+//! State shared by all executors of one node: its identity, configuration, applied metadata and
+//! move lease, and the channels for requests between executors.
 //!
 //! Invariants: everything here is `Send + Sync` and none of it decides anything.
 
@@ -89,9 +89,9 @@ impl<R> ExecutorRequestSender<R> {
 /// Until when the owner of a moving partition may append (the move lease); written by
 /// the control core, read by every shard before an append and again before its ack.
 ///
-/// The control core publishes the metadata that a lease depends on (R10) before it extends the lease: a shard that
-/// reads the lease first and looks at [`NodeContext::meta`] after it never combines a fresh lease with an older
-/// assignment.
+/// The control core publishes the metadata that a lease depends on (R10) before it extends the
+/// lease: a shard that reads the lease first and looks at [`NodeContext::meta`] after it never
+/// combines a fresh lease with an older assignment.
 #[derive(Debug, Default)]
 pub struct MoveLeaseExpiry {
     until_ms: AtomicU64,
@@ -109,8 +109,8 @@ impl MoveLeaseExpiry {
     }
 }
 
-/// The moving partitions from which new records are diverted, so that the move can catch up. Written by each
-/// partition's shard, and read by all shards when they route records.
+/// The moving partitions from which new records are diverted, so that the move can catch up.
+/// Written by each partition's shard, and read by all shards when they route records.
 #[derive(Debug, Default)]
 pub struct WriteSteeringTable(std::sync::Mutex<BTreeMap<PartitionKey, WriteSteering>>);
 
@@ -126,8 +126,8 @@ impl WriteSteeringTable {
         self.lock().get(&key)?.active_at(crate::clock::mono_ms())
     }
 
-    /// Looks up a partition's diversion for a record that may always be diverted, and notes that such records arrive
-    /// there.
+    /// Looks up a partition's diversion for a record that may always be diverted, and notes that
+    /// such records arrive there.
     pub fn steering_for_new_record(&self, key: PartitionKey) -> Option<Steer> {
         let mut table = self.lock();
         let steering = table.entry(key).or_default();
@@ -187,13 +187,15 @@ pub struct NodeContext {
     pub security: crate::security::TlsAndLoginState,
     /// The applied metadata, updated once per batch of applied Raft entries.
     pub meta: watch::Receiver<Arc<MetaState>>,
-    /// Set after the first Raft read barrier since startup. Until then, no partition is opened for appending.
+    /// Set after the first Raft read barrier since startup. Until then, no partition is opened for
+    /// appending.
     pub confirmed: watch::Receiver<bool>,
     /// The lease from the leader that lets this node append to partitions while they move.
     pub lease: MoveLeaseExpiry,
     /// The moving partitions from which new records are diverted.
     pub steered: WriteSteeringTable,
-    /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of such records.
+    /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of
+    /// such records.
     pub unkeyed_rotations: std::sync::Mutex<BTreeMap<TopicId, PartitionRotation>>,
     /// For each topic, the shards that may have records and the consumers that wait.
     pub boards: crate::boards::TopicBoards,
@@ -216,7 +218,8 @@ pub struct NodeContext {
     pub pace: Arc<crate::pace::SharedCopyThrottleState>,
     /// Set shortly before shutdown. Producers are then redirected to other nodes.
     pub closing: std::sync::atomic::AtomicBool,
-    /// Becomes true when connections should finish their calls and close. Each connection holds a receiver.
+    /// Becomes true when connections should finish their calls and close. Each connection holds a
+    /// receiver.
     pub close_connections: watch::Sender<bool>,
     /// Becomes true when the node is to stop.
     pub stop: watch::Receiver<bool>,
@@ -263,7 +266,8 @@ impl NodeContext {
         crate::names::PartitionLabel::new(&self.applied_metadata(), key)
     }
 
-    /// This node's cluster id, if known: from the data directory, or from the metadata until it is stored there.
+    /// This node's cluster id, if known: from the data directory, or from the metadata until it is
+    /// stored there.
     pub fn known_cluster_id(&self) -> Option<ClusterId> {
         self.cluster.get().or_else(|| self.meta.borrow().cluster)
     }
@@ -334,7 +338,7 @@ impl NodeContext {
 pub enum SalvageScope {
     /// The undispatched records in the ingress WALs. A cleanly decommissioned node holds no others.
     Undispatched,
-    /// The undispatched records and all unacked records of the node's partitions. The node was forgotten, so no other
-    /// node has them.
+    /// The undispatched records and all unacked records of the node's partitions. The node was
+    /// forgotten, so no other node has them.
     Everything,
 }

@@ -1,4 +1,5 @@
-//! Opens and locks a node's data directory, checks its identity, and checks that the node's ports are free.
+//! Opens and locks a node's data directory, checks its identity, and checks that the node's ports
+//! are free.
 //!
 //! Invariants: a start that is refused here leaves nothing behind; two processes never share a
 //! directory; once a cluster may count on a directory ([`claim`]), it keeps its node id and its
@@ -114,8 +115,8 @@ impl DataDir {
     }
 }
 
-/// Binds the ports for partition copies and HTTP, and checks that the RPC port is free. The shards bind that port
-/// later with SO_REUSEPORT, which would succeed even if another process used it.
+/// Binds the ports for partition copies and HTTP, and checks that the RPC port is free. The shards
+/// bind that port later with SO_REUSEPORT, which would succeed even if another process used it.
 ///
 /// # Errors
 /// [`DataDirError::Port`] for the first that is taken.
@@ -143,8 +144,8 @@ pub fn bind_ports(config: &Config) -> Result<BoundTcpListeners, DataDirError> {
     })
 }
 
-/// Locks the directory for this process. Creates it if it is new and the configuration names a cluster to found or
-/// join.
+/// Locks the directory for this process. Creates it if it is new and the configuration names a
+/// cluster to found or join.
 ///
 /// # Errors
 /// [`DataDirError`]; a refused directory is left as it was.
@@ -177,7 +178,8 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
     })
 }
 
-/// Checks that [`open_and_lock`] would accept the data directory once it is unlocked. Changes nothing.
+/// Checks that [`open_and_lock`] would accept the data directory once it is unlocked. Changes
+/// nothing.
 pub fn check_can_open(config: &Config) -> Result<(), DataDirError> {
     let path = config.data_dir.as_path();
     inspect(path, config)?;
@@ -223,7 +225,8 @@ fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DataD
     }
 }
 
-/// Reads `node.json` without changing anything. `None` for an unused directory that may be initialised.
+/// Reads `node.json` without changing anything. `None` for an unused directory that may be
+/// initialised.
 fn inspect(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, DataDirError> {
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
@@ -327,8 +330,8 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         }
         Err(TryLockError::Error(source)) => return Err(io("lock", &lock_path)(source)),
     }
-    // The pid is only for a second process's error message. The kernel's lock works even if this write fails on a full
-    // disk.
+    // The pid is only for a second process's error message. The kernel's lock works even if this
+    // write fails on a full disk.
     let _ = file
         .set_len(0)
         .and_then(|()| write!(file, "{}", std::process::id()));
@@ -375,7 +378,8 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirE
     Ok(node)
 }
 
-/// Durably stores the cluster id in a directory that this process has locked. An existing id is never overwritten.
+/// Durably stores the cluster id in a directory that this process has locked. An existing id is
+/// never overwritten.
 ///
 /// # Errors
 /// [`DataDirError`]; then nothing is noted.
@@ -394,7 +398,8 @@ fn save_node(path: &Path, node: &NodeIdentityFile) -> Result<(), DataDirError> {
     replace_json_file(path, NODE, |_| Ok(node))
 }
 
-/// Atomically and durably replaces a small JSON file in the data directory. The `content` callback gets the new file.
+/// Atomically and durably replaces a small JSON file in the data directory. The `content` callback
+/// gets the new file.
 pub fn replace_json_file<T: Serialize>(
     path: &Path,
     name: &str,

@@ -1,8 +1,8 @@
 //! Tracks the partitions that are known to have reached their limit of delayed records.
 //!
-//! An owner marks its own partitions. Other nodes learn of the limit from a dispatch response, so records that they
-//! accepted earlier are stored beyond it. A mark expires unless it is refreshed. While it lasts, a task checks whether
-//! its cause is gone, since refused records would never tell.
+//! An owner marks its own partitions. Other nodes learn of the limit from a dispatch response, so
+//! records that they accepted earlier are stored beyond it. A mark expires unless it is refreshed.
+//! While it lasts, a task checks whether its cause is gone, since refused records would never tell.
 
 use crate::clock::mono_ms;
 use narad_core::defaults::DELAYED_RECORDS_MAX;
@@ -15,7 +15,8 @@ use std::time::Duration;
 /// How long a partition stays marked as full, in ms. Its owner refreshes the mark more often.
 pub const LIMIT_REACHED_TTL_MS: u64 = 20_000;
 
-/// How often a marked partition is checked, in ms. It bounds how long a refusal can name a cause that is gone.
+/// How often a marked partition is checked, in ms. It bounds how long a refusal can name a cause
+/// that is gone.
 const RECHECK_MS: u64 = 200;
 
 /// Why a partition takes no more delayed records.
@@ -29,8 +30,8 @@ pub enum DelayedRecordsLimitCause {
     ReportedByOwner,
 }
 
-/// The expiry time and cause of each mark. A mark whose cause is gone stays until it expires, so that a partition which
-/// hovers at its limit gets one warning and one task.
+/// The expiry time and cause of each mark. A mark whose cause is gone stays until it expires, so
+/// that a partition which hovers at its limit gets one warning and one task.
 type Marks = HashMap<PartitionKey, (MonoMs, Option<DelayedRecordsLimitCause>)>;
 
 /// The partitions that refuse delayed records.
@@ -42,8 +43,8 @@ impl PartitionsAtDelayLimit {
         self.0.lock().expect("a panic ends the process")
     }
 
-    /// Records which limit on delayed records a partition has reached, and returns whether the mark is new. The
-    /// caller then [watches](Self::watch) it.
+    /// Records which limit on delayed records a partition has reached, and returns whether the mark
+    /// is new. The caller then [watches](Self::watch) it.
     pub fn set_limit_reached(
         &self,
         key: PartitionKey,
@@ -60,8 +61,8 @@ impl PartitionsAtDelayLimit {
             .is_none()
     }
 
-    /// Calls `recheck` periodically while the partition's mark has a cause. Ends when the mark has expired, or when
-    /// `recheck` returns false because the partition has another owner.
+    /// Calls `recheck` periodically while the partition's mark has a cause. Ends when the mark has
+    /// expired, or when `recheck` returns false because the partition has another owner.
     pub async fn watch(&self, key: PartitionKey, recheck: impl AsyncFn() -> bool) {
         loop {
             glommio::timer::sleep(Duration::from_millis(RECHECK_MS)).await;

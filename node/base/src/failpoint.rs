@@ -1,8 +1,10 @@
-//! Fault injection for tests: crashes, pauses and lost responses between steps of a move, a removal or a redrive.
+//! Fault injection for tests: crashes, pauses and lost responses between steps of a move, a removal
+//! or a redrive.
 //!
-//! Invariants: a release build has none of it; a debug build dies only when `NARAD_DIE_BEFORE` names the step, by
-//! SIGKILL, so nothing is flushed or logged first. It stops itself only at the first step that `NARAD_STOP_BEFORE`
-//! names (SIGCONT resumes it), and drops one response only when `NARAD_LOSE_REPLY` names the command.
+//! Invariants: a release build has none of it; a debug build dies only when `NARAD_DIE_BEFORE`
+//! names the step, by SIGKILL, so nothing is flushed or logged first. It stops itself only at the
+//! first step that `NARAD_STOP_BEFORE` names (SIGCONT resumes it), and drops one response only when
+//! `NARAD_LOSE_REPLY` names the command.
 
 pub mod steps;
 
@@ -32,7 +34,8 @@ pub enum NodeRemovalStep {
     Remove,
 }
 
-/// Kills or pauses this process before a step of a node's removal, if a test's environment variable names the step.
+/// Kills or pauses this process before a step of a node's removal, if a test's environment variable
+/// names the step.
 pub fn crash_or_pause_before_removal(step: NodeRemovalStep) {
     at(Some(match step {
         NodeRemovalStep::Transfer => "transfer",

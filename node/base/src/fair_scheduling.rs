@@ -1,11 +1,11 @@
 //! Fair scheduling: a shard serves its users, and each user's connections, by deficit round robin.
 //!
-//! A connection pays for its bytes, below TLS, and for its calls. Without credit it is not read. In each round of the
-//! executor, one waiting connection of each user gets `QUANTUM_BYTES`. A quiet connection has credit left, so it waits
-//! for one round at most.
+//! A connection pays for its bytes, below TLS, and for its calls. Without credit it is not read. In
+//! each round of the executor, one waiting connection of each user gets `QUANTUM_BYTES`. A quiet
+//! connection has credit left, so it waits for one round at most.
 //!
-//! Invariants: a wait for credit is bounded and needs nothing of the peer, so a Cap'n Proto Finish or Release message
-//! is only delayed.
+//! Invariants: a wait for credit is bounded and needs nothing of the peer, so a Cap'n Proto Finish
+//! or Release message is only delayed.
 
 use futures::future::select;
 use futures::{AsyncRead, AsyncWrite};
@@ -18,17 +18,18 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify};
 
-/// The bytes that a user may send per scheduling round: a fraction of a millisecond of work, but well above a round's
-/// overhead.
+/// The bytes that a user may send per scheduling round: a fraction of a millisecond of work, but
+/// well above a round's overhead.
 const QUANTUM_BYTES: i64 = 256 << 10;
 /// The credit charged per call in addition to its bytes, which limits a user to 64 calls per round.
 const CALL_BYTES: usize = 4 << 10;
 /// Most unsynced bytes per user while other users are producing too: one group commit.
 const UNSYNCED_MAX_BYTES: u64 = narad_storage::limits::GROUP_BYTES as u64;
-/// How long another user counts as an active producer after a call. Otherwise the disk queue would refill between its
-/// calls.
+/// How long another user counts as an active producer after a call. Otherwise the disk queue would
+/// refill between its calls.
 const CONTENDED: Duration = Duration::from_secs(1);
-/// The longest wait for the disk in a round. A stalled log must not keep the user's acks from being read.
+/// The longest wait for the disk in a round. A stalled log must not keep the user's acks from being
+/// read.
 const DISK_WAIT: Duration = Duration::from_millis(100);
 
 /// The least time that TLS handshakes get in a round.
@@ -41,16 +42,18 @@ thread_local! {
     static PRODUCES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The scheduling state that the connections of one user share. A connection without a user has its own.
+/// The scheduling state that the connections of one user share. A connection without a user has its
+/// own.
 pub struct PerUserSchedulingState {
-    /// Held by one of the user's connections per scheduling round. The lock is fair, so connections take turns.
+    /// Held by one of the user's connections per scheduling round. The lock is fair, so connections
+    /// take turns.
     round: Mutex<()>,
     /// Nodes are exempt from the limit on unsynced bytes: they pass on the records of many users.
     is_node: bool,
     unsynced_bytes: Cell<u64>,
     synced: Notify,
-    /// The value that the shard's request counter [`PRODUCES`] would have if no other user had produced since the last
-    /// check.
+    /// The value that the shard's request counter [`PRODUCES`] would have if no other user had
+    /// produced since the last check.
     known_produces: Cell<u64>,
     contended_until: Cell<Instant>,
 }
@@ -90,7 +93,8 @@ impl PerUserSchedulingState {
     }
 }
 
-/// Waits until the executor has polled for I/O. A plain yield does not ensure that while any task is runnable.
+/// Waits until the executor has polled for I/O. A plain yield does not ensure that while any task
+/// is runnable.
 pub(crate) async fn next_round() {
     // A timer that is due at its first poll does not wait.
     for us in (0..16).map(|doublings| 1 << doublings) {
@@ -102,8 +106,9 @@ pub(crate) async fn next_round() {
     }
 }
 
-/// Runs a TLS handshake under a time budget, since it has no user yet and costs much CPU. Per round, all handshakes
-/// share as much time as other work took, so a burst of connections neither blocks clients nor starves.
+/// Runs a TLS handshake under a time budget, since it has no user yet and costs much CPU. Per
+/// round, all handshakes share as much time as other work took, so a burst of connections neither
+/// blocks clients nor starves.
 pub(crate) async fn throttled_tls_handshake<F: Future + Unpin>(mut work: F) -> F::Output {
     let shared = HANDSHAKES.with(Rc::clone);
     loop {
@@ -142,8 +147,8 @@ impl Drop for UnsyncedBytesGuard {
     }
 }
 
-/// The scheduling credit of one connection. It is unlimited before login, when the limits for unauthenticated clients
-/// apply.
+/// The scheduling credit of one connection. It is unlimited before login, when the limits for
+/// unauthenticated clients apply.
 #[derive(Default)]
 pub struct ConnectionReadCredit {
     user: RefCell<Option<Rc<PerUserSchedulingState>>>,
@@ -187,7 +192,8 @@ impl ConnectionReadCredit {
             return Poll::Ready(());
         };
         if self.reader.replace(Some(cx.waker().clone())).is_none() {
-            // Wait in a separate task, because a reader that is never polled again would hold the user's round lock.
+            // Wait in a separate task, because a reader that is never polled again would hold the
+            // user's round lock.
             let (credit, user) = (self.clone(), user.clone());
             crate::task::spawn("waiting for a turn", async move {
                 while credit.bytes.get() <= 0 {

@@ -1,6 +1,7 @@
 //! The typed errors that the data plane returns, each with what happened and what to do next.
 //!
-//! Invariants: one situation has one code and one wording, whichever interface it is answered through.
+//! Invariants: one situation has one code and one wording, whichever interface it is answered
+//! through.
 
 pub mod quota;
 pub mod refusal;
@@ -167,7 +168,8 @@ pub fn partition_frozen(partition: &PartitionLabel) -> WireFault {
     .retry_after_ms(20)
 }
 
-/// The error for a moving partition whose owner may not append, because its lease from the Raft leader has expired.
+/// The error for a moving partition whose owner may not append, because its lease from the Raft
+/// leader has expired.
 pub fn move_write_lease_expired(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
@@ -215,7 +217,8 @@ pub fn awaiting_handover(partition: &PartitionLabel) -> WireFault {
     }
 }
 
-/// The error for a partition log that exists according to the metadata, but is missing from the disk.
+/// The error for a partition log that exists according to the metadata, but is missing from the
+/// disk.
 pub fn log_missing(partition: &PartitionLabel) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
@@ -319,7 +322,8 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
         .retry_after_ms(if code == ErrorCode::TooLarge { 0 } else { 100 })
 }
 
-/// The node is draining, and no longer accepts records that it would have to dispatch to other nodes.
+/// The node is draining, and no longer accepts records that it would have to dispatch to other
+/// nodes.
 pub fn node_draining(other: Option<&Member>) -> WireFault {
     let fault = WireFault::new(
         ErrorCode::Unavailable,
@@ -390,7 +394,8 @@ pub fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
     WireFault::new(ErrorCode::Internal, format!("{what}: {error}")).hint("see the node's log")
 }
 
-/// The error for a partition missing from the local metadata. If the topic exists, the partition was just added.
+/// The error for a partition missing from the local metadata. If the topic exists, the partition
+/// was just added.
 pub fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFault {
     if state.topics.contains_key(&key.topic) {
         log_still_opening(&PartitionLabel::new(state, key))

@@ -1,10 +1,11 @@
-//! What a node's executors share: context, messages, configuration, metrics, faults and the process itself.
+//! What a node's executors share: context, messages, configuration, metrics, faults and the process
+//! itself.
 //!
-//! This crate may touch the process, its clocks, its listeners and the data directory as a whole. It runs no executor's
-//! loop and holds no partition.
+//! This crate may touch the process, its clocks, its listeners and the data directory as a whole.
+//! It runs no executor's loop and holds no partition.
 //!
-//! Invariants: executors share nothing but the values in [`context::NodeContext`], and ask each other with
-//! [`messages`] over bounded channels.
+//! Invariants: executors share nothing but the values in [`context::NodeContext`], and ask each
+//! other with [`messages`] over bounded channels.
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 

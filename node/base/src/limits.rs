@@ -43,9 +43,11 @@ pub const RETRY_BACKOFF_MAX_MS: u64 = 500;
 pub const RAFT_APPLY_TIMEOUT_MS: u64 = 10_000;
 /// How long a stopping node waits for its Raft leadership to be transferred, in ms.
 pub const LEADERSHIP_TRANSFER_TIMEOUT_MS: u64 = 3_000;
-/// How long a stopping node turns producers away, in ms: a busy client calls within that time and goes elsewhere.
+/// How long a stopping node turns producers away, in ms: a busy client calls within that time and
+/// goes elsewhere.
 pub const SHUTDOWN_REDIRECT_MS: u64 = 250;
-/// How long a stopping node waits for the calls that had begun, in ms: first for produce calls, then for all others.
+/// How long a stopping node waits for the calls that had begun, in ms: first for produce calls,
+/// then for all others.
 pub const SHUTDOWN_CALL_WAIT_MS: u64 = 5_000;
 /// Interval of readiness checks during startup, in ms.
 pub const READINESS_POLL_INTERVAL_MS: u64 = 50;
@@ -73,30 +75,33 @@ pub const FORWARDED_STATUS_QUERIES_MAX: usize = 16;
 pub const LEARNER_PROMOTION_LAG_MAX: u64 = 256;
 /// Polling rounds between log lines that name the founding members which startup still waits for.
 pub const BOOTSTRAP_LOG_EVERY_ROUNDS: u32 = 20;
-/// Polls of the founding members that must agree, half a second apart, before a founder with an empty disk exits
-/// because the cluster cannot have a leader: while a cluster is being founded the answers of one round may be of
-/// different moments.
+/// Polls of the founding members that must agree, half a second apart, before a founder with an
+/// empty disk exits because the cluster cannot have a leader: while a cluster is being founded the
+/// answers of one round may be of different moments.
 pub const BOOTSTRAP_NO_QUORUM_ROUNDS: u32 = 4;
-/// How long a join waits until a node is reached, in ms: a dead address must not hold up the others.
+/// How long a join waits until a node is reached, in ms: a dead address must not hold up the
+/// others.
 pub const JOIN_CONNECT_TIMEOUT_MS: u64 = 1_500;
-/// Timeout of a request to join the cluster, in ms. It covers a read barrier, a proposal and a Raft membership change.
-/// The request may be retried.
+/// Timeout of a request to join the cluster, in ms. It covers a read barrier, a proposal and a Raft
+/// membership change. The request may be retried.
 pub const JOIN_CALL_TIMEOUT_MS: u64 = 5_000;
 /// Most redirects that one join attempt follows.
 pub const JOIN_REDIRECTS_MAX: usize = 4;
 /// Most partition sizes reported in one heartbeat. Later heartbeats report the others in turn.
 pub const HEARTBEAT_PARTITIONS_MAX: usize = 10_000;
-/// How long the leader avoids a target that lacked space for a partition despite its disk report: long enough for
-/// other copies to end and retention to run, short enough that no manual move is needed.
+/// How long the leader avoids a target that lacked space for a partition despite its disk report:
+/// long enough for other copies to end and retention to run, short enough that no manual move is
+/// needed.
 pub const DISK_FULL_TARGET_BACKOFF_MS: u64 = 300_000;
-/// Most (partition, target) pairs that the leader remembers as lacking space. The oldest are evicted first.
+/// Most (partition, target) pairs that the leader remembers as lacking space. The oldest are
+/// evicted first.
 pub const DISK_FULL_TARGETS_REMEMBERED: usize = 1_024;
 /// Default number of topics that get their own metric labels: seven series each, on every node.
 pub const DEFAULT_TOPICS_WITH_METRICS: usize = 100;
 /// Most moves listed in a rebalance plan.
 pub const PLAN_LISTED_MOVES_MAX: usize = 1_000;
-/// Most open partitions whose statistics a shard totals per heartbeat. A shard with more is asked less often, since
-/// the totalling blocks its clients.
+/// Most open partitions whose statistics a shard totals per heartbeat. A shard with more is asked
+/// less often, since the totalling blocks its clients.
 pub const PARTITIONS_SUMMED_PER_HEARTBEAT: usize = 10_000;
 
 /// Most Raft commands that the cluster controller proposes at once in one pass.
@@ -106,14 +111,14 @@ pub const PLANNER_PAUSE_TO_WORK_RATIO: u32 = 9;
 /// Longest pause between planning passes. A drain command may have to wait this long.
 pub const PLANNER_PAUSE_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
-/// How long a batch salvaged from a removed node's disk is retried before the salvage gives up, in ms: longer than an
-/// election and a leadership transfer.
+/// How long a batch salvaged from a removed node's disk is retried before the salvage gives up, in
+/// ms: longer than an election and a leadership transfer.
 pub const SALVAGE_GIVE_UP_MS: u64 = 60_000;
 /// Pause between attempts to send records salvaged from a removed node's disk, in ms.
 pub const SALVAGE_RETRY_PAUSE_MS: u64 = 500;
 
-/// Default rate for scrubbing sealed segments, in bytes/s a shard: a hundredth of what a disk does, and a partition of
-/// 256 GiB in less than half a day.
+/// Default rate for scrubbing sealed segments, in bytes/s a shard: a hundredth of what a disk does,
+/// and a partition of 256 GiB in less than half a day.
 pub const SCRUB_BYTES_PER_S: u64 = 8 << 20;
 
 /// Default for how often every sealed segment is scrubbed, in ms: a day.
@@ -121,10 +126,11 @@ pub const SCRUB_EVERY_MS: u64 = 24 * 3_600_000;
 
 /// Default number of Raft entries between snapshots: at most a few MiB of log.
 pub const RAFT_ENTRIES_PER_SNAPSHOT: u64 = 4_096;
-/// Allowed range of Raft entries between snapshots: each snapshot writes all metadata, and startup replays the entries
-/// after it.
+/// Allowed range of Raft entries between snapshots: each snapshot writes all metadata, and startup
+/// replays the entries after it.
 pub const SNAPSHOT_ENTRIES_RANGE: (u64, u64) = (32, 1 << 20);
-/// A snapshot keeps 1/N of the entries between snapshots in the Raft log, for peers that lag a little.
+/// A snapshot keeps 1/N of the entries between snapshots in the Raft log, for peers that lag a
+/// little.
 pub const RAFT_LOG_RETAINED_DIVISOR: u64 = 4;
 
 const _: () = {
@@ -136,11 +142,12 @@ const _: () = {
     assert!(CONTROL_CHANNEL_CAPACITY >= 64 && SHARD_CHANNEL_CAPACITY >= 64);
 };
 
-/// Numbers below this are exact in every JSON reader; identities that show in JSON are drawn from them.
+/// Numbers below this are exact in every JSON reader; identities that show in JSON are drawn from
+/// them.
 pub const JSON_SAFE_INTEGER_LIMIT: u64 = 1 << 53;
 
-/// How long the lookup of a locally unknown topic waits for a leader, in ms: longer than an election, shorter than a
-/// client's timeout for one node.
+/// How long the lookup of a locally unknown topic waits for a leader, in ms: longer than an
+/// election, shorter than a client's timeout for one node.
 pub(crate) const TOPIC_LOOKUP_TIMEOUT_MS: u64 = 3_000;
 const _: () = assert!(
     ELECTION_MAX_MS < TOPIC_LOOKUP_TIMEOUT_MS && TOPIC_LOOKUP_TIMEOUT_MS < CLIENT_ATTEMPT_MS

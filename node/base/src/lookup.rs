@@ -1,8 +1,8 @@
 //! Resolves topic names to topics in the metadata.
 //!
-//! Invariants: an unknown name is looked up again after a read barrier, so that a topic created through another node
-//! is found; a known name never waits; "unknown topic" makes producers drop records, so it is returned only after the
-//! leader has confirmed it.
+//! Invariants: an unknown name is looked up again after a read barrier, so that a topic created
+//! through another node is found; a known name never waits; "unknown topic" makes producers drop
+//! records, so it is returned only after the leader has confirmed it.
 
 use crate::barrier::RaftReadBarrier;
 use crate::context::NodeContext;
@@ -64,8 +64,8 @@ pub async fn read_barrier_before_delete(ctx: &NodeContext) -> Result<RaftReadBar
     })
 }
 
-/// Refuses a feature that some member's release does not know. A node that has just started may not have heard of an
-/// upgrade yet, so only confirmed metadata refuses for good.
+/// Refuses a feature that some member's release does not know. A node that has just started may not
+/// have heard of an upgrade yet, so only confirmed metadata refuses for good.
 pub async fn require_cluster_feature(
     ctx: &NodeContext,
     feature: Feature,
@@ -83,8 +83,8 @@ pub async fn require_cluster_feature(
     faults::require_cluster_feature(&ctx.applied_metadata(), feature, what)
 }
 
-/// Finds a topic by name, like [`resolve_topic`]. A locally unknown partition also causes a read barrier, since it may
-/// have been added through another node.
+/// Finds a topic by name, like [`resolve_topic`]. A locally unknown partition also causes a read
+/// barrier, since it may have been added through another node.
 pub async fn resolve_topic_with_partition(
     ctx: &NodeContext,
     name: &str,

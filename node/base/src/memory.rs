@@ -1,9 +1,10 @@
-//! One shard's part of the memory budget: whose account a connection is charged to, and what happens
-//! when a share is short. [`narad_core::budget`] divides the budget and decides who gets room.
+//! One shard's part of the memory budget: whose account a connection is charged to, and what
+//! happens when a share is short. [`narad_core::budget`] divides the budget and decides who gets
+//! room.
 //!
-//! Invariants: a connection has the limits for unauthenticated clients until it is admitted; the retry task runs only
-//! while something waits for memory; a connection is closed only if it stalls while holding memory that others wait
-//! for, or if its user is deleted.
+//! Invariants: a connection has the limits for unauthenticated clients until it is admitted; the
+//! retry task runs only while something waits for memory; a connection is closed only if it stalls
+//! while holding memory that others wait for, or if its user is deleted.
 
 use crate::config::AccessControlMode;
 use crate::context::NodeContext;
@@ -23,11 +24,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// A connection has stalled if it transfers less than this in [`STALL`]. A reader on a slow link transfers more.
+/// A connection has stalled if it transfers less than this in [`STALL`]. A reader on a slow link
+/// transfers more.
 const PROGRESS_BYTES: u64 = 256 << 10;
 /// The window for detecting stalled connections. It outlasts a brief pause of the client's process.
 const STALL: Duration = Duration::from_secs(2);
-/// Pause before tasks that wait for memory retry. It grows with their number, which bounds their cost.
+/// Pause before tasks that wait for memory retry. It grows with their number, which bounds their
+/// cost.
 const RETRY: Duration = Duration::from_millis(1);
 const RETRY_PER_WAITER: Duration = Duration::from_micros(200);
 /// Interval of resident memory checks while a share of the budget is used up.
@@ -245,13 +248,15 @@ impl ShardMemory {
         loop {
             sleep(IDLE_TRIM_EVERY).await;
             let delivery = ctx.metrics.memory.delivery_bytes.get();
-            // A growing backlog's state is long-lived, and cannot reuse the pages of freed request buffers.
+            // A growing backlog's state is long-lived, and cannot reuse the pages of freed request
+            // buffers.
             let piles_up = delivery - std::mem::replace(&mut before, delivery) > PILING_BYTES;
             return_freed(piles_up || is_near_budget(&ctx));
         }
     }
 
-    /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled connections.
+    /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled
+    /// connections.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
         let (mut looked_at, mut logged_at) =
             (None::<Instant>, [None::<Instant>; MemoryShare::ALL.len()]);
@@ -279,8 +284,8 @@ impl ShardMemory {
             match looked_at.map(|at| at.elapsed()) {
                 Some(since) if since < STALL => {}
                 since => {
-                    // After a gap in the checks, because the shortage or this shard paused, the progress samples are
-                    // stale.
+                    // After a gap in the checks, because the shortage or this shard paused, the
+                    // progress samples are stale.
                     self.close_stalled(&ctx, since.is_some_and(|since| since < 2 * STALL));
                     looked_at = Some(Instant::now());
                 }
@@ -308,7 +313,8 @@ impl ShardMemory {
         );
     }
 
-    /// Closes stalled connections, those with the most memory first, until their share of the budget is half free.
+    /// Closes stalled connections, those with the most memory first, until their share of the
+    /// budget is half free.
     fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
         const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
         let mut stalled = self.memory_slots();
@@ -377,7 +383,8 @@ impl ShardMemory {
     }
 }
 
-/// Whether resident memory is close to the budget. The allocator should then stop caching freed memory.
+/// Whether resident memory is close to the budget. The allocator should then stop caching freed
+/// memory.
 fn is_near_budget(ctx: &NodeContext) -> bool {
     crate::process::memory::resident_bytes() > Some(ctx.config.memory_bytes / 4 * 3)
 }
@@ -410,7 +417,8 @@ impl ConnectionMemorySlot {
         {
             return;
         }
-        // Revoke the connection's admission. A new login, or a call of another session on it, restores that.
+        // Revoke the connection's admission. A new login, or a call of another session on it,
+        // restores that.
         self.admitted.take();
         let memory_slot = Rc::downgrade(self);
         crate::task::spawn("closing a deleted user's connection", async move {

@@ -1,8 +1,8 @@
 //! The requests and responses that the executors of one node exchange.
 //!
-//! Invariants: a partition is touched by its shard only and Raft by the control core only; other executors send a
-//! request over a bounded channel and wait for the answer. Dropping the receiver of an answer never undoes work that
-//! has begun.
+//! Invariants: a partition is touched by its shard only and Raft by the control core only; other
+//! executors send a request over a bounded channel and wait for the answer. Dropping the receiver
+//! of an answer never undoes work that has begun.
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use narad_core::meta::{Command, MetadataProvenance, Reply};
@@ -37,7 +37,8 @@ pub enum ProposeError {
         /// Why the command could not be proposed.
         reason: String,
     },
-    /// The command may or may not be applied, now or later. Check after a read barrier before undoing anything.
+    /// The command may or may not be applied, now or later. Check after a read barrier before
+    /// undoing anything.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
         /// Why the proposal's outcome is unknown.
@@ -81,20 +82,24 @@ pub struct NodeHeartbeat {
     pub partition_bytes: Vec<PartitionSize>,
     /// The id of the sender's cluster, if the sender knows it.
     pub cluster: Option<ClusterId>,
-    /// For each dead node, how many records in the sender's ingress WALs can be forwarded only to that node.
+    /// For each dead node, how many records in the sender's ingress WALs can be forwarded only to
+    /// that node.
     pub waiting_for: Vec<(NodeId, u64)>,
 }
 
 /// The leader's answer to a heartbeat.
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatResponse {
-    /// The leader's Raft commit index. The node's move lease is valid only once it has applied this index (R10).
+    /// The leader's Raft commit index. The node's move lease is valid only once it has applied this
+    /// index (R10).
     pub commit: RaftIndex,
-    /// Duration of the move lease, counted from when the heartbeat was sent, in ms; 0 renews nothing (R11).
+    /// Duration of the move lease, counted from when the heartbeat was sent, in ms; 0 renews
+    /// nothing (R11).
     pub lease_ms: u32,
     /// The leader's term.
     pub term: RaftTerm,
-    /// Whether the leader has registered this run of the node's process; if not, the node registers again.
+    /// Whether the leader has registered this run of the node's process; if not, the node registers
+    /// again.
     pub registered: bool,
     /// The leader's wall clock; 0 from releases that do not tell it.
     pub time: narad_core::ids::WallMs,
@@ -119,14 +124,15 @@ pub struct JoinRequest {
     pub shards: u32,
     /// The Narad release that the node runs.
     pub version: String,
-    /// The node was started as a founder on an empty disk; a cluster that it did not found refuses it.
+    /// The node was started as a founder on an empty disk; a cluster that it did not found refuses
+    /// it.
     pub founder: bool,
     /// The cluster and log history that the node's stored metadata belongs to.
     pub heritage: MetadataProvenance,
 }
 
-/// A request to the control core, the thread that runs Raft. Status responses use the client library's structs, so
-/// that they are printed as they are sent.
+/// A request to the control core, the thread that runs Raft. Status responses use the client
+/// library's structs, so that they are printed as they are sent.
 pub enum ControlPlaneRequest {
     /// A Raft message of a peer.
     Raft {
@@ -146,8 +152,8 @@ pub enum ControlPlaneRequest {
         /// The socket of the peer's connection.
         socket: OwnedFd,
     },
-    /// Propose a metadata command from this node: it is forwarded to the Raft leader, retried while that is certainly
-    /// safe, and answered after it is applied on this node too.
+    /// Propose a metadata command from this node: it is forwarded to the Raft leader, retried while
+    /// that is certainly safe, and answered after it is applied on this node too.
     Propose {
         /// The metadata command to propose to Raft.
         command: Command,
@@ -161,7 +167,8 @@ pub enum ControlPlaneRequest {
         /// The response channel.
         answer: ReplySender<ProposeResult>,
     },
-    /// Run a Raft read barrier: once it is answered, everything committed before it is applied on this node.
+    /// Run a Raft read barrier: once it is answered, everything committed before it is applied on
+    /// this node.
     Barrier {
         /// The log index that the barrier waited for.
         answer: ReplySender<Result<RaftIndex, ProposeError>>,
@@ -206,7 +213,8 @@ pub enum ControlPlaneRequest {
         /// The response channel.
         answer: ReplySender<Result<narad_wire::client::LossView, WireFault>>,
     },
-    /// A peer that was restored from a backup asks the leader to remove it from Raft, so that it can rejoin.
+    /// A peer that was restored from a backup asks the leader to remove it from Raft, so that it
+    /// can rejoin.
     Restored {
         /// The peer that was restored from a backup.
         sender: Arc<PeerIdentity>,

@@ -7,7 +7,8 @@ pub use pastey::paste;
 /// The result of an RPC handler. `Ok` means that it has filled in the response.
 pub type RpcResult = Result<(), narad_wire::error::WireFault>;
 
-/// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the call in the metrics.
+/// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the
+/// call in the metrics.
 #[macro_export]
 macro_rules! methods {
     ($interface:ident: $($method:ident $([$call:ident])? => $handler:path,)*) => {
@@ -19,7 +20,8 @@ macro_rules! methods {
             ) -> Result<(), capnp::Error> {
                 let handled = $handler(&self, params, &mut results).await;
                 $(self.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);)?
-                // This allocates results that are empty, too. capnp-es cannot read fields through a null pointer.
+                // This allocates results that are empty, too. capnp-es cannot read fields through a
+                // null pointer.
                 let answer = results.get();
                 if let Err(fault) = handled {
                     narad_wire::convert::write_fault(answer.init_error(), &fault);

@@ -1,7 +1,8 @@
 //! Counters, gauges and histograms of one node, in the form that Prometheus reads.
 //!
-//! Invariants: base units (seconds, bytes), `_total` on counters, and labels from fixed sets only, so the number of
-//! series does not grow with topics, partitions or peers. Children are the exception: each has four.
+//! Invariants: base units (seconds, bytes), `_total` on counters, and labels from fixed sets only,
+//! so the number of series does not grow with topics, partitions or peers. Children are the
+//! exception: each has four.
 
 mod access;
 mod children;
@@ -64,7 +65,8 @@ declare! {
         pub rejected_records: Counter = "rejected_records";
         /// Records that were cancelled by their dedup ids
         pub cancelled_records: Counter = "cancelled_records";
-        /// Records with dedup ids that this node relayed to their owner on another node, waiting for its response
+        /// Records with dedup ids that this node relayed to their owner on another node, waiting
+        /// for its response
         pub relayed_records: Counter = "relayed_records";
         /// Age of a record, by its time, when it is delivered again
         pub redelivery_age_seconds: Histogram = "redelivery_age" in Seconds, long_durations();
@@ -92,7 +94,8 @@ declare! {
         pub compaction_written_bytes: Counter = "compaction_written_bytes";
         /// Bytes of acked records that compaction freed behind unfinished ones
         pub compaction_freed_bytes: Counter = "compaction_freed_bytes";
-        /// Records that arrived late from an ingress WAL and were not deduplicated, for lack of memory for the ids
+        /// Records that arrived late from an ingress WAL and were not deduplicated, for lack of
+        /// memory for the ids
         pub unchecked_ids: Counter = "unchecked_dedup_ids";
         /// Records dispatched from the ingress WALs to their owners
         pub dispatched_records: Counter = "dispatched_records";
@@ -130,7 +133,8 @@ declare! {
         pub moves_ended: Family<MoveLabel, Counter> = "moves_ended";
         /// Moves that froze although the tail had stopped shrinking
         pub moves_not_converged: Counter = "moves_not_converged";
-        /// Catch-up phases of moves in which this node routed new records to the topic's other partitions
+        /// Catch-up phases of moves in which this node routed new records to the topic's other
+        /// partitions
         pub moves_steered: Counter = "moves_steered";
         /// Freezes whose tail this node has sent from its memory
         pub tails_from_memory: Counter = "tails_from_memory";
@@ -162,7 +166,8 @@ declare! {
         pub heartbeats_failed: Counter = "heartbeats_failed";
         /// Passes of the controller on this node
         pub controller_passes: Counter = "controller_passes";
-        /// Rate limit on partition copies into this node, and on those out of it, fixed or adaptive; 0: none
+        /// Rate limit on partition copies into this node, and on those out of it, fixed or
+        /// adaptive; 0: none
         pub copy_limit: Gauge = "copy_limit_bytes_per_second";
         /// Passes of the controller on this node that its timer triggered, rather than an event
         pub controller_ticks: Counter = "controller_ticks";
@@ -179,7 +184,8 @@ declare! {
     }
 }
 
-/// Cached handles of the series that every call updates. A lookup in the metric family would lock and hash each time.
+/// Cached handles of the series that every call updates. A lookup in the metric family would lock
+/// and hash each time.
 #[derive(Default)]
 struct Resolved {
     calls: [OnceLock<CallCounter>; Call::Append as usize + 1],
@@ -267,7 +273,8 @@ impl Metrics {
             .observe(time);
     }
 
-    /// Sets the metric that shows whether this node sends segments with `splice` or with read and send.
+    /// Sets the metric that shows whether this node sends segments with `splice` or with read and
+    /// send.
     pub fn set_segment_send_method(&self, path: &'static str) {
         self.copy_path.get_or_create(&PathLabel { path }).set(1);
     }

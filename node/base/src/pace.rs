@@ -81,7 +81,8 @@ pub struct SharedCopyThrottleState {
     pub foreground: LatencyHistogram,
     /// Bytes received by throttled inbound copies.
     pub received_bytes: AtomicU64,
-    /// The longest segment byte range that inbound moves have read from in the throttle's current window.
+    /// The longest segment byte range that inbound moves have read from in the throttle's current
+    /// window.
     pub longest_range_bytes: AtomicU64,
     /// The rate limit, for inbound and for outbound copies each; 0 means unlimited.
     pub limit_bytes_per_s: AtomicU64,
@@ -91,7 +92,8 @@ pub struct SharedCopyThrottleState {
     pub in_flight_bytes: AtomicU64,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.
     pub low_priority: AtomicBool,
-    /// Serializes the disk I/O of all partition copies while the throttle protects the clients' latency.
+    /// Serializes the disk I/O of all partition copies while the throttle protects the clients'
+    /// latency.
     pub disk_lock: Arc<Mutex<()>>,
 }
 

@@ -1,7 +1,7 @@
 //! Process-level setup: signals, panics, and executors on CPUs.
 //!
-//! Invariants: the process never runs partly failed. A panic anywhere ends it, an executor that returns before it was
-//! asked to ends it, and a stop that takes too long ends it.
+//! Invariants: the process never runs partly failed. A panic anywhere ends it, an executor that
+//! returns before it was asked to ends it, and a stop that takes too long ends it.
 
 pub mod cpus;
 pub mod executors;

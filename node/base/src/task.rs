@@ -1,7 +1,8 @@
 //! Detached tasks for work that must finish even if its caller is cancelled.
 //!
-//! Invariants: the work runs to completion even if the caller is dropped. In a node, the panic hook aborts the
-//! process. Without that hook, a panic is logged and ends only its task, and the caller sees the result channel close.
+//! Invariants: the work runs to completion even if the caller is dropped. In a node, the panic hook
+//! aborts the process. Without that hook, a panic is logged and ends only its task, and the caller
+//! sees the result channel close.
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -45,8 +46,8 @@ pub async fn spawn_detached_and_wait<T: 'static>(
     done.await.ok()
 }
 
-/// Runs `work` to completion like [`spawn_detached_and_wait`], but cheaper: `work` moves to a detached task only if its
-/// caller is cancelled.
+/// Runs `work` to completion like [`spawn_detached_and_wait`], but cheaper: `work` moves to a
+/// detached task only if its caller is cancelled.
 pub fn finish_even_if_cancelled<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,

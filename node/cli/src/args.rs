@@ -23,13 +23,14 @@ pub enum ClientCommand {
     Produce(ProduceArgs),
     /// Lease records, print them one a line, and acknowledge what was printed
     ///
-    /// Into a pipe, records go one at a time, and only those that its reader has read are acknowledged:
-    /// `| head -n 1` takes one. A program in between, such as grep or jq, reads ahead and takes more. To
-    /// look without taking, use peek.
+    /// Into a pipe, records go one at a time, and only those that its reader has read are
+    /// acknowledged: `| head -n 1` takes one. A program in between, such as grep or jq, reads ahead
+    /// and takes more. To look without taking, use peek.
     Consume(ConsumeArgs),
     /// Run a command for each record; acknowledge on exit code 0, else retry
     Work(crate::work::WorkArgs),
-    /// Print the unfinished records that no consumer holds, without leasing them or counting a delivery
+    /// Print the unfinished records that no consumer holds, without leasing them or counting a
+    /// delivery
     Peek(PeekArgs),
     /// Print a topic's or a partition's records, without leases
     Replay(ReplayArgs),
@@ -170,8 +171,8 @@ pub struct ConsumeArgs {
     /// Stop after this many records
     #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
-    /// Do not acknowledge: the records are given back at the end, so a partition yields --max-leases at most. The
-    /// deliveries count, and a backoff applies
+    /// Do not acknowledge: the records are given back at the end, so a partition yields
+    /// --max-leases at most. The deliveries count, and a backoff applies
     #[arg(long)]
     pub no_ack: bool,
     /// Exit with 1 if there was no record
@@ -202,10 +203,12 @@ pub struct PeekArgs {
     /// Show the records that consumers hold instead, with their counts, holders and times
     #[arg(long, conflicts_with = "delayed")]
     pub in_flight: bool,
-    /// Show only the delayed records (retries and scheduled ones), with their counts, times and why they failed
+    /// Show only the delayed records (retries and scheduled ones), with their counts, times and why
+    /// they failed
     #[arg(long)]
     pub delayed: bool,
-    /// Show only the ready records, and the blocked and spent ones, with their counts and why they failed
+    /// Show only the ready records, and the blocked and spent ones, with their counts and why they
+    /// failed
     #[arg(long, conflicts_with_all = ["in_flight", "delayed"])]
     pub ready: bool,
 }
@@ -221,7 +224,8 @@ pub struct ReplayArgs {
     /// First offset, in the partition that --partition names
     #[arg(long, value_name = "N", requires = "partition", value_parser = whole::<u64>(..))]
     pub from: Option<u64>,
-    /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h
+    /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like
+    /// 15m or 2h
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age)]
     pub from_time: Option<u64>,
     /// Offset before which to stop (default: the end as it is when reached)
@@ -246,14 +250,16 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "ID")]
         to: String,
     },
-    /// Cancel the move of a partition; while rebalancing is not paused another one may begin at once
+    /// Cancel the move of a partition; while rebalancing is not paused another one may begin at
+    /// once
     CancelMove {
         /// Which, as TOPIC/P
         partition: PartitionName,
     },
     /// Drain a node and remove it from the cluster
     Decommission(DecommissionArgs),
-    /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does it
+    /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does
+    /// it
     Forget {
         /// The node's id
         node: String,
@@ -278,8 +284,8 @@ pub enum ClusterCommand {
     Resume,
     /// Show or set the rate limit of partition moves
     Throttle {
-        /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies yield while produce
-        /// suffers and take the rest); without it the limit is shown
+        /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies
+        /// yield while produce suffers and take the rest); without it the limit is shown
         #[arg(value_name = "RATE|unlimited|adaptive", value_parser = parse_limit)]
         rate: Option<ThrottleRate>,
     },
@@ -312,7 +318,8 @@ pub struct MembersArgs {
 /// `narad cluster moves`.
 #[derive(Debug, Args)]
 pub struct MovesArgs {
-    /// Show the finished moves with the parts of their freezes and copies. Each target remembers its last 64 until it restarts
+    /// Show the finished moves with the parts of their freezes and copies. Each target remembers
+    /// its last 64 until it restarts
     #[arg(long, conflicts_with_all = ["watch", "wait"])]
     pub history: bool,
     /// Refresh every second until interrupted

@@ -41,7 +41,8 @@ fn failed_at(member: &MemberView, error: WireError) -> CliError {
     error
 }
 
-/// Begins the backup on all nodes or on none: a node that has begun blocks the moves that another node waits for.
+/// Begins the backup on all nodes or on none: a node that has begun blocks the moves that another
+/// node waits for.
 async fn begin<'a>(
     session: &CliSession,
     members: &'a [MemberView],

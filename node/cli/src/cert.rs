@@ -29,7 +29,8 @@ const LIFETIME_MAX: Duration = Duration::from_secs(36_500 * 24 * 3_600);
 pub enum CertCommand {
     /// Make the cluster's authority: ca.crt for everybody, ca.key for you alone
     Ca {
-        /// Make a new ca.key, keep the old one beside it, and put the new authority before the old ones in ca.crt
+        /// Make a new ca.key, keep the old one beside it, and put the new authority before the old
+        /// ones in ca.crt
         #[arg(long)]
         rotate: bool,
         /// How long it is valid
@@ -41,7 +42,8 @@ pub enum CertCommand {
         /// The certificates to sign
         #[command(flatten)]
         leaves: LeafArgs,
-        /// Names and addresses for curl and browsers, beside localhost. Default with --renew: the old certificate's
+        /// Names and addresses for curl and browsers, beside localhost. Default with --renew: the
+        /// old certificate's
         #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
         host: Vec<String>,
     },
@@ -189,7 +191,8 @@ fn authority(
     Ok(crt)
 }
 
-/// Renames a key to the first free name of `ca.key.1`, `ca.key.2` and so on. It may be a company's only copy.
+/// Renames a key to the first free name of `ca.key.1`, `ca.key.2` and so on. It may be a company's
+/// only copy.
 fn set_aside(key_file: &Path) -> CliResult<PathBuf> {
     let kept = (1..u64::MAX)
         .map(|number| key_file.with_added_extension(number.to_string()))

@@ -135,7 +135,8 @@ async fn cancel_move(
     let PartitionName { topic, index } = partition;
     let name = format!("{topic}/{index}");
     session.cancel_move(topic, PartitionIndex(*index)).await?;
-    // The move is cancelled. The pause state only refines the message, so failing to get it is not an error.
+    // The move is cancelled. The pause state only refines the message, so failing to get it is not
+    // an error.
     let paused = session.pause_rebalance(None).await.ok();
     if session.json {
         return out.write_json_line(&json!({"cancelled": name, "paused": paused}));

@@ -1,7 +1,7 @@
 //! The connection of a client command to the cluster.
 //!
-//! Invariants: an address with no listener is reported at once. Once connected, the client retries reads at other
-//! nodes, and never retries a change whose outcome is unknown.
+//! Invariants: an address with no listener is reported at once. Once connected, the client retries
+//! reads at other nodes, and never retries a change whose outcome is unknown.
 
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};

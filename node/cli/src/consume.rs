@@ -1,8 +1,8 @@
 //! `narad consume`: leases records, prints them one a line, and acknowledges what was printed.
 //!
-//! Invariants: a record is acked only after it is written, or with a pipe, read. When the reader exits or the user
-//! interrupts, the remaining leases are released. Records left in the topic are reported. An interrupt counts as
-//! success only with --follow.
+//! Invariants: a record is acked only after it is written, or with a pipe, read. When the reader
+//! exits or the user interrupts, the remaining leases are released. Records left in the topic are
+//! reported. An interrupt counts as success only with --follow.
 
 use crate::args::ConsumeArgs;
 use crate::connect::CliSession;
@@ -26,17 +26,21 @@ type Delivery = client::Delivery<FullRecord>;
 const BATCH_RECORDS: u32 = 1_000;
 /// Bytes asked for at a time.
 const BATCH_BYTES: u32 = 1 << 20;
-/// Duration of one long poll. Without --follow, an empty response after this time means that no record is available.
+/// Duration of one long poll. Without --follow, an empty response after this time means that no
+/// record is available.
 const PARK_MS: u32 = 1_000;
 /// Most leases tracked for release at exit with --no-ack. Older ones expire.
 const HELD_MAX: usize = 65_536;
 
-/// Initial batch size for a pipe. It adapts to the reader's pace, so that a slow reader holds few leases.
+/// Initial batch size for a pipe. It adapts to the reader's pace, so that a slow reader holds few
+/// leases.
 const PIPE_RECORDS: u32 = 16;
-/// How long to wait for a pipe's reader before acking the records it has read and checking for signals.
+/// How long to wait for a pipe's reader before acking the records it has read and checking for
+/// signals.
 const PIPE_TURN: Duration = Duration::from_millis(100);
 
-/// How long the line that is in the pipe is waited for after a signal. If it is read later, it is delivered again.
+/// How long the line that is in the pipe is waited for after a signal. If it is read later, it is
+/// delivered again.
 const LAST_TURN: Duration = Duration::from_millis(500);
 
 const _: () = assert!(
@@ -257,8 +261,8 @@ impl Run<'_> {
         ))
     }
 
-    /// Prints and acks a batch, keeping the leases of records that a slow reader has not reached. Returns the number
-    /// of rounds.
+    /// Prints and acks a batch, keeping the leases of records that a slow reader has not reached.
+    /// Returns the number of rounds.
     async fn hand_over(&mut self, mut rest: &[Delivery]) -> CliResult<u32> {
         self.unread = rest.iter().map(|one| one.lease).collect();
         let visibility_ms = self.visibility_ms;
@@ -307,8 +311,8 @@ impl Run<'_> {
         Ok(turns)
     }
 
-    /// Prints a batch's records in order, for a pipe no longer than `until`; `count` says how many, also after an
-    /// error.
+    /// Prints a batch's records in order, for a pipe no longer than `until`; `count` says how many,
+    /// also after an error.
     fn print(&mut self, deliveries: &[Delivery], until: Instant, count: &mut usize) -> CliResult {
         let as_json = self.session.json;
         if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_parent_not_reading()) {

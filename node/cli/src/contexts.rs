@@ -1,7 +1,8 @@
-//! Which cluster a command talks to, and as whom: flags, then variables, then the user's saved context.
+//! Which cluster a command talks to, and as whom: flags, then variables, then the user's saved
+//! context.
 //!
-//! A context holds paths and names, never a secret. A saved choice that cannot be followed is an error, since the
-//! default address may be another cluster.
+//! A context holds paths and names, never a secret. A saved choice that cannot be followed is an
+//! error, since the default address may be another cluster.
 
 use crate::error::{CliError, CliResult};
 use crate::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
@@ -133,7 +134,8 @@ fn load() -> CliResult<Saved> {
     toml::from_str(&text).map_err(|error| wrong(error.to_string()))
 }
 
-/// Refuses a key that `sample` has no field for. Serde's error would quote the line, which may hold a secret.
+/// Refuses a key that `sample` has no field for. Serde's error would quote the line, which may hold
+/// a secret.
 fn check_keys(table: &toml::Table, sample: &impl Serialize) -> Result<(), String> {
     let sample = serde_json::json!(sample);
     let fields = sample.as_object().into_iter().flatten();
@@ -183,7 +185,8 @@ impl Saved {
         }
     }
 
-    /// A warning if a command without --server and --context may go to a different cluster than the user expects.
+    /// A warning if a command without --server and --context may go to a different cluster than the
+    /// user expects.
     fn doubt(&self) -> Option<String> {
         let misspelt = std::env::vars_os().find_map(|(name, value)| {
             let name = name.into_string().ok().filter(|_| !value.is_empty())?;
@@ -381,8 +384,8 @@ pub struct GlobalArgs {
     /// Machine-readable output: JSON, one document or one line a record
     #[arg(long, global = true)]
     pub json: bool,
-    /// How long one call may take with its retries: seconds, or as in 500ms or 2m (default: 15s; a batch of produce,
-    /// 60s)
+    /// How long one call may take with its retries: seconds, or as in 500ms or 2m (default: 15s; a
+    /// batch of produce, 60s)
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_timeout)]
     pub timeout: Option<Duration>,
     /// Who connects, and how

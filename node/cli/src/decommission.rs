@@ -1,6 +1,8 @@
-//! `narad cluster decommission`: starts, cancels, previews or waits for the drain and removal of a node.
+//! `narad cluster decommission`: starts, cancels, previews or waits for the drain and removal of a
+//! node.
 //!
-//! Invariants: the planned moves, their estimated duration and any blockers are printed before the drain starts.
+//! Invariants: the planned moves, their estimated duration and any blockers are printed before the
+//! drain starts.
 
 use crate::args::DecommissionArgs;
 use crate::connect::CliSession;
@@ -83,8 +85,8 @@ pub async fn run_decommission_command(
     out.write_line(crate::plan::format_move_plan(&plan))
 }
 
-/// After a lost response, checks the cluster's state to see whether the command took effect. The command is not
-/// retried, since another operator may have reversed it meanwhile.
+/// After a lost response, checks the cluster's state to see whether the command took effect. The
+/// command is not retried, since another operator may have reversed it meanwhile.
 async fn found_out(
     session: &CliSession,
     args: &DecommissionArgs,
@@ -109,8 +111,8 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
     }
 }
 
-/// How much has to move, and how long that takes, as text and in ms. The pace is that of the moves after
-/// `since_move_id`, which ran under the present `limit` of a node (0: none).
+/// How much has to move, and how long that takes, as text and in ms. The pace is that of the moves
+/// after `since_move_id`, which ran under the present `limit` of a node (0: none).
 fn estimate(
     plan: &PlanView,
     moves: &FullMovesView,

@@ -1,8 +1,8 @@
 //! Finds out why a draining node is missing from the member list.
 //!
-//! The node counts as decommissioned only when a read behind a Raft barrier says so. Its absence proves nothing:
-//! the answering node may be stale, or an operator may have forgotten the node, whose disk then still holds
-//! the only copy of its records.
+//! The node counts as decommissioned only when a read behind a Raft barrier says so. Its absence
+//! proves nothing: the answering node may be stale, or an operator may have forgotten the node,
+//! whose disk then still holds the only copy of its records.
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
@@ -28,8 +28,8 @@ impl DamageFoundByMoves {
         }
     }
 
-    /// Fetches recent partition moves and adds those that found damage. Errors are ignored, since the node has left
-    /// anyway.
+    /// Fetches recent partition moves and adds those that found damage. Errors are ignored, since
+    /// the node has left anyway.
     pub(super) async fn with_latest_moves(mut self, session: &CliSession, node: &str) -> Self {
         if let Ok(view) = session.full_moves().await {
             self.add_moves_off_node(node, &view);
@@ -83,8 +83,8 @@ pub(super) async fn print_already_removed(
     damaged.tell(out)
 }
 
-/// Interprets a "not a member" error. Succeeds only if the node was decommissioned; in any other case its disk must
-/// not be wiped.
+/// Interprets a "not a member" error. Succeeds only if the node was decommissioned; in any other
+/// case its disk must not be wiped.
 pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
     match error.fault().map(|fault| fault.detail.as_str()) {
         Some(refused::REASON_NODE_REMOVED) => Ok(()),
@@ -97,8 +97,8 @@ pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
     }
 }
 
-/// For a node missing from the member list, checks after a Raft barrier whether it has left. False: it is still a
-/// member.
+/// For a node missing from the member list, checks after a Raft barrier whether it has left. False:
+/// it is still a member.
 pub(super) async fn confirm_node_removed(
     session: &CliSession,
     node: &str,

@@ -1,8 +1,8 @@
 //! Polls a draining node until it is removed from the cluster.
 //!
-//! Invariants: the wait succeeds only when the cluster confirms the decommission; a node missing from a member list
-//! may be unknown there, or forgotten. The wait fails only on a blocker that needs an operator, and names it. State
-//! that no leader has confirmed is ignored.
+//! Invariants: the wait succeeds only when the cluster confirms the decommission; a node missing
+//! from a member list may be unknown there, or forgotten. The wait fails only on a blocker that
+//! needs an operator, and names it. State that no leader has confirmed is ignored.
 
 use crate::connect::CliSession;
 use crate::departure::{DamageFoundByMoves, confirm_node_removed};
@@ -18,19 +18,22 @@ use std::time::{Duration, Instant};
 
 /// Interval between polls of the draining node's status.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A drain counts as stuck when its blockers are unchanged and no move has progressed for this long.
+/// A drain counts as stuck when its blockers are unchanged and no move has progressed for this
+/// long.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Consecutive polls that must show too few Raft voters before that is reported as blocking the drain. A learner may
-/// be about to become a voter.
+/// Consecutive polls that must show too few Raft voters before that is reported as blocking the
+/// drain. A learner may be about to become a voter.
 const MIN_VOTERS_LOOKS: u32 = 6;
-/// Consecutive polls that must show a dead node or a missing move target before the drain counts as blocked. A restart
-/// or a cancelled decommission may be clearing the blocker.
+/// Consecutive polls that must show a dead node or a missing move target before the drain counts as
+/// blocked. A restart or a cancelled decommission may be clearing the blocker.
 const OTHERS_LOOKS: u32 = 20;
 /// Interval at which unchanged blockers are printed again.
 const TELL_EVERY: Duration = Duration::from_secs(5);
-/// Shortest interval between forecasts of the time left, each of which costs the leader a whole plan.
+/// Shortest interval between forecasts of the time left, each of which costs the leader a whole
+/// plan.
 const FORECAST_EVERY: Duration = Duration::from_secs(2);
-/// After a slow plan the next forecast waits this many times as long, so that it never keeps the leader busy.
+/// After a slow plan the next forecast waits this many times as long, so that it never keeps the
+/// leader busy.
 const FORECAST_REST_FACTOR: u32 = 5;
 
 /// The state of the drain at one poll.
@@ -108,8 +111,8 @@ fn judge(member: &MemberView) -> Look {
 /// A snapshot of the values whose change shows that the drain is progressing.
 type Trace = (u32, u32, u32, u64, Vec<DrainBlockerView>, u64, u64);
 
-/// Least freed disk space that counts as progress. Old copies are deleted in steps but reported only when gone, so
-/// disk usage is the only sign until then.
+/// Least freed disk space that counts as progress. Old copies are deleted in steps but reported
+/// only when gone, so disk usage is the only sign until then.
 const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
@@ -150,7 +153,8 @@ impl<'a> Drain<'a> {
         }
     }
 
-    /// Records a poll without a leader, which says nothing about the drain. Fails if there is no leader for too long.
+    /// Records a poll without a leader, which says nothing about the drain. Fails if there is no
+    /// leader for too long.
     fn unconfirmed(&mut self, now: Instant) -> CliResult {
         (self.stuck, self.last) = (None, None);
         let since = *self.unled.get_or_insert(now);
@@ -168,8 +172,8 @@ impl<'a> Drain<'a> {
         ))
     }
 
-    /// Records a poll that the leader confirmed. Returns whether the blockers have changed. Fails if the drain is
-    /// stuck.
+    /// Records a poll that the leader confirmed. Returns whether the blockers have changed. Fails
+    /// if the drain is stuck.
     fn look(
         &mut self,
         member: &MemberView,
@@ -259,7 +263,8 @@ impl Forecaster {
             let preview = session.decommission(&member.id, false, true);
             self.latest = match futures::join!(preview, session.copy_limit_since()) {
                 (Ok(plan), Ok((limit, _))) => self.pace.observe(member, &plan, moves, limit, began),
-                // The drain does not depend on its forecast, and the next poll meets any lasting error.
+                // The drain does not depend on its forecast, and the next poll meets any lasting
+                // error.
                 _ => DrainForecast::default(),
             };
             self.due = Some(began + FORECAST_EVERY.max(began.elapsed() * FORECAST_REST_FACTOR));
@@ -268,10 +273,12 @@ impl Forecaster {
     }
 }
 
-/// Waits until the draining node has left the cluster. Returns the partition moves that found damage on its disk.
+/// Waits until the draining node has left the cluster. Returns the partition moves that found
+/// damage on its disk.
 ///
 /// # Errors
-/// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not want to wait any more.
+/// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not
+/// want to wait any more.
 pub(super) async fn wait_until_node_removed(
     session: &CliSession,
     node: &str,

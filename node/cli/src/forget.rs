@@ -1,7 +1,8 @@
-//! `narad cluster forget`: lists the data lost by permanently removing a dead node, and removes the node.
+//! `narad cluster forget`: lists the data lost by permanently removing a dead node, and removes the
+//! node.
 //!
-//! Invariants: the loss is listed before the node is forgotten, and only that loss is accepted; an unknown size is not
-//! shown as zero; an unknown outcome is not a success.
+//! Invariants: the loss is listed before the node is forgotten, and only that loss is accepted; an
+//! unknown size is not shown as zero; an unknown outcome is not a success.
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
@@ -13,11 +14,12 @@ use narad_wire::error::WireError;
 use narad_wire::error::refused;
 use serde_json::json;
 
-/// Runs `narad cluster forget`. `deaths` is how often the node had been marked dead in the data loss report that the
-/// operator accepted; without it the report is printed first.
+/// Runs `narad cluster forget`. `deaths` is how often the node had been marked dead in the data
+/// loss report that the operator accepted; without it the report is printed first.
 ///
 /// # Errors
-/// [`CliError`] of a call or of the output; also when the node was not given up although that was wanted.
+/// [`CliError`] of a call or of the output; also when the node was not given up although that was
+/// wanted.
 pub(super) async fn run_forget_command(
     session: &CliSession,
     node: &str,
@@ -149,8 +151,8 @@ fn sizes(partitions: &[LostPartitionView]) -> String {
     }
 }
 
-/// Lists the leftover partition copies on the forgotten node's disk, first those that may hold the only copy of a
-/// record.
+/// Lists the leftover partition copies on the forgotten node's disk, first those that may hold the
+/// only copy of a record.
 fn old_copies(copies: &[LostCopyView]) -> String {
     if copies.is_empty() {
         return String::new();

@@ -1,7 +1,8 @@
-//! `narad import`: copies topics and records from a server of Narad's Go implementation (the "Go Narad").
+//! `narad import`: copies topics and records from a server of Narad's Go implementation (the "Go
+//! Narad").
 //!
-//! Anything that cannot be imported is listed and skipped. Only a transient error, such as an unreachable cluster,
-//! ends the run.
+//! Anything that cannot be imported is listed and skipped. Only a transient error, such as an
+//! unreachable cluster, ends the run.
 
 mod copy;
 mod message;
@@ -32,7 +33,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use target::ImportPartitionWriter;
 
-/// How long the partitions of a topic may take to open. Records for one that is not open could overtake each other.
+/// How long the partitions of a topic may take to open. Records for one that is not open could
+/// overtake each other.
 const OPENING: Duration = Duration::from_secs(5);
 /// Polling interval while partitions open.
 const OPENING_PAUSE: Duration = Duration::from_millis(20);
@@ -43,18 +45,19 @@ pub struct ImportArgs {
     /// The Go Narad's HTTP address
     #[arg(long, value_name = "URL")]
     from: String,
-    /// The user at the source; the password comes from NARAD_FROM_PASSWORD. A login for http://localhost is not sent
-    /// to other hosts
+    /// The user at the source; the password comes from NARAD_FROM_PASSWORD. A login for
+    /// http://localhost is not sent to other hosts
     #[arg(long, value_name = "NAME")]
     from_user: Option<String>,
-    /// Authorities to trust at the source, beside the system's and ca.crt of --certs-dir. SSL_CERT_FILE, SSL_CERT_DIR
-    /// and Mozilla's roots count too
+    /// Authorities to trust at the source, beside the system's and ca.crt of --certs-dir.
+    /// SSL_CERT_FILE, SSL_CERT_DIR and Mozilla's roots count too
     #[arg(long, value_name = "FILE", value_parser = tilde_path_parser())]
     from_ca: Option<PathBuf>,
     /// Where its nodes are reached, if not at the addresses that it lists; they get the login
     #[arg(long, value_name = "ID=URL,…", value_delimiter = ',', value_parser = parse_node)]
     from_node: Vec<(String, String)>,
-    /// Where an owner cannot be reached, take JSON as other nodes pass it on: without white space, and with < > & escaped
+    /// Where an owner cannot be reached, take JSON as other nodes pass it on: without white space,
+    /// and with < > & escaped
     #[arg(long)]
     allow_rewritten_json: bool,
     /// Keep the quotes of payloads that may be text or JSON strings, which the source answers alike
@@ -106,7 +109,8 @@ struct Import<'a> {
     from: ImportSourceClient,
     owners: ImportSourceOwners,
     state: ImportCheckpointFile,
-    /// The ids of the destination's topics when the run began. Saved positions for other ids are ignored.
+    /// The ids of the destination's topics when the run began. Saved positions for other ids are
+    /// ignored.
     incarnations: BTreeSet<u64>,
     /// The source topics that this run imports, keyed by their names at the destination.
     filled: BTreeMap<String, String>,
@@ -118,7 +122,8 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
     let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
     let from = ImportSourceClient::new(&args.from, user, args.authorities()?, timeout)?;
     let mut state = ImportCheckpointFile::open(&args.state, &from.url)?;
-    // This request is made only for the cluster id in its response, so the node that it names does not matter.
+    // This request is made only for the cluster id in its response, so the node that it names does
+    // not matter.
     let cluster = session.node_removal_status("import", None).await?;
     state.bind_to_cluster(cluster.cluster)?;
     let mut names = Vec::new();
@@ -163,7 +168,8 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
     import.state.save().and(finished)
 }
 
-/// Returns a permanent error for the report. Propagates a transient one, which would stop the other topics too.
+/// Returns a permanent error for the report. Propagates a transient one, which would stop the other
+/// topics too.
 fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
     match result {
         Err(error) if error.transient => Err(error),
@@ -202,7 +208,8 @@ impl Import<'_> {
         }
         let here = self.create(&topic, name.as_str()).await?;
         self.report.topics += 1;
-        // A child topic attached now would get copies of its parent's records in addition to its own imported ones.
+        // A child topic attached now would get copies of its parent's records in addition to its
+        // own imported ones.
         if let Some(parent) = parent.as_ref().filter(|_| !here.attached) {
             self.advise_attach(&topic, &name, parent);
         }
@@ -274,7 +281,8 @@ impl Import<'_> {
         })
     }
 
-    /// Finds a destination partition that ends before the records which earlier runs have stored in it.
+    /// Finds a destination partition that ends before the records which earlier runs have stored in
+    /// it.
     fn shortened<'a>(
         &self,
         topic: &ImportSourceTopic,
@@ -289,8 +297,8 @@ impl Import<'_> {
         short.map(|(_, one)| one)
     }
 
-    /// Waits until the destination partitions are open and hold the records of earlier imports, which may still be in
-    /// transit.
+    /// Waits until the destination partitions are open and hold the records of earlier imports,
+    /// which may still be in transit.
     async fn opened(&self, topic: &ImportSourceTopic, mut here: TopicView) -> CliResult<TopicView> {
         let until = Instant::now() + OPENING;
         while Instant::now() < until
@@ -317,8 +325,9 @@ impl Import<'_> {
         ))
     }
 
-    /// A child topic's records are not imported, since the destination copies them from the parent again. Records
-    /// produced directly to the child look the same as those copies, so the report lists the omission.
+    /// A child topic's records are not imported, since the destination copies them from the parent
+    /// again. Records produced directly to the child look the same as those copies, so the report
+    /// lists the omission.
     fn leave_to_parent(&self, topic: &ImportSourceTopic, here: &TopicView) -> CliResult {
         let left = topic.partition_stats.iter().map(|partition| {
             let mut position = self.position(topic, partition, here);

@@ -26,7 +26,8 @@ const JSON_GROWTH: usize = 6;
 const JSON_FIELDS_BYTES: usize = 1 << 10;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Keeps a copied record's timestamp, or raises it to the oldest that the topic's retention accepts.
+/// Keeps a copied record's timestamp, or raises it to the oldest that the topic's retention
+/// accepts.
 pub(super) fn clamp_time_to_retention(mut record: Record, topic: &TopicView) -> Record {
     if topic.settings.retention_ms > 0 && record.time > WallMs(0) {
         record.time = record.time.max(WallMs(
@@ -48,7 +49,8 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     ))
 }
 
-/// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
+/// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too
+/// early.
 pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
     narad_text::units::parse_duration_requiring_unit(text)
 }
@@ -69,8 +71,8 @@ pub struct ProduceArgs {
     pub key_separator: Option<String>,
     /// Each line is a record as consume, peek and replay print it with --json
     ///
-    /// consume acknowledges what this command has read, also if it then cannot be stored. To move records from
-    /// one topic to another without that risk, use topic redrive --to.
+    /// consume acknowledges what this command has read, also if it then cannot be stored. To move
+    /// records from one topic to another without that risk, use topic redrive --to.
     #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
     pub from_json: bool,
     /// Partition to append to; without it keys or the node decide
@@ -85,7 +87,8 @@ pub struct ProduceArgs {
     /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
     #[arg(long, value_name = "TIME", value_parser = narad_text::time_parsing::parse_due_time)]
     pub at: Option<u64>,
-    /// The id of the one record; within the topic's window, or until it is done, a repeat with this key and id is not stored
+    /// The id of the one record; within the topic's window, or until it is done, a repeat with this
+    /// key and id is not stored
     #[arg(long, value_name = "ID")]
     pub dedup_id: Option<String>,
     /// Give each record a random dedup id, so that this command's own retries store nothing twice
@@ -121,8 +124,8 @@ impl ProduceArgs {
         Ok(extras)
     }
 
-    /// Gives the records random dedup ids, or ensures that only one record gets `--dedup-id`. `used` tracks whether
-    /// one has.
+    /// Gives the records random dedup ids, or ensures that only one record gets `--dedup-id`.
+    /// `used` tracks whether one has.
     pub(super) fn apply_dedup_ids(
         &self,
         records: &mut Vec<(u64, Record)>,
@@ -163,7 +166,8 @@ impl ProduceArgs {
         }
     }
 
-    /// A warning if the first line has content that would be stored in the records, probably by mistake.
+    /// A warning if the first line has content that would be stored in the records, probably by
+    /// mistake.
     pub(super) fn first_line_warning(&self, first_line: &[u8]) -> Option<String> {
         if self.from_json {
             return None;
@@ -193,7 +197,8 @@ impl ProduceArgs {
         ))
     }
 
-    /// Converts a batch of input lines to records with their line numbers, up to the first line that cannot be parsed.
+    /// Converts a batch of input lines to records with their line numbers, up to the first line
+    /// that cannot be parsed.
     pub(super) fn lines_to_records(
         &self,
         batch: InputLineBatch,

@@ -1,8 +1,8 @@
 //! Ctrl-c and SIGTERM for client commands: the first asks the command to finish what it holds and
 //! print its totals, within three seconds; the second ends the process at once.
 //!
-//! Invariants: signals are blocked before any thread or executor starts and taken by one thread only, so no system
-//! call of the command is interrupted half-way.
+//! Invariants: signals are blocked before any thread or executor starts and taken by one thread
+//! only, so no system call of the command is interrupted half-way.
 
 use crate::error::{CliError, CliResult};
 use futures::future::{Either, select};
@@ -14,9 +14,11 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its ack.
+/// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its
+/// ack.
 pub(super) const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
-/// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.
+/// How long after the signal the process ends, even if it hangs in a write to a reader that does
+/// not read.
 const LAST: Duration = GRACE_AFTER_SIGNAL.saturating_add(Duration::from_secs(1));
 /// Exit code after the second signal: failed.
 const EXIT_AT_ONCE: i32 = 1;
@@ -63,7 +65,8 @@ impl Interrupt {
 
     /// Waits for SIGINT or SIGTERM.
     pub async fn wait_for_signal(&mut self) {
-        // Waiters are woken one at a time, so each also checks the value: once one has seen the signal, all see it.
+        // Waiters are woken one at a time, so each also checks the value: once one has seen the
+        // signal, all see it.
         let seen = self.clone();
         let mut woken = pin!(self.wanted.wait_for(Option::is_some));
         // A dropped sender counts as an interrupt too, since no signal could be delivered any more.
@@ -89,7 +92,8 @@ impl Interrupt {
         run_until_cancelled(work, self.wait_for_signal()).await
     }
 
-    /// As [`Self::unless_interrupted`], for a call whose outcome matters: after a signal it has a moment to end.
+    /// As [`Self::unless_interrupted`], for a call whose outcome matters: after a signal it has a
+    /// moment to end.
     pub async fn run_with_grace_period<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut interrupt = self.clone();
         let over = async {
@@ -115,7 +119,8 @@ impl Interrupt {
             .map_err(Into::into)
     }
 
-    /// Runs a command that holds no records. A signal aborts it at once, with the command's own error if it has one.
+    /// Runs a command that holds no records. A signal aborts it at once, with the command's own
+    /// error if it has one.
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.

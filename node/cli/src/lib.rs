@@ -1,13 +1,15 @@
 //! The client commands of the `narad` program, and their arguments.
 //!
-//! This crate may touch the terminal, the user's files and child processes. It sees a cluster as any client does, and
-//! names neither glommio nor a server, so its commands work where io_uring is forbidden.
+//! This crate may touch the terminal, the user's files and child processes. It sees a cluster as
+//! any client does, and names neither glommio nor a server, so its commands work where io_uring is
+//! forbidden.
 //!
 //! Invariants: results go to standard output, and everything else to standard error.
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 
-/// Replaces the standard macro, which panics when the reader of standard error is gone, and so changes the exit code.
+/// Replaces the standard macro, which panics when the reader of standard error is gone, and so
+/// changes the exit code.
 #[macro_export]
 macro_rules! eprintln {
     ($($text:tt)*) => {{
@@ -67,7 +69,8 @@ use narad_text::json::options::AcceptedFieldNames;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// The names that a JSON line may carry. They depend on the options of all HTTP routes, which only the program knows.
+/// The names that a JSON line may carry. They depend on the options of all HTTP routes, which only
+/// the program knows.
 pub type LineNames = &'static LazyLock<AcceptedFieldNames>;
 
 /// Runs a client command.

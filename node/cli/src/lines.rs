@@ -1,8 +1,9 @@
 //! Records from a file or standard input, one a line, or generated; read on a thread of its own so
 //! that a slow source never holds up the connection.
 //!
-//! Invariants: memory is bounded (a batch is bounded by count and bytes, and few batches wait); a line that is too
-//! long is an error with its number, never cut. UTF-16 and UTF-32 are refused, since their line ends are not bytes.
+//! Invariants: memory is bounded (a batch is bounded by count and bytes, and few batches wait); a
+//! line that is too long is an error with its number, never cut. UTF-16 and UTF-32 are refused,
+//! since their line ends are not bytes.
 
 use crate::error::{CliError, CliResult};
 use narad_wire::text::{self, WideEncoding};
@@ -81,8 +82,8 @@ impl ProduceInput {
         Ok(Self::File(file))
     }
 
-    /// Starts reading, in batches of at most [`BATCH_RECORDS_MAX`] and within `bounds`. The receiver ends after the
-    /// last batch, or after an error.
+    /// Starts reading, in batches of at most [`BATCH_RECORDS_MAX`] and within `bounds`. The
+    /// receiver ends after the last batch, or after an error.
     ///
     /// # Panics
     /// When no thread can be made.
@@ -137,8 +138,9 @@ fn too_long(line: u64, bounds: BatchLimits) -> CliError {
     )
 }
 
-/// Refuses UTF-16 and UTF-32 at the first line, or where a byte order mark shows that a file was appended. `line` has
-/// its line end. Only bytes that have arrived are looked at, so that a slow source is not waited for.
+/// Refuses UTF-16 and UTF-32 at the first line, or where a byte order mark shows that a file was
+/// appended. `line` has its line end. Only bytes that have arrived are looked at, so that a slow
+/// source is not waited for.
 fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
     if number > 1
         && !matches!(
@@ -207,7 +209,8 @@ fn read<R: Read>(
         }
         bytes += value.len() + bounds.key_bytes + bounds.extras_bytes;
         batch.values.push(value);
-        // Send slow input line by line. Keep filling the batch only while another line is already buffered.
+        // Send slow input line by line. Keep filling the batch only while another line is already
+        // buffered.
         let more_is_here = input.buffer().contains(&b'\n');
         if batch.values.len() >= BATCH_RECORDS_MAX || bytes >= bounds.batch_bytes || !more_is_here {
             let next = InputLineBatch {

@@ -1,8 +1,8 @@
 //! `narad cluster moves`: the running and the latest finished moves, once, again and again
 //! (`--watch`), or until the cluster has come to rest (`--wait`).
 //!
-//! Invariants: the cluster is at rest only if no move is running or planned in two consecutive polls, so that a pause
-//! between two waves of moves does not count.
+//! Invariants: the cluster is at rest only if no move is running or planned in two consecutive
+//! polls, so that a pause between two waves of moves does not count.
 
 use crate::args::MovesArgs;
 use crate::connect::CliSession;
@@ -51,7 +51,8 @@ pub async fn run_moves_command(
     screen::poll_and_redraw(session.json, interrupt, out, look).await
 }
 
-/// Names the throttle if it holds a running move back. The moves are shown even if it cannot be read.
+/// Names the throttle if it holds a running move back. The moves are shown even if it cannot be
+/// read.
 async fn throttle_note(session: &CliSession, view: &FullMovesView) -> String {
     let is_throttled = |one: &FullMoveView| one.bottleneck == Some(Bottleneck::Throttle);
     if !view.moves.iter().any(is_throttled) {
@@ -230,7 +231,8 @@ fn overview(view: &FullMovesView) -> String {
 }
 
 fn running(moves: &[FullMoveView]) -> String {
-    // Show freeze details only while a partition is frozen, which is rare, to keep the table narrow.
+    // Show freeze details only while a partition is frozen, which is rare, to keep the table
+    // narrow.
     let frozen = moves.iter().any(|one| one.frozen_for_us > 0);
     let mut heads = vec![
         "partition",
@@ -291,7 +293,8 @@ fn finished(moves: &[FullMoveView]) -> String {
     ];
     let mut rows = table_with_headers(&heads);
     for one in moves {
-        // A target that restarted before taking ownership has made no catch-up pass, so convergence is unknown.
+        // A target that restarted before taking ownership has made no catch-up pass, so convergence
+        // is unknown.
         let is_unconverged = one.outcome == "flipped" && one.passes > 0 && !one.converged;
         let note = if is_unconverged {
             ", not converged"

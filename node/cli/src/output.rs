@@ -1,8 +1,8 @@
 //! What a command prints: tables for people, JSON for programs.
 //!
-//! Invariants: standard output carries results only; everything else goes to standard error. Tables stay within 100
-//! columns. A reader that goes away ends the command quietly. On a terminal, control characters in records are
-//! escaped.
+//! Invariants: standard output carries results only; everything else goes to standard error. Tables
+//! stay within 100 columns. A reader that goes away ends the command quietly. On a terminal,
+//! control characters in records are escaped.
 
 use crate::error::CliResult;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 
 /// Widest table, in columns.
 pub const TABLE_WIDTH_MAX: u16 = 100;
-/// Narrowest table, in columns: below it, cells of a table with many columns would be broken into single letters.
+/// Narrowest table, in columns: below it, cells of a table with many columns would be broken into
+/// single letters.
 const MIN_WIDTH: u16 = 60;
 
 /// Standard output, buffered.
@@ -121,8 +122,8 @@ impl Default for BufferedStdout {
     }
 }
 
-/// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider table would lose its
-/// last columns, which hold the error details.
+/// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider
+/// table would lose its last columns, which hold the error details.
 pub fn usable_terminal_width() -> u16 {
     let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(TABLE_WIDTH_MAX);
     columns.clamp(MIN_WIDTH, TABLE_WIDTH_MAX)
@@ -146,7 +147,8 @@ pub fn table_with_headers(heads: &[&str]) -> Table {
     table
 }
 
-/// Renders rows under these heads. A column whose head ends in `?` is left out if no row has anything to say in it.
+/// Renders rows under these heads. A column whose head ends in `?` is left out if no row has
+/// anything to say in it.
 pub(super) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
     let is_idle = |cell: &str| ["", "-", "0", "?", "0+?"].contains(&cell);
     let is_shown =
@@ -177,7 +179,8 @@ pub fn render_table(table: &Table) -> String {
         .join("\n")
 }
 
-/// Wraps text to [`usable_terminal_width`] columns and indents continuation lines. Longer words are not split.
+/// Wraps text to [`usable_terminal_width`] columns and indents continuation lines. Longer words are
+/// not split.
 pub fn wrap_text(text: &str) -> String {
     const INDENT: &str = "  ";
     let room = usize::from(self::usable_terminal_width());
@@ -202,8 +205,8 @@ pub fn wrap_text(text: &str) -> String {
 /// Interval between progress lines when standard error is not a terminal.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere, nothing with
-/// `--json`.
+/// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere,
+/// nothing with `--json`.
 pub struct ProgressDisplay {
     bar: ProgressBar,
     /// When the last progress line was written, if progress is printed as separate lines.
@@ -249,7 +252,8 @@ impl ProgressDisplay {
         self.print_notice_with_fields(message, serde_json::json!({}));
     }
 
-    /// As [`Self::print_notice`]; with `--json` the document also has the fields of the object `fields`.
+    /// As [`Self::print_notice`]; with `--json` the document also has the fields of the object
+    /// `fields`.
     pub(super) fn print_notice_with_fields(&self, message: &str, mut fields: serde_json::Value) {
         self.bar.suspend(|| {
             if self.as_json {

@@ -1,6 +1,7 @@
 //! `narad peek`: the unfinished records of a topic, partition by partition.
 //!
-//! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
+//! Invariants: nothing is leased and no delivery is counted; records produced after the command
+//! started are not shown.
 
 use crate::args::PeekArgs;
 use crate::connect::CliSession;

@@ -1,8 +1,8 @@
 //! Standard output as a pipe whose reader gets one line at a time.
 //!
-//! A write to a pipe succeeds whether or not anybody will read it, and `head` reads all that is there. So a line is
-//! written only when the one before has been read. The pipe is shrunk to one page meanwhile: "writable" then means
-//! "empty", which can be waited for.
+//! A write to a pipe succeeds whether or not anybody will read it, and `head` reads all that is
+//! there. So a line is written only when the one before has been read. The pipe is shrunk to one
+//! page meanwhile: "writable" then means "empty", which can be waited for.
 //!
 //! Invariants: a line counts as read only when its last byte has left the pipe.
 
@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 /// How long the parent process may leave the first line of output unread; see
 /// [`LineByLinePipe::is_parent_not_reading`].
 const FIRST_READ: Duration = Duration::from_secs(2);
-/// Interval between checks that the output pipe is empty, if its capacity could not be reduced to one page.
+/// Interval between checks that the output pipe is empty, if its capacity could not be reduced to
+/// one page.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
 /// Writes lines to a pipe on standard output, each only after the previous one was read.
@@ -46,8 +47,8 @@ impl LineByLinePipe {
         })
     }
 
-    /// Writes a line, and returns whether it was read before `until`. If not, the next call goes on with the same
-    /// line.
+    /// Writes a line, and returns whether it was read before `until`. If not, the next call goes on
+    /// with the same line.
     pub(super) fn write_and_await_read(
         &mut self,
         line: impl FnOnce() -> Vec<u8>,
@@ -80,8 +81,8 @@ impl LineByLinePipe {
         self.written > 0
     }
 
-    /// Whether the parent process holds the pipe's read end without reading. Some programs wait for their child's exit
-    /// before they read, which would deadlock.
+    /// Whether the parent process holds the pipe's read end without reading. Some programs wait for
+    /// their child's exit before they read, which would deadlock.
     pub(super) fn is_parent_not_reading(&self) -> bool {
         !self.was_read
             && self.written > 0
@@ -104,14 +105,15 @@ impl LineByLinePipe {
 
 impl Drop for LineByLinePipe {
     fn drop(&mut self) {
-        // Finish the line, so that half a record is not mistaken for a whole one. An error means that the reader has
-        // gone.
+        // Finish the line, so that half a record is not mistaken for a whole one. An error means
+        // that the reader has gone.
         let _ = self.write_rest_of_line();
         resize(self.usual_bytes);
     }
 }
 
-/// Sets the pipe's capacity. That fails if the pipe holds more or the user's limit is reached, which is harmless.
+/// Sets the pipe's capacity. That fails if the pipe holds more or the user's limit is reached,
+/// which is harmless.
 fn resize(bytes: i32) {
     let _ = fcntl(stdout(), FcntlArg::F_SETPIPE_SZ(bytes));
 }

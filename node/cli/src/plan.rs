@@ -5,7 +5,8 @@ use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::PlanView;
 
-/// The number of partitions that have to move, their known bytes, and whether that is all of their size.
+/// The number of partitions that have to move, their known bytes, and whether that is all of their
+/// size.
 pub(super) fn totals(view: &PlanView) -> (u64, u64, bool) {
     let sizes = || view.steps.iter().map(|step| step.bytes);
     match view.total_steps {

@@ -1,7 +1,7 @@
 //! Asks for confirmation before starting a decommission that is currently blocked.
 //!
-//! Invariants: scripts are never prompted; any answer but yes changes nothing; all blockers are printed before the
-//! drain starts.
+//! Invariants: scripts are never prompted; any answer but yes changes nothing; all blockers are
+//! printed before the drain starts.
 
 use crate::args::DecommissionArgs;
 use crate::error::{CliError, CliResult};

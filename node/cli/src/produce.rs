@@ -1,7 +1,7 @@
 //! `narad produce`: lines or generated records into a topic.
 //!
-//! Invariants: every record that was read is acknowledged, or the command fails and names those that are not. A batch
-//! whose answer was lost is sent again (at least once), and that is reported.
+//! Invariants: every record that was read is acknowledged, or the command fails and names those
+//! that are not. A batch whose answer was lost is sent again (at least once), and that is reported.
 
 use crate::LineNames;
 use crate::connect::CliSession;
@@ -26,12 +26,13 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Most produce requests in flight: enough to share group commits, few enough that a lost connection leaves few
-/// outcomes unknown.
+/// Most produce requests in flight: enough to share group commits, few enough that a lost
+/// connection leaves few outcomes unknown.
 const IN_FLIGHT: usize = 4;
 /// How long a batch is retried after transient errors, unless `--timeout` is given.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
-/// Extra wait for the last call after the retry deadline. Aborting the call would leave its outcome unknown.
+/// Extra wait for the last call after the retry deadline. Aborting the call would leave its outcome
+/// unknown.
 const LAST_ANSWER: Duration = Duration::from_millis(500);
 /// After retrying for this long, the command prints the error and keeps retrying.
 const TELL_AFTER: Duration = Duration::from_secs(10);
@@ -192,7 +193,8 @@ async fn pump(
     failure.map_or(Ok(()), Err)
 }
 
-/// The batch size in bytes: at most a tenth of a second at the rate limit, so that a slow rate is steady.
+/// The batch size in bytes: at most a tenth of a second at the rate limit, so that a slow rate is
+/// steady.
 fn batch_bytes(rate: Option<u64>) -> usize {
     match rate {
         Some(rate) if rate > 0 => usize::try_from(rate / 10)
@@ -234,8 +236,8 @@ enum Event {
     Sent(Sent),
 }
 
-/// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays the handling of
-/// finished requests.
+/// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays
+/// the handling of finished requests.
 async fn next_event<F: Future<Output = Sent>>(
     room: bool,
     early: Duration,
@@ -349,7 +351,8 @@ async fn send(
     sent
 }
 
-/// The error for a call aborted at the deadline. `before` is the previous attempt's error, which may give the cause.
+/// The error for a call aborted at the deadline. `before` is the previous attempt's error, which
+/// may give the cause.
 fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
     let timeout = WireError::timeout(patience);
     before.map(CliError::from).map_or(timeout.clone(), |cause| {
@@ -360,7 +363,8 @@ fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
     })
 }
 
-/// Removes the acknowledged records from a batch, and returns the errors of the refused ones that remain.
+/// Removes the acknowledged records from a batch, and returns the errors of the refused ones that
+/// remain.
 fn take_results(
     records: &mut Vec<(u64, Record)>,
     results: Vec<Result<Stored, WireFault>>,

@@ -1,5 +1,5 @@
-//! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and those that settle
-//! one record.
+//! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and
+//! those that settle one record.
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};

@@ -1,8 +1,10 @@
-//! `narad topic redrive`: moves records from a dead-letter topic back to their original topics, or to another one.
+//! `narad topic redrive`: moves records from a dead-letter topic back to their original topics, or
+//! to another one.
 //!
-//! A record is acked only after it is durable in its new place. Records that the filter leaves go to the end of the
-//! dead-letter topic, since holding their leases would stop at the topic's `max_leases`. They are held instead where
-//! that topic's children would get them again, it is ordered, or the caller cannot produce to it.
+//! A record is acked only after it is durable in its new place. Records that the filter leaves go
+//! to the end of the dead-letter topic, since holding their leases would stop at the topic's
+//! `max_leases`. They are held instead where that topic's children would get them again, it is
+//! ordered, or the caller cannot produce to it.
 
 mod plan;
 mod withheld;
@@ -48,8 +50,8 @@ pub struct RedriveArgs {
     /// Only records with this header, as in narad.topic=orders; may be repeated, and all must match
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_filter)]
     header: Vec<(String, String)>,
-    /// Only count the records, and say what else would be affected. With a filter over delayed or spent records,
-    /// the count is an upper bound
+    /// Only count the records, and say what else would be affected. With a filter over delayed or
+    /// spent records, the count is an upper bound
     #[arg(long)]
     dry_run: bool,
 }
@@ -83,8 +85,8 @@ impl RedriveArgs {
     }
 }
 
-/// Finds the topics that send their dead letters to this topic by listing all topics, since older nodes omit them from
-/// the description.
+/// Finds the topics that send their dead letters to this topic by listing all topics, since older
+/// nodes omit them from the description.
 async fn sources(session: &CliSession, name: &str) -> CliResult<Vec<String>> {
     let mut topics = session.list_topics().await?;
     topics.retain(|topic| topic.settings.dead_letter == name);
@@ -125,7 +127,8 @@ async fn destinations(
     Ok(topics)
 }
 
-/// Produces leased records where the plan sends them, and counts those that are moved by destination.
+/// Produces leased records where the plan sends them, and counts those that are moved by
+/// destination.
 async fn store(
     session: &CliSession,
     plan: &RedrivePlan<'_>,
@@ -147,7 +150,8 @@ async fn store(
             (to, one.partition, one.record, !one.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
-            // Drop the dedup id, or the copy would be discarded as a duplicate of the original, which is acked next.
+            // Drop the dedup id, or the copy would be discarded as a duplicate of the original,
+            // which is acked next.
             let extras = record.extras.as_ref().without_dedup_id();
             let record = Record { extras, ..record };
             (
@@ -181,8 +185,8 @@ async fn store(
     Ok(())
 }
 
-/// Executes a redrive plan, and returns the number of records moved to each destination. `held` collects the leases to
-/// release afterwards.
+/// Executes a redrive plan, and returns the number of records moved to each destination. `held`
+/// collects the leases to release afterwards.
 async fn drive(
     session: &CliSession,
     plan: &RedrivePlan<'_>,

@@ -11,7 +11,8 @@ const NAMED_MAX: (usize, usize) = (5, 20);
 pub(super) struct RefusedRecords(pub(super) Vec<(u64, WireError)>);
 
 impl RefusedRecords {
-    /// Builds the CLI error that lists the refused records. `last` is the number of the last record sent.
+    /// Builds the CLI error that lists the refused records. `last` is the number of the last record
+    /// sent.
     pub(super) fn into_error(mut self, last: u64) -> Option<CliError> {
         self.0.sort_by_key(|(number, _)| *number);
         let mut reasons: Vec<(&WireError, Vec<u64>)> = Vec::new();

@@ -1,4 +1,5 @@
-//! Counts the records that remain in a topic, and explains why they are not delivered to a consumer.
+//! Counts the records that remain in a topic, and explains why they are not delivered to a
+//! consumer.
 //!
 //! Invariants: a partition of which nothing is known is named, never counted as empty.
 
@@ -13,7 +14,8 @@ use std::time::{Duration, SystemTime};
 /// Most partitions listed in a text message; JSON output lists all.
 const NAMED_MAX: usize = 10;
 
-/// A topic's remaining records, summed over its partitions. Field names match `topic describe --json`.
+/// A topic's remaining records, summed over its partitions. Field names match
+/// `topic describe --json`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RemainingRecordCounts {
     /// The number of records that are ready for delivery now.
@@ -42,8 +44,8 @@ struct Absent {
     failure: String,
 }
 
-/// Fetches a topic's partition statistics. A partition without a log is not known to be empty while its owner is dead,
-/// since its records wait on other nodes.
+/// Fetches a topic's partition statistics. A partition without a log is not known to be empty while
+/// its owner is dead, since its records wait on other nodes.
 pub(super) async fn fetch_topic_with_stats(
     session: &CliSession,
     topic: &str,

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// Timeout for the preview before a real run. A node waits one second for an unresponsive owner.
 const PREVIEW_PATIENCE: Duration = Duration::from_secs(5);
-/// Most notes printed about affected topics. That covers all children of a topic, but perhaps not all sources of a
-/// dead-letter topic.
+/// Most notes printed about affected topics. That covers all children of a topic, but perhaps not
+/// all sources of a dead-letter topic.
 const NOTES_MAX: usize = 128;
 
 /// The arguments of `narad topic delete` and `narad topic detach`.

@@ -1,7 +1,8 @@
 //! `narad replay`: a partition's records from an offset, without leases.
 //!
-//! Invariants: offsets are printed as they are in the log; records that can no longer be read are counted and
-//! reported, never silently skipped; output that ends early is a failure, and its totals say how far it goes.
+//! Invariants: offsets are printed as they are in the log; records that can no longer be read are
+//! counted and reported, never silently skipped; output that ends early is a failure, and its
+//! totals say how far it goes.
 
 use crate::args::ReplayArgs;
 use crate::connect::CliSession;

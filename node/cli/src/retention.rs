@@ -1,6 +1,8 @@
-//! Operator confirmations before retention deletes records: when retention is lowered, and after a clock jump.
+//! Operator confirmations before retention deletes records: when retention is lowered, and after a
+//! clock jump.
 //!
-//! Invariants: the records that a lower retention would delete are reported first; an unknown amount counts as a loss.
+//! Invariants: the records that a lower retention would delete are reported first; an unknown
+//! amount counts as a loss.
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
@@ -106,7 +108,8 @@ pub(super) async fn refuse_unaccepted_data_loss(
     Ok(())
 }
 
-/// Runs `narad cluster confirm-clock`, by which an operator confirms that the wall clock is right after a jump.
+/// Runs `narad cluster confirm-clock`, by which an operator confirms that the wall clock is right
+/// after a jump.
 pub(super) async fn run_confirm_clock_command(
     session: &CliSession,
     node: &str,

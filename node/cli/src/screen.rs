@@ -1,8 +1,9 @@
 //! Redraws the terminal in place for `--watch`.
 //!
-//! Invariants: only changed lines are sent, which keeps slow links usable. Output is clipped to the terminal's size,
-//! or lines would overwrite each other. Without a terminal, every poll is printed in full. A poll without a response
-//! does not end the watch, since nodes restart and leaders change.
+//! Invariants: only changed lines are sent, which keeps slow links usable. Output is clipped to the
+//! terminal's size, or lines would overwrite each other. Without a terminal, every poll is printed
+//! in full. A poll without a response does not end the watch, since nodes restart and leaders
+//! change.
 
 use crate::error::{CliError, CliResult};
 use crate::interrupt::Interrupt;
@@ -21,7 +22,8 @@ pub struct TerminalScreen {
 }
 
 impl TerminalScreen {
-    /// Returns the text and escape sequences that update the terminal to show `text`, clipped to its size.
+    /// Returns the text and escape sequences that update the terminal to show `text`, clipped to
+    /// its size.
     #[must_use]
     pub fn redraw_sequence(&mut self, text: &str, size: TerminalSize) -> String {
         let lines = size.clip_lines(text);

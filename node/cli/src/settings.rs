@@ -71,7 +71,8 @@ macro_rules! flags {
         )* }
 
         impl TopicSettingArgs {
-            /// The topic settings given on the command line: their values, and which settings were given.
+            /// The topic settings given on the command line: their values, and which settings were
+            /// given.
             pub(super) fn named(self) -> (Settings, Vec<Setting>) {
                 let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
                 let mut view = Settings::default();

@@ -1,8 +1,8 @@
 //! Forecasts when the last partition will have left a draining node.
 //!
-//! Invariants: no I/O and no clock. The forecast covers every partition on the node, and goes by how fast that sum has
-//! been falling, so it includes concurrency, writes and other drains. It is never faster than a fixed throttle allows,
-//! and a drain that is blocked or stands still has none.
+//! Invariants: no I/O and no clock. The forecast covers every partition on the node, and goes by
+//! how fast that sum has been falling, so it includes concurrency, writes and other drains. It is
+//! never faster than a fixed throttle allows, and a drain that is blocked or stands still has none.
 
 use crate::plan::totals;
 use narad_text::units;
@@ -17,12 +17,14 @@ const MEASURE_MIN: Duration = Duration::from_secs(2);
 const MEASURE_MAX: Duration = Duration::from_secs(30);
 /// A drain whose work has not shrunk for this long stands still.
 const STANDSTILL: Duration = Duration::from_secs(10);
-/// A throttled move reports its progress in steps of up to this size. The three times above grow by the time that the
-/// running moves' steps take, but by no more than [`PROGRESS_STEP_MAX`], which bounds the samples.
+/// A throttled move reports its progress in steps of up to this size. The three times above grow by
+/// the time that the running moves' steps take, but by no more than [`PROGRESS_STEP_MAX`], which
+/// bounds the samples.
 const PROGRESS_STEP_BYTES: u64 = 8 << 20;
 const PROGRESS_STEP_MAX: Duration = Duration::from_secs(3_600);
-/// Even an empty partition takes time to move. It counts as this many bytes, or under a throttle as the bytes of
-/// 1/[`EMPTY_MOVES_PER_S`] s if those are fewer. Only a drain of mixed sizes depends on the two values.
+/// Even an empty partition takes time to move. It counts as this many bytes, or under a throttle as
+/// the bytes of 1/[`EMPTY_MOVES_PER_S`] s if those are fewer. Only a drain of mixed sizes depends
+/// on the two values.
 const EMPTY_MOVE_BYTES: u64 = 1 << 20;
 const EMPTY_MOVES_PER_S: u64 = 200;
 
@@ -69,7 +71,8 @@ fn bytes_left(member: &MemberView, plan: &PlanView, moves: &FullMovesView) -> Op
             unlisted_bytes = unlisted_bytes.saturating_sub(done.saturating_add(left));
         }
     }
-    // A plan lists only so many steps, and its totals include other nodes' drains. This node gets its share of the rest.
+    // A plan lists only so many steps, and its totals include other nodes' drains. This node gets
+    // its share of the rest.
     let others = u64::from(member.owned).saturating_sub(own.len() as u64);
     let share = scale(unlisted_bytes, others, unlisted.max(others));
     is_whole.then(|| own.into_values().fold(share, u64::saturating_add))
@@ -81,7 +84,8 @@ fn scale(value: u64, times: u64, per: u64) -> u64 {
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
-/// The recent history of a drain's remaining work, which is its bytes plus a weight for each partition.
+/// The recent history of a drain's remaining work, which is its bytes plus a weight for each
+/// partition.
 #[derive(Default)]
 pub(super) struct DrainPace {
     /// Oldest first. All were taken under `limit`.
@@ -90,7 +94,8 @@ pub(super) struct DrainPace {
 }
 
 impl DrainPace {
-    /// Records one look at a drain, whose preview is `plan`, under a fixed `limit` in bytes/s (0: none).
+    /// Records one look at a drain, whose preview is `plan`, under a fixed `limit` in bytes/s (0:
+    /// none).
     pub(super) fn observe(
         &mut self,
         member: &MemberView,
@@ -160,7 +165,8 @@ impl DrainPace {
                 let span_ms = u64::try_from((now - at - step).as_millis()).unwrap_or(u64::MAX);
                 Some(scale(work, span_ms, before - work).max(least_ms))
             }
-            // Without a pace there is only the throttle, which says nothing about many tiny partitions.
+            // Without a pace there is only the throttle, which says nothing about many tiny
+            // partitions.
             _ => (Duration::from_millis(least_ms) >= MEASURE_MIN).then_some(least_ms),
         }
     }

@@ -21,8 +21,8 @@ pub(super) async fn run_ping_command(session: &CliSession) -> CliResult {
     )
 }
 
-/// One section of the bug report. A failed request is included as its error, since reports matter most during
-/// failures.
+/// One section of the bug report. A failed request is included as its error, since reports matter
+/// most during failures.
 fn part(asked: Result<impl serde::Serialize, WireError>) -> Value {
     asked.map_or_else(
         |error| json!({ "error": error.to_string() }),
@@ -70,7 +70,8 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
     )
 }
 
-/// Most rounds of `topic trim`. A further round covers the partitions that changed owner during the previous one.
+/// Most rounds of `topic trim`. A further round covers the partitions that changed owner during the
+/// previous one.
 const TRIM_ROUNDS_MAX: usize = 3;
 
 pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> CliResult {

@@ -187,7 +187,8 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
             )
         }
     };
-    // Print only the token, so that the output can be redirected to a file. The token is never shown again.
+    // Print only the token, so that the output can be redirected to a file. The token is never
+    // shown again.
     if !token.0.is_empty() {
         value["token"] = json!(token.0);
         text = token.0;

@@ -1,8 +1,8 @@
 //! `narad work`: runs a command for each record.
 //!
-//! Invariants: only exit code 0 acknowledges; a command that cannot be started, or that a stop
-//! cuts short, costs no delivery; the first signal lets running commands finish, and the second or the end of the
-//! grace ends them.
+//! Invariants: only exit code 0 acknowledges; a command that cannot be started, or that a stop cuts
+//! short, costs no delivery; the first signal lets running commands finish, and the second or the
+//! end of the grace ends them.
 
 mod command;
 mod descendants;
@@ -42,12 +42,14 @@ use std::time::{Duration, Instant};
 use supervisor::SIGTERM_GRACE;
 use tokio::sync::{Mutex, watch};
 
-/// Most concurrent child processes: each takes three file descriptors, and the usual limit is 1,024.
+/// Most concurrent child processes: each takes three file descriptors, and the usual limit is
+/// 1,024.
 const CONCURRENCY_MAX: u64 = 256;
-/// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its standard error.
+/// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its
+/// standard error.
 const ENDING: Duration = SIGTERM_GRACE.saturating_mul(3);
-/// After a child process dies of a stop signal, how long the worker waits to get that signal too. Signals sent to many
-/// processes arrive in any order.
+/// After a child process dies of a stop signal, how long the worker waits to get that signal too.
+/// Signals sent to many processes arrive in any order.
 const SIGNAL_LAG: Duration = Duration::from_secs(2);
 
 /// The arguments of `narad work`.
@@ -85,7 +87,8 @@ pub struct WorkArgs {
     /// Stop after so many records, failed and postponed ones included
     #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
-    /// Stop when no command runs and no record is due, also under --max-rate; end with 1 if due records cannot be had
+    /// Stop when no command runs and no record is due, also under --max-rate; end with 1 if due
+    /// records cannot be had
     #[arg(long)]
     pub until_empty: bool,
     /// With --until-empty: end with 1 if there was no record
@@ -158,7 +161,8 @@ struct Run<'a> {
 /// Runs `narad work`. Call this before any other thread exists.
 ///
 /// # Errors
-/// [`CliError`] when the command cannot be started, the topic cannot be consumed, or a stop has cut work short.
+/// [`CliError`] when the command cannot be started, the topic cannot be consumed, or a stop has cut
+/// work short.
 pub fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
     let grace = args.grace.unwrap_or(Duration::from_millis(WORKER_GRACE_MS));
     let run = Run {
@@ -258,7 +262,8 @@ impl Run<'_> {
     }
 
     async fn job(&self, task: Task, as_json: bool) -> Result<(), Failure> {
-        // Leases are extended between two starts. On a busy machine, hundreds in a row would outlast them.
+        // Leases are extended between two starts. On a busy machine, hundreds in a row would
+        // outlast them.
         let turn = self.starting.lock().await;
         tokio::task::yield_now().await;
         if *self.wish.borrow() > Wish::Work {
@@ -304,7 +309,8 @@ impl Run<'_> {
             return Ok(());
         }
         if exit.is_by_stop_signal() {
-            // A job that fails during the worker's shutdown is released without counting a delivery.
+            // A job that fails during the worker's shutdown is released without counting a
+            // delivery.
             run_until_cancelled(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
         }
         let is_in = |codes: &[u8]| {
@@ -365,11 +371,12 @@ impl Run<'_> {
     }
 }
 
-/// Starts handling the stop signals. Separate threads enforce the shutdown deadlines, since the main thread can block
-/// writing to standard error.
+/// Starts handling the stop signals. Separate threads enforce the shutdown deadlines, since the
+/// main thread can block writing to standard error.
 fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
     let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
-    // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put back.
+    // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put
+    // back.
     let hangup = |action| unsafe { signal(Signal::SIGHUP, action) };
     // Under nohup, SIGHUP stays ignored.
     if hangup(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
@@ -406,7 +413,8 @@ fn note(as_json: bool, text: &str) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Prints the worker's totals to standard error, since standard output belongs to the child processes.
+/// Prints the worker's totals to standard error, since standard output belongs to the child
+/// processes.
 fn report(
     as_json: bool,
     totals: &ThroughputTotals,

@@ -1,7 +1,7 @@
 //! The peer calls that the control core answers: Raft, proposals, heartbeats and joins.
 //!
-//! Peers ask for a connection to the control core in their first bytes, so these calls wait for no shard. A shard's
-//! connection offers them too. Every body is bounded before it is copied.
+//! Peers ask for a connection to the control core in their first bytes, so these calls wait for no
+//! shard. A shard's connection offers them too. Every body is bounded before it is copied.
 
 use narad_base::accept;
 use narad_base::caller::Caller;
@@ -101,7 +101,8 @@ fn identify_peer(
     caller: &Caller,
     params: &node::PeerParams,
 ) -> Result<(PeerIdentity, Option<ClusterId>), WireFault> {
-    // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS settings retries.
+    // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS
+    // settings retries.
     caller
         .authorize(ctx, Operation::Peer, "")
         .map_err(|fault| WireFault {
@@ -322,7 +323,8 @@ impl ControlCalls {
     }
 }
 
-/// The control core's methods of `peer::Server`, for a server that dereferences to [`ControlCalls`].
+/// The control core's methods of `peer::Server`, for a server that dereferences to
+/// [`ControlCalls`].
 #[macro_export]
 macro_rules! control_methods {
     () => {
@@ -453,8 +455,8 @@ impl peer::Server for ControlCalls {
     control_methods!();
 }
 
-/// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes asked for
-/// the control core.
+/// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes
+/// asked for the control core.
 pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.

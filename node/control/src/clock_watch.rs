@@ -1,7 +1,9 @@
-//! Detects wall clock jumps, so that retention deletes nothing early; [`narad_core::retention`] has the rules.
+//! Detects wall clock jumps, so that retention deletes nothing early; [`narad_core::retention`] has
+//! the rules.
 //!
-//! Invariants: after a start or a clock jump, a member trusts its clock only when most members agree with it; distrust
-//! survives a restart; while the clock is trusted, no peer is queried and nothing is written.
+//! Invariants: after a start or a clock jump, a member trusts its clock only when most members
+//! agree with it; distrust survives a restart; while the clock is trusted, no peer is queried and
+//! nothing is written.
 
 use crate::ControlCore;
 use crate::peers::fetch_id_and_clock;
@@ -38,8 +40,8 @@ pub(super) fn spawn_clock_jump_monitor(core: Rc<ControlCore>) {
     .detach();
 }
 
-/// Reads the clock state saved by the previous run, and whether it is from the same boot. In a restored backup, the
-/// state may come from another machine.
+/// Reads the clock state saved by the previous run, and whether it is from the same boot. In a
+/// restored backup, the state may come from another machine.
 fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, bool)> {
     let path = core.ctx.config.data_dir.join(FILE);
     let saved: Saved = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
@@ -52,7 +54,8 @@ fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, b
     Some((saved.clock, same_boot))
 }
 
-/// Waits until the wall clock can be checked. After a restore from backup, that needs the times of most members.
+/// Waits until the wall clock can be checked. After a restore from backup, that needs the times of
+/// most members.
 async fn first_verdict(core: &ControlCore, boot_id: &str) {
     let (clock, noted) = (&core.ctx.clock, noted_before(core, boot_id));
     let mut told = false;
@@ -123,7 +126,8 @@ async fn watch(core: &ControlCore) {
     }
 }
 
-/// Measures clock skew against the leader's time in the response to a heartbeat sent at `sent`, and warns about it.
+/// Measures clock skew against the leader's time in the response to a heartbeat sent at `sent`, and
+/// warns about it.
 pub(super) fn check_skew_against_leader(core: &ControlCore, sent: WallMs, leader: WallMs) {
     if leader == WallMs(0) {
         return;

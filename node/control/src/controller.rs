@@ -1,8 +1,10 @@
-//! The controller: the leader's reconcile loop, which starts partition moves and updates Raft's membership.
+//! The controller: the leader's reconcile loop, which starts partition moves and updates Raft's
+//! membership.
 //!
-//! Invariants: a pass begins with a barrier, so a new leader never plans on an old state; each proposal names the
-//! state it was planned on, and is refused if that has changed; passes never overlap; a pass follows every change of
-//! the metadata that the last plan did not expect, and a tick catches what was missed.
+//! Invariants: a pass begins with a barrier, so a new leader never plans on an old state; each
+//! proposal names the state it was planned on, and is refused if that has changed; passes never
+//! overlap; a pass follows every change of the metadata that the last plan did not expect, and a
+//! tick catches what was missed.
 
 use crate::ControlCore;
 use futures::future::{Either, select};
@@ -19,7 +21,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass starts at once.
+/// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass
+/// starts at once.
 pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     let _quotas = cold::spawn(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
@@ -27,7 +30,8 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     let leads = || core.leads() && core.raft.term() == term;
     while leads() {
         meta.mark_unchanged();
-        // Retry without waiting for a metadata change: none signals that a failed barrier would now succeed.
+        // Retry without waiting for a metadata change: none signals that a failed barrier would now
+        // succeed.
         let Some((plan, mut queue)) = pass(core).await else {
             continue;
         };
@@ -64,7 +68,8 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     }
 }
 
-/// Keeps checking the partition sizes from heartbeats against the topics' quotas, until the future is dropped.
+/// Keeps checking the partition sizes from heartbeats against the topics' quotas, until the future
+/// is dropped.
 async fn watch_quotas(core: Rc<ControlCore>) {
     let mut meta = core.ctx.meta.clone();
     let has_quota = |state: &MetaState| !state.topics_of_kind(TopicKind::HasQuota).is_empty();
@@ -107,7 +112,8 @@ async fn watch_quotas(core: Rc<ControlCore>) {
     }
 }
 
-/// Runs one controller pass, and returns its plan and the queued moves. `None` asks for an immediate retry.
+/// Runs one controller pass, and returns its plan and the queued moves. `None` asks for an
+/// immediate retry.
 async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<PendingMoveQueue>)> {
     if let Err(error) = core.raft.read_barrier().await {
         tracing::debug!(%error, "no pass: the state cannot be confirmed");
@@ -127,7 +133,8 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
         .borrow_mut()
         .cache_rebalance_plan(state.applied, &plan);
     if plan.is_balanced() {
-        // While many topics are created and opened, back-to-back passes with empty plans would use a whole CPU.
+        // While many topics are created and opened, back-to-back passes with empty plans would use
+        // a whole CPU.
         glommio::timer::sleep(
             (began.elapsed() * limits::PLANNER_PAUSE_TO_WORK_RATIO).min(limits::PLANNER_PAUSE_MAX),
         )
@@ -166,7 +173,8 @@ async fn carry_out(core: &Rc<ControlCore>, plan: &RebalancePlan) -> bool {
     set_targets(core, &plan.steps).await
 }
 
-/// Proposes planned moves together, so that they share a write of the Raft log. True when all were accepted.
+/// Proposes planned moves together, so that they share a write of the Raft log. True when all were
+/// accepted.
 async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
     let proposals = steps
         .iter()
@@ -219,8 +227,8 @@ impl ControlCore {
         planner::compute_rebalance_plan(state, Some(known.as_reported_usage()), self.plan_limits())
     }
 
-    /// Computes the plan on a helper thread, so that planning thousands of partitions does not prolong a move's
-    /// freeze.
+    /// Computes the plan on a helper thread, so that planning thousands of partitions does not
+    /// prolong a move's freeze.
     async fn plan_aside(&self, state: Arc<MetaState>) -> RebalancePlan {
         let (known, limits) = (self.disk_usage(), self.plan_limits());
         narad_wire::runtime::wakers::blocking(move || {
@@ -241,7 +249,8 @@ impl ControlCore {
         )
     }
 
-    /// [`ControlCore::plan_rebalance`] for frequent callers: returns the controller's cached plan if it was computed from `state`.
+    /// [`ControlCore::plan_rebalance`] for frequent callers: returns the controller's cached plan
+    /// if it was computed from `state`.
     pub(super) fn cached_or_new_plan(&self, state: &MetaState) -> Rc<RebalancePlan> {
         let found = self.beats.borrow().cached_rebalance_plan(state.applied);
         found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
@@ -257,8 +266,8 @@ impl ControlCore {
         planner::preview_drain(state, node, Some(known.as_reported_usage()))
     }
 
-    /// Updates the disk figures from a command, before the controller pass that it triggers: a move cancelled for lack
-    /// of space, or a newly created log.
+    /// Updates the disk figures from a command, before the controller pass that it triggers: a move
+    /// cancelled for lack of space, or a newly created log.
     pub(super) fn update_disk_usage(&self, command: &Command) {
         let state = self.state();
         let mut beats = self.beats.borrow_mut();

@@ -1,8 +1,9 @@
 //! Changes of Raft's membership: promoting learners, replacing dead voters, and removing drained
 //! nodes.
 //!
-//! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted before a voter
-//! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
+//! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted
+//! before a voter leaves; a drained node is removed only when the core crate finds no blocker, and
+//! never while it leads.
 
 use crate::ControlCore;
 use futures::FutureExt;
@@ -74,7 +75,8 @@ impl ControlCore {
         }
     }
 
-    /// Makes at most one change to Raft's membership, or removes a drained node. `state` must follow a read barrier.
+    /// Makes at most one change to Raft's membership, or removes a drained node. `state` must
+    /// follow a read barrier.
     pub(super) async fn reconcile_raft_membership(self: &Rc<Self>, state: &MetaState) {
         if let Some(change) = self.wanted_change(state) {
             let leaves = || self.raft.membership().leaving.contains(self.id().as_str());
@@ -98,7 +100,8 @@ impl ControlCore {
     fn wanted_change(&self, state: &MetaState) -> Option<Change> {
         let membership = self.raft.membership();
         if membership.joint {
-            // This is harmless if another task is finishing the change too: the resulting membership is the same.
+            // This is harmless if another task is finishing the change too: the resulting
+            // membership is the same.
             return Some(Change::Finish);
         }
         for member in state.members.values().filter(|one| one.has_address()) {
@@ -181,7 +184,8 @@ impl ControlCore {
         }
     }
 
-    /// The blockers of a node's removal, as this leader sees them. With a plan, also why its partitions cannot move.
+    /// The blockers of a node's removal, as this leader sees them. With a plan, also why its
+    /// partitions cannot move.
     pub(super) fn node_removal_blockers(
         &self,
         state: &MetaState,
@@ -215,7 +219,8 @@ impl ControlCore {
         if !holds.iter().all(solvable) {
             return false;
         }
-        // Promote the replacement voter first: after transferring leadership, this node could not do so.
+        // Promote the replacement voter first: after transferring leadership, this node could not
+        // do so.
         let learner = holds.iter().find_map(|hold| match hold {
             NodeRemovalObstacle::LearnerFirst(learner) => Some(learner),
             _ => None,

@@ -1,8 +1,9 @@
 //! Cluster bootstrap: the first start of a founder, one of the nodes named in `--peers`.
 //!
-//! Invariants: a node without a Raft log enters a cluster only if the core crate allows it, given the other founders'
-//! disk states; it accepts Raft messages only after writing the bootstrap entry, so it never votes without a log.
-//! Peers detect a wiped disk under a known id before its node votes.
+//! Invariants: a node without a Raft log enters a cluster only if the core crate allows it, given
+//! the other founders' disk states; it accepts Raft messages only after writing the bootstrap
+//! entry, so it never votes without a log. Peers detect a wiped disk under a known id before its
+//! node votes.
 
 use crate::{ControlCore, FatalControlError};
 use narad_base::config::BootstrapMode;
@@ -20,12 +21,13 @@ use std::time::Duration;
 pub(super) enum BootstrapOutcome {
     /// No cluster existed, so this node has bootstrapped one with the other founding members.
     Founded,
-    /// The cluster already exists, and its leader decides whether to accept this node's data directory.
+    /// The cluster already exists, and its leader decides whether to accept this node's data
+    /// directory.
     Exists,
 }
 
-/// The disk state that a founding member reports during bootstrap. Raft's status would mislead: a restarted node has
-/// applied nothing and knows no leader, however much its log holds.
+/// The disk state that a founding member reports during bootstrap. Raft's status would mislead: a
+/// restarted node has applied nothing and knows no leader, however much its log holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Answer {
     Runs { voters: BTreeSet<NodeId> },
@@ -128,8 +130,8 @@ impl ControlCore {
         )
     }
 
-    /// Queries each founder that is not yet known to be without a cluster. One that has only voted may get its log
-    /// soon.
+    /// Queries each founder that is not yet known to be without a cluster. One that has only voted
+    /// may get its log soon.
     async fn ask_founders(
         &self,
         founders: &[(NodeId, String)],
@@ -147,8 +149,9 @@ impl ControlCore {
         }
     }
 
-    /// Whether so many founders have empty disks that the existing cluster has lost its quorum. Answers of different
-    /// moments may contradict each other, so several rounds in a row must agree.
+    /// Whether so many founders have empty disks that the existing cluster has lost its quorum.
+    /// Answers of different moments may contradict each other, so several rounds in a row must
+    /// agree.
     pub(super) async fn detect_lost_quorum(
         &self,
         founders: &[(NodeId, String)],
@@ -175,7 +178,8 @@ impl ControlCore {
             });
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
-        // Announce this exit, so that other founders still count this disk as empty once the node is gone.
+        // Announce this exit, so that other founders still count this disk as empty once the node
+        // is gone.
         for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
             let _ = self
                 .send_bootstrap_query(id, addr, self.id().0.as_bytes())
@@ -215,7 +219,8 @@ impl ControlCore {
         }
     }
 
-    /// Reports this node's disk state to another founder. One that exits with an empty disk sends its id as `body`.
+    /// Reports this node's disk state to another founder. One that exits with an empty disk sends
+    /// its id as `body`.
     pub(super) fn answer_bootstrap_query(&self, body: &[u8]) -> Vec<u8> {
         if let BootstrapMode::Found(founders) = &self.ctx.config.start
             && let Some((id, _)) = founders.iter().find(|(id, _)| id.0.as_bytes() == body)

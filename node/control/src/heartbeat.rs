@@ -1,9 +1,9 @@
-//! Sends heartbeats with this node's status to the leader. Each response renews the lease that lets this node append
-//! to its moving partitions.
+//! Sends heartbeats with this node's status to the leader. Each response renews the lease that lets
+//! this node append to its moving partitions.
 //!
-//! Invariants: a lease counts from the sending of the heartbeat that earned it, and only once the commit index that
-//! came with it is applied here (R10; the core's lease machine decides); neither a slow answer, nor
-//! a slow shard, nor the disk delays the next heartbeat.
+//! Invariants: a lease counts from the sending of the heartbeat that earned it, and only once the
+//! commit index that came with it is applied here (R10; the core's lease machine decides); neither
+//! a slow answer, nor a slow shard, nor the disk delays the next heartbeat.
 
 use crate::ControlCore;
 use futures::future::{Either, select};
@@ -117,8 +117,8 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
     .detach();
 }
 
-/// Waits for `time`, or returns `true` sooner if this node is drained and the metadata or the leader is not as `seen`.
-/// Its removal then waits for a fresh heartbeat.
+/// Waits for `time`, or returns `true` sooner if this node is drained and the metadata or the
+/// leader is not as `seen`. Its removal then waits for a fresh heartbeat.
 async fn pause(
     core: &ControlCore,
     time: Duration,
@@ -181,7 +181,8 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
     for (owner, records) in summaries.iter().flat_map(|summary| &summary.waiting_for) {
         *waiting_for.entry(owner.clone()).or_default() += records;
     }
-    // A summary is valid only for the metadata index at which it was computed, so report the oldest index.
+    // A summary is valid only for the metadata index at which it was computed, so report the oldest
+    // index.
     let applied = summaries
         .iter()
         .map(|summary| summary.applied)
@@ -262,8 +263,9 @@ impl LeaderContact {
         }
     }
 
-    /// Counts a heartbeat, and returns which other member gets it instead of the leader. A silent leader still gets
-    /// every second heartbeat, so that a hanging member does not make the move lease expire.
+    /// Counts a heartbeat, and returns which other member gets it instead of the leader. A silent
+    /// leader still gets every second heartbeat, so that a hanging member does not make the move
+    /// lease expire.
     fn next(&mut self, leader_known: bool) -> Option<usize> {
         self.sent = self.sent.wrapping_add(1);
         let aside = !leader_known || (self.lost && self.sent.is_multiple_of(2));
@@ -271,9 +273,9 @@ impl LeaderContact {
     }
 }
 
-/// The first recipient of a heartbeat: normally Raft's leader. A node removed from Raft does not learn of new leaders,
-/// so while no leader responds, other members are tried in turn. They redirect to the leader, which reports the
-/// removal.
+/// The first recipient of a heartbeat: normally Raft's leader. A node removed from Raft does not
+/// learn of new leaders, so while no leader responds, other members are tried in turn. They
+/// redirect to the leader, which reports the removal.
 fn first_asked(core: &ControlCore) -> Option<(NodeId, String)> {
     let leader = core.leader();
     let mut hearing = core.leader_contact.get();

@@ -1,7 +1,9 @@
-//! The leader's side of heartbeats: failure detection (decided in the core crate) and each node's latest report.
+//! The leader's side of heartbeats: failure detection (decided in the core crate) and each node's
+//! latest report.
 //!
-//! Invariants: a heartbeat counts only when a quorum round that began after its arrival has confirmed this leader;
-//! reports from an earlier term, or from a node's earlier process, are discarded.
+//! Invariants: a heartbeat counts only when a quorum round that began after its arrival has
+//! confirmed this leader; reports from an earlier term, or from a node's earlier process, are
+//! discarded.
 
 use crate::ControlCore;
 use narad_base::clock::mono_ms;
@@ -64,7 +66,8 @@ impl HeartbeatReports {
         self.found = None;
     }
 
-    /// The bytes of a partition that count against its topic's quota, as its owner last reported them.
+    /// The bytes of a partition that count against its topic's quota, as its owner last reported
+    /// them.
     pub(super) fn bytes_for_quota(&self, key: PartitionKey) -> Option<u64> {
         let spared = self.spared.get(&key).copied().unwrap_or(0);
         Some(self.sizes.get(&key)?.saturating_sub(spared))
@@ -75,16 +78,18 @@ impl HeartbeatReports {
         self.found = Some((applied, plan.clone()));
     }
 
-    /// The cached plan, if it is for the same metadata and no node or partition has had its first report since. Its
-    /// disk figures may be stale, but so are the controller's until the next tick.
+    /// The cached plan, if it is for the same metadata and no node or partition has had its first
+    /// report since. Its disk figures may be stale, but so are the controller's until the next
+    /// tick.
     pub(super) fn cached_rebalance_plan(&self, applied: RaftIndex) -> Option<Rc<RebalancePlan>> {
         let (over, plan) = self.found.as_ref()?;
         (*over == applied).then(|| plan.clone())
     }
 
-    /// As [`HeartbeatReports::reports`], for deciding whether a drained node may be removed. A leaving node's report counts only if
-    /// the node knew that it was leaving, because until then it accepted records. A node outside the Raft group gets
-    /// no new metadata; the report that got it removed stays valid unless its drain was cancelled since.
+    /// As [`HeartbeatReports::reports`], for deciding whether a drained node may be removed. A
+    /// leaving node's report counts only if the node knew that it was leaving, because until then
+    /// it accepted records. A node outside the Raft group gets no new metadata; the report that got
+    /// it removed stays valid unless its drain was cancelled since.
     pub(super) fn report_for_removal_check(
         &mut self,
         id: &NodeId,
@@ -255,7 +260,8 @@ impl DiskUsageSnapshot {
     }
 }
 
-/// The nodes that cancelled an inbound partition move for lack of disk space, and when; bounded in age and number.
+/// The nodes that cancelled an inbound partition move for lack of disk space, and when; bounded in
+/// age and number.
 #[derive(Default)]
 struct NoRoom(VecDeque<(MonoMs, PartitionKey, NodeId)>);
 
@@ -415,15 +421,17 @@ impl ControlCore {
         self.step_failure_detector(LivenessInput::RoundDue);
     }
 
-    /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state machine.
+    /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state
+    /// machine.
     async fn run_round(self: &Rc<Self>, round: LeadershipCheckId) {
         let term = self.raft.term();
         let confirmed = self.raft.read_barrier().await;
-        // If this node led in the same term before and after the round, the round belongs to that term.
+        // If this node led in the same term before and after the round, the round belongs to that
+        // term.
         let commit = match confirmed {
             Ok(_) if self.leads() && self.raft.term() == term => {
-                // Raft's internal entries change no metadata, so the last applied command's index covers everything
-                // that the quorum has confirmed.
+                // Raft's internal entries change no metadata, so the last applied command's index
+                // covers everything that the quorum has confirmed.
                 let state = self.state();
                 self.step_failure_detector(LivenessInput::Applied(&state));
                 Some(state.applied)
@@ -467,8 +475,8 @@ impl ControlCore {
         self.step_failure_detector(LivenessInput::Proposed { node, end });
     }
 
-    /// Whether this leader may propose a command. For a forced promotion, it must itself have seen the owner silent
-    /// for the full timeout.
+    /// Whether this leader may propose a command. For a forced promotion, it must itself have seen
+    /// the owner silent for the full timeout.
     pub(super) fn may_propose(self: &Rc<Self>, command: &Command) -> Result<(), ProposeError> {
         let Command::ForcePromote { owner, deaths, .. } = command else {
             return Ok(());
@@ -481,8 +489,8 @@ impl ControlCore {
             .check_forced_promotion(mono_ms(), owner, *deaths);
         match held {
             Ok(()) => Ok(()),
-            // The metadata state machine refuses this forced ownership change itself, with a reason that the move's
-            // target acts on.
+            // The metadata state machine refuses this forced ownership change itself, with a reason
+            // that the move's target acts on.
             Err(ForcedPromotionRefusal::NotDead) => Ok(()),
             Err(ForcedPromotionRefusal::NotLeading) => Err(ProposeError::NotLeader {
                 leader: self.leader(),

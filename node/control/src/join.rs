@@ -1,7 +1,8 @@
 //! The leader's handling of requests from nodes that join, or register after a restart.
 //!
-//! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
-//! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
+//! Invariants: a node that was removed, has a different disk or was replaced by a newer process is
+//! refused before it is added to Raft; a registered node is in Raft's membership, as a learner at
+//! least, at its current address.
 
 use crate::ControlCore;
 use narad_base::messages::{JoinRequest, ProposeError};
@@ -60,13 +61,15 @@ fn register(request: &JoinRequest) -> Command {
 }
 
 impl ControlCore {
-    /// Registers a node's process with the cluster. Idempotent: a repeat from the same process changes nothing.
+    /// Registers a node's process with the cluster. Idempotent: a repeat from the same process
+    /// changes nothing.
     pub(super) async fn handle_join(
         self: &Rc<Self>,
         request: JoinRequest,
     ) -> Result<RaftIndex, WireFault> {
         self.record_advertised_address(&request);
-        // Run a read barrier first: the checks below protect Raft's safety, so they need current metadata.
+        // Run a read barrier first: the checks below protect Raft's safety, so they need current
+        // metadata.
         self.raft
             .read_barrier()
             .await
@@ -100,8 +103,8 @@ impl ControlCore {
         Ok(index)
     }
 
-    /// Refuses a node whose Raft log belongs to another cluster, or has diverged from this one's. Raft would wrongly
-    /// assume that the committed entries of both logs are identical.
+    /// Refuses a node whose Raft log belongs to another cluster, or has diverged from this one's.
+    /// Raft would wrongly assume that the committed entries of both logs are identical.
     fn refuse_stranger(&self, request: &JoinRequest) -> Result<(), WireFault> {
         let founded = self.raft.membership().contains(request.node.as_str());
         let state = self.state();
@@ -152,8 +155,8 @@ impl ControlCore {
         )))
     }
 
-    /// Refuses an outdated data directory whose node now runs on a restored backup. Registering it would stop the
-    /// restored process, which has records of its own by now.
+    /// Refuses an outdated data directory whose node now runs on a restored backup. Registering it
+    /// would stop the restored process, which has records of its own by now.
     async fn refuse_replaced_original(&self, request: &JoinRequest) -> Result<(), WireFault> {
         let Some(known) = self.state().members.get(&request.node).cloned() else {
             return Ok(());
@@ -172,8 +175,8 @@ impl ControlCore {
         Err(WireFault::new(ErrorCode::Refused, why).detail(refused::REASON_DISK_ID_MISMATCH))
     }
 
-    /// A known node that returns with an empty disk has lost its Raft votes and log. It must be removed from Raft
-    /// before it rejoins, and is refused if that is not possible.
+    /// A known node that returns with an empty disk has lost its Raft votes and log. It must be
+    /// removed from Raft before it rejoins, and is refused if that is not possible.
     async fn part_with_old_disk(self: &Rc<Self>, request: &JoinRequest) -> Result<(), WireFault> {
         let state = self.state();
         let Some(known) = state.members.get(&request.node) else {
@@ -218,7 +221,8 @@ impl ControlCore {
         };
         match changed {
             Ok(()) => Ok(()),
-            // The node stays registered, and the controller later adds every registered member to Raft.
+            // The node stays registered, and the controller later adds every registered member to
+            // Raft.
             Err(error) => {
                 tracing::info!(id, addr, %error, "will be admitted to Raft by the next pass");
                 self.replan.notify_one();

@@ -1,7 +1,8 @@
-//! Starts and stops the leader's tasks as leadership changes, and keeps the Raft and cluster metrics current.
+//! Starts and stops the leader's tasks as leadership changes, and keeps the Raft and cluster
+//! metrics current.
 //!
-//! Invariants: a leader's liveness timers restart with its term; when leadership is lost, all leader-only tasks stop
-//! and their state is discarded.
+//! Invariants: a leader's liveness timers restart with its term; when leadership is lost, all
+//! leader-only tasks stop and their state is discarded.
 
 use crate::{ControlCore, FatalControlError, controller};
 use narad_base::metrics::{DirectionLabel, MoveDirection};
@@ -88,7 +89,8 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
             counted = sent;
             if core.leads() {
                 core.step_failure_detector(LivenessInput::Tick);
-                // Refresh the leader gauge here, since losing the other voters triggers no status change.
+                // Refresh the leader gauge here, since losing the other voters triggers no status
+                // change.
                 show(&core, &core.raft.status());
             }
         }
@@ -96,8 +98,8 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     .detach();
 }
 
-/// Updates the Raft gauges. This node is shown as leader only while a majority responds: after the longest election
-/// timeout, the other voters may have elected another.
+/// Updates the Raft gauges. This node is shown as leader only while a majority responds: after the
+/// longest election timeout, the other voters may have elected another.
 fn show(core: &ControlCore, status: &RaftStatus) {
     let metrics = &core.ctx.metrics;
     metrics

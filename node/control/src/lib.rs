@@ -1,11 +1,13 @@
 //! The control core of one node: Raft, the replicated metadata, heartbeats, membership, and on
 //! the leader the controller.
 //!
-//! Invariants: nothing is destroyed, planned or promoted on a local view (a barrier through the leader comes first);
-//! an unknown outcome is never reported as a failure; the decisions (who is dead, what moves where) are made in the
-//! core crate. `ControlCore` lives on the control executor, and no borrow of it is held across an await.
+//! Invariants: nothing is destroyed, planned or promoted on a local view (a barrier through the
+//! leader comes first); an unknown outcome is never reported as a failure; the decisions (who is
+//! dead, what moves where) are made in the core crate. `ControlCore` lives on the control executor,
+//! and no borrow of it is held across an await.
 //!
-//! This crate may touch the Raft directory and other nodes' control cores. It reaches shards and movers only by messages.
+//! This crate may touch the Raft directory and other nodes' control cores. It reaches shards and
+//! movers only by messages.
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 
@@ -185,7 +187,8 @@ pub enum FatalControlError {
         dir = .0.display()
 )]
     RestoredAlone(std::path::PathBuf),
-    /// This node was made the sole Raft voter for recovery, but its original cluster is still running.
+    /// This node was made the sole Raft voter for recovery, but its original cluster is still
+    /// running.
     #[error(
         "{dir} was made the only voter (restore --first, or recover-quorum), but its cluster is running: {evidence}. \
          To replace that cluster, stop all its nodes first. To try a backup beside it, restore every node with \
@@ -210,8 +213,8 @@ pub enum FatalControlError {
     Refused(String),
 }
 
-/// Runs the control core on the calling executor until shutdown is requested. It returns `Ok` earlier only if this
-/// node has been decommissioned.
+/// Runs the control core on the calling executor until shutdown is requested. It returns `Ok`
+/// earlier only if this node has been decommissioned.
 ///
 /// # Errors
 /// [`FatalControlError`] when the node cannot go on.
@@ -295,7 +298,8 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     outcome(&core.ctx, ended, servers, has_log)
 }
 
-/// Decides the control core's exit result. For a removed node, also records what to salvage to `servers`.
+/// Decides the control core's exit result. For a removed node, also records what to salvage to
+/// `servers`.
 fn outcome(
     ctx: &NodeContext,
     ended: Option<FatalControlError>,
@@ -322,7 +326,8 @@ fn outcome(
             tracing::info!("{left}");
             Ok(())
         }
-        // A node with a Raft log was decommissioned cleanly. An empty disk under a removed id is an error.
+        // A node with a Raft log was decommissioned cleanly. An empty disk under a removed id is an
+        // error.
         Some(removed @ FatalControlError::Removed(_)) if has_log => {
             tracing::info!("{removed}");
             Ok(())
@@ -361,16 +366,18 @@ struct ControlCore {
     clock: RefCell<FailureDetector>,
     /// The members' latest heartbeat reports, while this node leads.
     beats: RefCell<HeartbeatReports>,
-    /// Whether Raft messages are accepted. Set once it is certain that this data directory is the one that the cluster
-    /// knows under this id (or that there is no cluster yet).
+    /// Whether Raft messages are accepted. Set once it is certain that this data directory is the
+    /// one that the cluster knows under this id (or that there is no cluster yet).
     open: Cell<bool>,
     /// The process of each member that was called back while one of the two had no cluster id.
     verified_senders: RefCell<BTreeMap<NodeId, NodeIncarnation>>,
     /// When this node last became the leader.
     leading_since: Cell<MonoMs>,
-    /// Founding members that announced their exit with an empty disk, and have reported no other disk state since.
+    /// Founding members that announced their exit with an empty disk, and have reported no other
+    /// disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
-    /// The extent to which this node participates in Raft: fully, except after a restore from backup.
+    /// The extent to which this node participates in Raft: fully, except after a restore from
+    /// backup.
     part: Cell<RaftParticipation>,
     /// The addresses at which this node looked for the leader after a restore from backup.
     remembered: Vec<String>,
@@ -382,7 +389,8 @@ struct ControlCore {
     replan: Rc<tokio::sync::Notify>,
     /// The cluster id is being written to the data directory.
     is_saving_cluster_id: Cell<bool>,
-    /// Where the next heartbeat resumes listing this node's partitions, when they do not all fit into one.
+    /// Where the next heartbeat resumes listing this node's partitions, when they do not all fit
+    /// into one.
     next_reported_partition: Cell<usize>,
     /// When the last warning about clock skew against the leader was logged.
     skew_warned: Cell<Option<std::time::Instant>>,
@@ -443,15 +451,16 @@ impl ControlCore {
         self.ctx.applied_metadata()
     }
 
-    /// The provenance of this node's metadata, including its applied Raft position, by which a leader detects
-    /// divergence.
+    /// The provenance of this node's metadata, including its applied Raft position, by which a
+    /// leader detects divergence.
     fn heritage(&self) -> MetadataProvenance {
         let status = self.raft.status();
         let (term, index) = status.applied_at.unwrap_or_default();
         MetadataProvenance {
             cluster: self.ctx.known_cluster_id(),
             has_log: status.last_log.is_some() || status.snapshot.is_some(),
-            // The state is published before Raft reports it applied, so it is at least as new as `status`.
+            // The state is published before Raft reports it applied, so it is at least as new as
+            // `status`.
             recovery: self.state().latest_quorum_recovery(),
             applied: RaftLogPosition {
                 term: RaftTerm(term),
@@ -490,7 +499,8 @@ impl ControlCore {
                 self.ctx.cluster.set(cluster);
                 tracing::info!("this node belongs to cluster {:016x}", cluster.0);
             }
-            // The write is retried at the next metadata change. Until then the id is read from the metadata.
+            // The write is retried at the next metadata change. Until then the id is read from the
+            // metadata.
             Err(error) => tracing::warn!(%error, "the cluster's identity could not be noted"),
         }
     }

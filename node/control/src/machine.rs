@@ -1,7 +1,8 @@
-//! The Raft state machine for the metadata: applies JSON commands and snapshots, and publishes each new version.
+//! The Raft state machine for the metadata: applies JSON commands and snapshots, and publishes each
+//! new version.
 //!
-//! Invariants: every applied batch is published once, before any of its proposers gets a response; an entry of a newer
-//! release is never skipped: the node stops before it.
+//! Invariants: every applied batch is published once, before any of its proposers gets a response;
+//! an entry of a newer release is never skipped: the node stops before it.
 
 use narad_core::ids::{RaftIndex, RaftTerm};
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, RaftLogPosition, Reply};
@@ -67,8 +68,8 @@ pub(super) fn decode_proposal_reply(answer: &[u8]) -> Result<Reply, String> {
 
 impl Machine for MetadataStateMachine {
     fn apply(&mut self, index: u64, _term: u64, proposal: &[u8]) -> Result<Vec<u8>, String> {
-        // Proposers encode typed commands, so what does not parse is of a newer release. Other nodes may understand
-        // it, so skipping it would make the replicas diverge.
+        // Proposers encode typed commands, so what does not parse is of a newer release. Other
+        // nodes may understand it, so skipping it would make the replicas diverge.
         let command: Command = serde_json::from_slice(proposal).map_err(|error| {
             let why = newer(&error);
             self.unreadable = Some(why.clone());

@@ -1,4 +1,5 @@
-//! Prevents split brain: a node that was made the sole voter checks whether its cluster already has another leader.
+//! Prevents split brain: a node that was made the sole voter checks whether its cluster already has
+//! another leader.
 //!
 //! Invariants: the probe changes nothing on the probed nodes.
 
@@ -14,7 +15,8 @@ use narad_wire::{convert, rpc};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Asks the nodes at `addrs` for a leader that a majority confirms. Returns a sentence for the operator if there is one.
+/// Asks the nodes at `addrs` for a leader that a majority confirms. Returns a sentence for the
+/// operator if there is one.
 pub async fn probe_for_leader(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
     let asked = addrs.iter().map(|addr| follow(peers, addr));
     let answers = cold::join_all(asked).await;
@@ -68,8 +70,9 @@ impl ControlCore {
     }
 }
 
-/// Keeps probing for another leader while this node is the sole voter of a restored cluster. The original cluster may
-/// have been unreachable at the start, or two nodes were restored with `--first`.
+/// Keeps probing for another leader while this node is the sole voter of a restored cluster. The
+/// original cluster may have been unreachable at the start, or two nodes were restored with
+/// `--first`.
 pub(super) fn spawn_split_brain_probe(core: Rc<ControlCore>) {
     cold::spawn(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_err() {

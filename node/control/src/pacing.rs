@@ -1,7 +1,8 @@
-//! Applies the throttle for partition copies: a fixed rate from the metadata, no limit, or an adaptive limit.
+//! Applies the throttle for partition copies: a fixed rate from the metadata, no limit, or an
+//! adaptive limit.
 //!
-//! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check costs only a few
-//! atomic loads.
+//! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check
+//! costs only a few atomic loads.
 
 use crate::ControlCore;
 use narad_core::throttle::{
@@ -33,7 +34,8 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
                 let state = meta.borrow_and_update();
                 (state.throttle_bytes_per_s, state.applied)
             };
-            // A starting node applies many entries at once, and would miss a limit that came and went.
+            // A starting node applies many entries at once, and would miss a limit that came and
+            // went.
             if before != Some(set) {
                 let since = &core.ctx.pace.setting_since;
                 since.store(applied.0, Ordering::Relaxed);
@@ -56,8 +58,9 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
             narad_storage::set_low_priority_removal(CopyThrottleLimits::yields_to_client_io(
                 adaptive.in_flight_max_bytes,
             ));
-            // A new fixed limit applies at once, but does not end the measurement window: the metadata changes
-            // constantly during moves, and a window of a few milliseconds is too noisy.
+            // A new fixed limit applies at once, but does not end the measurement window: the
+            // metadata changes constantly during moves, and a window of a few milliseconds is too
+            // noisy.
             let changed = std::pin::pin!(meta.changed());
             let slept = std::pin::pin!(glommio::timer::sleep(windows.next_look()));
             futures::future::select(changed, slept).await;
@@ -73,7 +76,8 @@ struct Windows {
     calls_before: Vec<u64>,
     /// Bytes sent and received before the current window.
     before: (u64, u64),
-    /// Bytes of moved partitions' old copies that were deleted before the current measurement window.
+    /// Bytes of moved partitions' old copies that were deleted before the current measurement
+    /// window.
     removed_before: u64,
     /// Whether any bytes were copied in the previous window.
     copying: bool,
@@ -108,13 +112,14 @@ impl Windows {
         self.left().min(most)
     }
 
-    /// Bytes copied in the current window, in the busier direction. The limit applies to each direction separately, so
-    /// one derived from the sum would restrict neither.
+    /// Bytes copied in the current window, in the busier direction. The limit applies to each
+    /// direction separately, so one derived from the sum would restrict neither.
     fn copied_bytes(&self, now: (u64, u64)) -> u64 {
         (now.0 - self.before.0).max(now.1 - self.before.1)
     }
 
-    /// Whether the window ends early, because client requests have begun to compete with the copies.
+    /// Whether the window ends early, because client requests have begun to compete with the
+    /// copies.
     fn are_met(&self, core: &ControlCore, bulk: &BulkServer) -> bool {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
@@ -123,8 +128,8 @@ impl Windows {
         }
     }
 
-    /// Ends the current window and starts the next. `set` is the metadata's limit; without one, the adaptive limit
-    /// applies.
+    /// Ends the current window and starts the next. `set` is the metadata's limit; without one, the
+    /// adaptive limit applies.
     fn end(
         &mut self,
         core: &ControlCore,

@@ -1,6 +1,7 @@
 //! Calls to other nodes' control cores.
 //!
-//! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
+//! Invariants: each call has a deadline; a broken connection is dropped, so that the next call
+//! makes a new one.
 
 use crate::ControlCore;
 use narad_base::data_dir::claim::claim_and_join;
@@ -17,8 +18,8 @@ use narad_wire::read_fields;
 use narad_wire::rpc;
 use std::time::Duration;
 
-/// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds. Even a node that
-/// accepts no Raft messages yet answers it.
+/// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds.
+/// Even a node that accepts no Raft messages yet answers it.
 pub(super) const BOOTSTRAP_QUERY_MESSAGE_KIND: u16 = 1_000;
 
 /// Timeout of one request to another node's control core.
@@ -32,8 +33,8 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
         pool.failed(addr);
     }
     result.map_err(|error| match error {
-        // The leader refuses a removed node's certificate. A client must not mistake that error for its own login
-        // being revoked.
+        // The leader refuses a removed node's certificate. A client must not mistake that error for
+        // its own login being revoked.
         WireError::Fault(fault) if fault.detail == narad_wire::error::denied::LOGIN_ENDED => {
             narad_base::faults::shutting_down().into()
         }
@@ -60,8 +61,8 @@ pub(super) async fn fetch_id_and_clock(
     noted(peers, addr, answer.await)
 }
 
-/// Connects to the node at `addr`, unless it belongs to another cluster. The timeout is short, since other addresses
-/// can be tried.
+/// Connects to the node at `addr`, unless it belongs to another cluster. The timeout is short,
+/// since other addresses can be tried.
 pub(super) async fn connect_and_identify(
     peers: &PeerPool,
     addr: &str,
@@ -80,7 +81,8 @@ impl ControlCore {
         self.peers.peer(node, addr).await
     }
 
-    /// The timeout of a status query to the leader. It grows with the setting that a wide link needs.
+    /// The timeout of a status query to the leader. It grows with the setting that a wide link
+    /// needs.
     pub(super) fn status_timeout(&self) -> Duration {
         let election_min_ms = self.ctx.config.timings.election_min_ms;
         Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS.max(election_min_ms))
@@ -128,7 +130,8 @@ impl ControlCore {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// Registers this node through the node at `addr`. Returns the registration's log index and the cluster id.
+    /// Registers this node through the node at `addr`. Returns the registration's log index and the
+    /// cluster id.
     pub(super) async fn send_join_request(
         &self,
         addr: &str,

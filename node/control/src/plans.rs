@@ -1,7 +1,8 @@
-//! Formats rebalance and drain plans for operators: current and later moves with their sizes, and what blocks others.
+//! Formats rebalance and drain plans for operators: current and later moves with their sizes, and
+//! what blocks others.
 //!
-//! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
-//! are shown by name.
+//! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states
+//! its total; topics are shown by name.
 
 use crate::ControlCore;
 use narad_base::limits;
@@ -46,7 +47,8 @@ impl ControlCore {
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
         let totals = DrainTotals::new(&state, node, &plan, beats.partition_sizes());
         (view.total_steps, view.total_bytes) = (totals.partitions as u64, totals.bytes);
-        // The planner does not look at the sizes of partitions that have nowhere to go, or whose owner is dead.
+        // The planner does not look at the sizes of partitions that have nowhere to go, or whose
+        // owner is dead.
         if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
             let (node, partitions) = (node.clone(), totals.unknown_sizes);
             view.notes
@@ -86,7 +88,8 @@ impl ControlCore {
     }
 }
 
-/// Converts a move plan for display: at most [`limits::PLAN_LISTED_MOVES_MAX`] of its moves, and their total number.
+/// Converts a move plan for display: at most [`limits::PLAN_LISTED_MOVES_MAX`] of its moves, and
+/// their total number.
 pub(super) fn move_plan_to_view(
     state: &MetaState,
     plan: &RebalancePlan,
@@ -151,7 +154,8 @@ fn note(state: &MetaState, note: &PlanNote) -> String {
     text
 }
 
-/// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if nothing else blocks.
+/// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if
+/// nothing else blocks.
 pub(super) fn describe_drain_blockers(holds: &[NodeRemovalObstacle]) -> Vec<String> {
     let last = |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::Leader);
     let only = holds.iter().all(last);

@@ -1,7 +1,8 @@
 //! Sends this node's Raft proposals and read barriers to the leader, with retries.
 //!
-//! Invariants: a command is sent again only while it certainly was not proposed; every other failure is reported as
-//! "unknown"; a successful command is applied on this node before the call returns.
+//! Invariants: a command is sent again only while it certainly was not proposed; every other
+//! failure is reported as "unknown"; a successful command is applied on this node before the call
+//! returns.
 
 use crate::ControlCore;
 use crate::machine::{decode_proposal_reply, encode_raft_command};
@@ -267,8 +268,8 @@ impl ControlCore {
         }
     }
 
-    /// Converts a failed read barrier into the caller's error. A barrier changes nothing, so its outcome is never
-    /// "unknown".
+    /// Converts a failed read barrier into the caller's error. A barrier changes nothing, so its
+    /// outcome is never "unknown".
     pub(super) fn map_barrier_error(&self, error: BarrierError) -> ProposeError {
         match error {
             BarrierError::NotLeader { leader } => ProposeError::NotLeader {

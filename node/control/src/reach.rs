@@ -1,6 +1,8 @@
-//! Finding members by id when their registered addresses fail; [`narad_core::peer_addresses`] decides.
+//! Finding members by id when their registered addresses fail; [`narad_core::peer_addresses`]
+//! decides.
 //!
-//! Invariants: no address is probed while all members respond; only responses from nodes of this cluster are trusted.
+//! Invariants: no address is probed while all members respond; only responses from nodes of this
+//! cluster are trusted.
 
 use crate::ControlCore;
 use narad_base::limits;
@@ -16,20 +18,23 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// The addresses and connections by which other members are reached. Each map has at most one entry per member.
+/// The addresses and connections by which other members are reached. Each map has at most one entry
+/// per member.
 #[derive(Default)]
 pub(super) struct PeerAddresses {
     detours: RefCell<FallbackAddresses>,
     /// Members that did not answer since the last search, with their registered addresses.
     missed: RefCell<BTreeMap<NodeId, String>>,
     wanted: Notify,
-    /// Addresses with which members have tried to register: `--peers` does not list members that joined later.
+    /// Addresses with which members have tried to register: `--peers` does not list members that
+    /// joined later.
     offered: RefCell<BTreeMap<NodeId, String>>,
     /// For each member, the connection on which its latest message arrived, and the arrival time.
     speakers: RefCell<BTreeMap<NodeId, (Weak<PeerIdentity>, Instant)>>,
 }
 
-/// The address that a member registered, else the one that Raft knows, whose membership follows later.
+/// The address that a member registered, else the one that Raft knows, whose membership follows
+/// later.
 fn registered<'a>(state: &'a MetaState, id: &NodeId, known: &'a str) -> &'a str {
     state.members.get(id).map_or(known, |member| &member.addr)
 }
@@ -92,7 +97,8 @@ impl ControlCore {
         }
     }
 
-    /// Remembers the address in a member's join request, even while there is no leader to register it.
+    /// Remembers the address in a member's join request, even while there is no leader to register
+    /// it.
     pub(super) fn record_advertised_address(&self, request: &JoinRequest) {
         if request.heritage.has_log
             && request.heritage.cluster == self.ctx.known_cluster_id()
@@ -111,7 +117,8 @@ impl ControlCore {
         }
     }
 
-    /// Records a message from a peer process. Returns `false` while another process is active under the same node id.
+    /// Records a message from a peer process. Returns `false` while another process is active under
+    /// the same node id.
     pub(super) fn accept_unless_duplicate_process(&self, sender: &Arc<PeerIdentity>) -> bool {
         let timings = &self.ctx.config.timings;
         // A living process sends a heartbeat or asks for votes within this time.

@@ -1,8 +1,9 @@
-//! Registers this process with its cluster at every start, and detects when the node has been removed.
+//! Registers this process with its cluster at every start, and detects when the node has been
+//! removed.
 //!
-//! Invariants: every start registers a new incarnation through the leader; before a read barrier of this start is
-//! applied nothing is confirmed, so no partition is opened for appending; a node that was removed, or whose disk is
-//! another one, ends with a clear error.
+//! Invariants: every start registers a new incarnation through the leader; before a read barrier of
+//! this start is applied nothing is confirmed, so no partition is opened for appending; a node that
+//! was removed, or whose disk is another one, ends with a clear error.
 
 use crate::founding::BootstrapOutcome;
 use crate::propose::RetryBackoff;
@@ -42,11 +43,13 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError
         tracing::debug!(%index, "registered");
         core.registered.send_replace(true);
         if !confirm(core, index).await {
-            // If this node was removed meanwhile, it gets no Raft log, and only registering again reveals that.
+            // If this node was removed meanwhile, it gets no Raft log, and only registering again
+            // reveals that.
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
             continue;
         }
-        // A heartbeat response may say that the leader does not know this process, which must then register again.
+        // A heartbeat response may say that the leader does not know this process, which must then
+        // register again.
         if registered.wait_for(|is| !is).await.is_err() {
             return Ok(());
         }
@@ -101,7 +104,8 @@ fn request(core: &ControlCore, founder: bool) -> JoinRequest {
     }
 }
 
-/// Registers with the leader. Retries indefinitely, because an unregistered node can do nothing else.
+/// Registers with the leader. Retries indefinitely, because an unregistered node can do nothing
+/// else.
 async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, FatalControlError> {
     let mut last_told = String::new();
     loop {
@@ -193,8 +197,8 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
     Err(refusal.unwrap_or(last))
 }
 
-/// Whether a node of another cluster has answered. That means a wrong address, and is not fatal for a member, whose
-/// own cluster may only be down.
+/// Whether a node of another cluster has answered. That means a wrong address, and is not fatal for
+/// a member, whose own cluster may only be down.
 fn strange(error: &WireError) -> bool {
     error
         .fault()
@@ -265,7 +269,8 @@ fn verdict(core: &ControlCore, fault: &WireFault) -> Option<FatalControlError> {
     }
 }
 
-/// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must be retried.
+/// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must
+/// be retried.
 async fn confirm(core: &Rc<ControlCore>, registered: RaftIndex) -> bool {
     let limit = Duration::from_millis(limits::READ_BARRIER_GIVE_UP_MS);
     // A joining node starts to receive the Raft log only after it has registered.

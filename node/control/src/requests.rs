@@ -1,7 +1,7 @@
 //! Dispatches the requests that other executors, the admin port and peers send to the control core.
 //!
-//! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
-//! so that a flood of proposals cannot cost an election.
+//! Invariants: requests never wait behind each other's network calls; Raft's own messages have a
+//! bound of their own, so that a flood of proposals cannot cost an election.
 
 use crate::ControlCore;
 use narad_base::limits;
@@ -57,7 +57,8 @@ pub(super) fn spawn_control_request_dispatcher(
     .detach();
 }
 
-/// Refuses all requests until Raft has started, and records in `called` whether a leader or a candidate sent any.
+/// Refuses all requests until Raft has started, and records in `called` whether a leader or a
+/// candidate sent any.
 pub(super) async fn refuse_until_raft_starts(
     requests: &mut mpsc::Receiver<ControlPlaneRequest>,
     called: &std::cell::Cell<PeerContact>,
@@ -151,7 +152,8 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
             answer,
         } => match crate::calls::wrong_cluster_error(&core.ctx, beat.cluster) {
             None => {
-                // Always respond: the response tells a replaced process that it is no longer registered.
+                // Always respond: the response tells a replaced process that it is no longer
+                // registered.
                 core.accept_unless_duplicate_process(&sender);
                 reply(answer, core.handle_heartbeat(beat)).await;
             }

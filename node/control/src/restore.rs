@@ -1,8 +1,8 @@
 //! How a node that was restored from a backup rejoins Raft; [`narad_core::restore`] has the rules.
 //!
-//! Invariants: Raft does not run on the backup's log. That log is set aside only after a leader, confirmed by a
-//! majority without this node, has removed the node from Raft; a leader does not do so while the original node is
-//! still active.
+//! Invariants: Raft does not run on the backup's log. That log is set aside only after a leader,
+//! confirmed by a majority without this node, has removed the node from Raft; a leader does not do
+//! so while the original node is still active.
 
 use crate::join::{membership_change_fault, proposal_error_to_fault};
 use crate::peers::connect_and_identify;
@@ -30,8 +30,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A node's membership status before its Raft starts. Both cases carry addresses of members that its log does not
-/// name.
+/// A node's membership status before its Raft starts. Both cases carry addresses of members that
+/// its log does not name.
 pub(super) enum StartupMembership {
     /// The node is a member, and participates in Raft to this extent.
     Member(RaftParticipation, Vec<String>),
@@ -43,8 +43,8 @@ fn failed(error: impl ToString) -> FatalControlError {
     FatalControlError::Raft(error.to_string())
 }
 
-/// Prepares the Raft directory for this start. `called` records the senders of the Raft messages that arrive
-/// meanwhile.
+/// Prepares the Raft directory for this start. `called` records the senders of the Raft messages
+/// that arrive meanwhile.
 pub(super) async fn prepare_raft_dir(
     ctx: &NodeContext,
     peers: &PeerPool,
@@ -102,8 +102,8 @@ pub(super) async fn prepare_raft_dir(
     Ok(whole)
 }
 
-/// Waits long enough for the other voters to hold an election, then looks for their leader. Voters may have joined
-/// since the backup was made.
+/// Waits long enough for the other voters to hold an election, then looks for their leader. Voters
+/// may have joined since the backup was made.
 async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>) -> Option<String> {
     let until = Instant::now() + 2 * Duration::from_millis(ctx.config.timings.election_max_ms);
     loop {
@@ -116,8 +116,8 @@ async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>)
     }
 }
 
-/// Makes a restored node the sole Raft voter, and clears the members' addresses. As after a quorum recovery, new
-/// topics get fresh ids, and nodes with newer metadata cannot follow it.
+/// Makes a restored node the sole Raft voter, and clears the members' addresses. As after a quorum
+/// recovery, new topics get fresh ids, and nodes with newer metadata cannot follow it.
 pub async fn make_sole_voter(
     root: &Path,
     id: &NodeId,
@@ -197,8 +197,8 @@ fn put_back(root: &Path) -> std::io::Result<()> {
     std::fs::rename(aside, raft)
 }
 
-/// Asks the leader to remove this restored node from Raft, and returns that leader and its term. `more` supplies
-/// further addresses to try.
+/// Asks the leader to remove this restored node from Raft, and returns that leader and its term.
+/// `more` supplies further addresses to try.
 async fn be_taken_out(
     ctx: &NodeContext,
     peers: &PeerPool,
@@ -208,7 +208,8 @@ async fn be_taken_out(
     tracing::info!(
         "the restored node waits for a leader among the other voters, and for its original to be silent"
     );
-    // Allow time for an election, and for the new leader to notice that the node which this backup replaces is silent.
+    // Allow time for an election, and for the new leader to notice that the node which this backup
+    // replaces is silent.
     let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
     let mut warned = false;
     loop {
@@ -227,8 +228,8 @@ async fn be_taken_out(
                 Err(fault) if fault.code == ErrorCode::NotMember => {
                     return Err(FatalControlError::Removed(ctx.id.to_string()));
                 }
-                // Fail now: if it kept retrying, the restored node would displace the original node at the original's
-                // next restart.
+                // Fail now: if it kept retrying, the restored node would displace the original node
+                // at the original's next restart.
                 Err(fault) if fault.detail == refused::REASON_ORIGINAL_STILL_RUNNING => {
                     return Err(FatalControlError::Refused(fault.to_string()));
                 }
@@ -280,7 +281,8 @@ async fn ask(peers: &PeerPool, addr: &str, disk: u64) -> Result<(NodeId, u64), W
 }
 
 impl ControlCore {
-    /// At the leader: takes a restored node out of Raft's membership, whatever `min_voters` says. Answers the term.
+    /// At the leader: takes a restored node out of Raft's membership, whatever `min_voters` says.
+    /// Answers the term.
     pub(super) async fn remove_restored_node_from_raft(
         &self,
         sender: &PeerIdentity,
@@ -307,13 +309,14 @@ impl ControlCore {
         if id == self.id() || self.is_registered_process_reachable(id).await {
             return Err(running.detail(refused::REASON_ORIGINAL_STILL_RUNNING));
         }
-        // If the original node is alive but silent for this long, its lease to append to moving partitions has
-        // expired.
+        // If the original node is alive but silent for this long, its lease to append to moving
+        // partitions has expired.
         let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
         if silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms) {
             return Err(running);
         }
-        // Do this even if the node is already removed: only a completed change proves that no other is half done.
+        // Do this even if the node is already removed: only a completed change proves that no other
+        // is half done.
         self.remove_from_raft(id)
             .await
             .map_err(|error| membership_change_fault(&error))?;
@@ -338,8 +341,8 @@ impl ControlCore {
         answer.is_ok_and(|incarnation| incarnation == member.incarnation.0)
     }
 
-    /// Lets a restored node vote again. It has applied its own registration, and so every entry that the original node
-    /// had acknowledged.
+    /// Lets a restored node vote again. It has applied its own registration, and so every entry
+    /// that the original node had acknowledged.
     pub(super) async fn finish_rejoin_after_restore(&self) {
         if self.part.get() != RaftParticipation::Learning {
             return;

@@ -1,7 +1,7 @@
 //! Raft's messages over the peer interface.
 //!
-//! Invariants: a message reaches only its intended node (the pool checks the peer's id), each within Raft's own
-//! deadline, and none is retried here.
+//! Invariants: a message reaches only its intended node (the pool checks the peer's id), each
+//! within Raft's own deadline, and none is retried here.
 
 use crate::reach::PeerAddresses;
 use futures::FutureExt;
@@ -55,8 +55,8 @@ impl RaftPeerTransport {
     }
 }
 
-/// Reports a member as unreachable on drop unless it has answered: Raft may drop a call to a silent address before
-/// it fails.
+/// Reports a member as unreachable on drop unless it has answered: Raft may drop a call to a silent
+/// address before it fails.
 struct Awaited<'a> {
     transport: &'a RaftPeerTransport,
     target: &'a str,

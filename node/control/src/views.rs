@@ -1,7 +1,8 @@
-//! Cluster status for operators: the members with their roles and removal blockers, and the rebalance plan.
+//! Cluster status for operators: the members with their roles and removal blockers, and the
+//! rebalance plan.
 //!
-//! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
-//! forward requests that need them.
+//! Invariants: every node answers from its applied metadata; only the leader has the heartbeat
+//! reports, so other nodes forward requests that need them.
 
 use crate::plans::{describe_drain_blockers, topic_name_of_partition};
 use crate::{ControlCore, plans};
@@ -39,7 +40,8 @@ pub fn member_from_metadata(member: &Member) -> MemberView {
 }
 
 impl ControlCore {
-    /// Lists the members, through the leader if there is one, since only the leader has the heartbeat reports.
+    /// Lists the members, through the leader if there is one, since only the leader has the
+    /// heartbeat reports.
     pub(super) async fn list_cluster_members(&self) -> Result<FullMembersView, WireFault> {
         if self.leads() {
             return Ok(self.members_view(!self.confirmed().await));
@@ -65,8 +67,8 @@ impl ControlCore {
         }
     }
 
-    /// Whether a majority confirms this node's metadata: a partitioned leader still believes that it leads. Returns
-    /// before the caller's request times out.
+    /// Whether a majority confirms this node's metadata: a partitioned leader still believes that
+    /// it leads. Returns before the caller's request times out.
     async fn confirmed(&self) -> bool {
         self.raft.barrier(self.status_timeout() / 2).await.is_ok()
     }
@@ -85,8 +87,8 @@ impl ControlCore {
         Some(((leader, addr), self.forwarded.try_acquire().ok()?))
     }
 
-    /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a leader, and possibly
-    /// stale.
+    /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a
+    /// leader, and possibly stale.
     fn members_view(&self, local: bool) -> FullMembersView {
         let state = self.state();
         let status = self.raft.status();
@@ -131,7 +133,8 @@ impl ControlCore {
         view
     }
 
-    /// Why a member's disk can lose records. A node knows that of its own disk even without a leader.
+    /// Why a member's disk can lose records. A node knows that of its own disk even without a
+    /// leader.
     fn disk_warning(&self, state: &MetaState, node: &NodeId) -> Option<String> {
         if node == self.id() {
             return self.ctx.disk_warning.clone();
@@ -176,7 +179,8 @@ impl ControlCore {
         }
     }
 
-    /// The partition moves that the planner would start now, or if the node `draining` were drained.
+    /// The partition moves that the planner would start now, or if the node `draining` were
+    /// drained.
     pub(super) async fn rebalance_plan_view(
         self: &Rc<Self>,
         draining: Option<NodeId>,
@@ -188,7 +192,8 @@ impl ControlCore {
             let asked = self.fetch_rebalance_plan(&leader, draining.as_ref()).await;
             return asked.map_err(plans::plan_request_fault);
         }
-        // Check leadership twice: to fail fast, and because the barrier may have gone through a new leader.
+        // Check leadership twice: to fail fast, and because the barrier may have gone through a new
+        // leader.
         if !self.leads() || !self.confirmed().await || !self.leads() {
             return Err(plans::no_leader_fault());
         }
@@ -202,7 +207,8 @@ impl ControlCore {
         })
     }
 
-    /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the node's last report.
+    /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the
+    /// node's last report.
     pub(super) async fn preview_forget_data_loss(
         self: &Rc<Self>,
         node: NodeId,
@@ -242,8 +248,9 @@ impl ControlCore {
     }
 }
 
-/// Fails if `node` is not a member. A removal is final, but an unknown id is rechecked after `barrier`, since a node
-/// that has just started or was partitioned may have stale metadata. `barrier` is awaited only in that case.
+/// Fails if `node` is not a member. A removal is final, but an unknown id is rechecked after
+/// `barrier`, since a node that has just started or was partitioned may have stale metadata.
+/// `barrier` is awaited only in that case.
 pub async fn require_member(
     ctx: &NodeContext,
     node: &NodeId,
@@ -337,7 +344,8 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     notes
 }
 
-/// Explains why `node` cannot be forgotten when no member may inherit one of its partitions, and what to do about it.
+/// Explains why `node` cannot be forgotten when no member may inherit one of its partitions, and
+/// what to do about it.
 pub fn explain_unassignable_partitions(state: &MetaState, node: &NodeId) -> Option<String> {
     let keys = state.partitions_without_next_owner(node);
     let first = keys.first()?;

@@ -1,6 +1,7 @@
 //! Authorization: decides whether a user or node may perform an operation.
 //!
-//! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation counts at once.
+//! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation
+//! counts at once.
 
 mod operations;
 mod quotas;
@@ -30,7 +31,8 @@ pub enum Principal {
     User {
         /// The user's name.
         name: String,
-        /// The user's [`User::secret_changed`] at login, to detect a later password change; `None` for a certificate.
+        /// The user's [`User::secret_changed`] at login, to detect a later password change; `None`
+        /// for a certificate.
         secret: Option<RaftIndex>,
     },
 }
@@ -69,7 +71,8 @@ pub enum AccessDenial {
 }
 
 impl MetaState {
-    /// Checks that the caller may perform an operation. `name` is the topic or user that it is about, if any.
+    /// Checks that the caller may perform an operation. `name` is the topic or user that it is
+    /// about, if any.
     ///
     /// # Errors
     /// [`AccessDenial`].
@@ -95,8 +98,8 @@ impl MetaState {
             .access
             .users
             .get(user_name)
-            // A certificate outlives its deleted user, so it is not valid for a later user of that name who has a
-            // secret.
+            // A certificate outlives its deleted user, so it is not valid for a later user of that
+            // name who has a secret.
             .filter(|user| match secret {
                 Some(secret) => *secret == user.secret_changed,
                 None => user.hash.is_none() || !self.access.may_be_deleted_user(user_name),
@@ -116,7 +119,8 @@ impl MetaState {
             RequiredPermission::Creator => (Action::Admin, name),
             RequiredPermission::Grant(action) => (action, name),
 
-            // A certificate expires, so its holder must not be able to set a password or token, which never expires.
+            // A certificate expires, so its holder must not be able to set a password or token,
+            // which never expires.
             RequiredPermission::SameUser if name == user_name && secret.is_some() => return Ok(()),
             RequiredPermission::SameUser | RequiredPermission::Admin => (Action::Admin, "*"),
         };

@@ -1,21 +1,24 @@
 //! Decides which shard serves a client's connection.
 //!
-//! A call for another shard's partition costs messages and wake-ups, and shares no write with the calls there. So a
-//! connection that makes one call after another for one topic moves to a shard of that topic, as its *guest*. A busy
-//! shard sends guests back to the shards that accepted them, so that one owner is no ceiling.
+//! A call for another shard's partition costs messages and wake-ups, and shares no write with the
+//! calls there. So a connection that makes one call after another for one topic moves to a shard of
+//! that topic, as its *guest*. A busy shard sends guests back to the shards that accepted them, so
+//! that one owner is no ceiling.
 //!
 //! Invariants: a connection moves at most once in `STAY_MS` or `STAY_CALLS` calls.
 
 use crate::ids::{MonoMs, ShardIndex, TopicId};
 
-/// The calls in a row that show where a connection's work is. A connection's place is reviewed as often.
+/// The calls in a row that show where a connection's work is. A connection's place is reviewed as
+/// often.
 const STREAK_CALLS: u32 = 8;
 /// How long a connection stays after a move.
 const STAY_MS: u64 = 1_000;
-/// After this many calls a connection may move sooner, since the move then costs little beside them. Records without a
-/// key change their partition more than once a second.
+/// After this many calls a connection may move sooner, since the move then costs little beside
+/// them. Records without a key change their partition more than once a second.
 const STAY_CALLS: u32 = 256;
-/// A shard takes guests while it uses less than this of its processor, and of each share of its memory.
+/// A shard takes guests while it uses less than this of its processor, and of each share of its
+/// memory.
 const TAKE_BELOW_PERCENT: u64 = 50;
 /// A shard sends guests back when it uses more than this of its processor.
 const BUSY_PERCENT: u64 = 85;
@@ -47,7 +50,8 @@ pub struct GuestQuota {
 }
 
 impl ShardLoad {
-    /// The number of guests changes in steps, so that each step's effect is measured before the next.
+    /// The number of guests changes in steps, so that each step's effect is measured before the
+    /// next.
     pub fn guest_quota(self) -> GuestQuota {
         let mut quota = GuestQuota::default();
         if self.busy_percent > BUSY_PERCENT || self.memory_percent > CROWDED_PERCENT {
@@ -96,8 +100,8 @@ fn long_streak<T>(streak: Option<(T, u32)>) -> Option<T> {
 }
 
 impl ConnectionAffinity {
-    /// Notes a produce or a consume, and the shard that had its records. Concurrent calls cross to other shards in
-    /// batches, which costs little, so they are no reason to move.
+    /// Notes a produce or a consume, and the shard that had its records. Concurrent calls cross to
+    /// other shards in batches, which costs little, so they are no reason to move.
     pub fn note_call(&mut self, topic: TopicId, owner: Option<ShardIndex>, is_alone: bool) {
         self.calls_since_review = self.calls_since_review.saturating_add(1);
         if let Some((_, calls)) = &mut self.moved {
@@ -114,7 +118,8 @@ impl ConnectionAffinity {
         }
     }
 
-    /// Whether the connection's place is to be reviewed now. If so, the next review is some calls away.
+    /// Whether the connection's place is to be reviewed now. If so, the next review is some calls
+    /// away.
     pub fn begin_review(&mut self, now: impl FnOnce() -> MonoMs) -> bool {
         if self.calls_since_review < STREAK_CALLS {
             return false;
@@ -161,7 +166,8 @@ mod tests {
 
     const HOSTS: [(u32, u32, bool); 3] = [(1, 5, true), (2, 3, true), (3, 0, false)];
 
-    /// The choice at shard `here` after calls, each with its topic, its owner and whether it ran alone.
+    /// The choice at shard `here` after calls, each with its topic, its owner and whether it ran
+    /// alone.
     fn choice(here: u32, call: impl Fn(u32) -> (u64, Option<u32>, bool)) -> Option<u32> {
         let mut affinity = ConnectionAffinity::default();
         for (topic, owner, is_alone) in (0..STREAK_CALLS).map(call) {

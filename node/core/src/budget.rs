@@ -1,16 +1,20 @@
-//! Divides a node's memory budget into shares by purpose, and limits how much of a share one client may use.
+//! Divides a node's memory budget into shares by purpose, and limits how much of a share one client
+//! may use.
 //!
-//! Invariants: the shares and the fixed parts add up to at most the budget. Heavy clients cannot starve a client that
-//! uses little, and a last reserve is kept for nodes and operators.
+//! Invariants: the shares and the fixed parts add up to at most the budget. Heavy clients cannot
+//! starve a client that uses little, and a last reserve is kept for nodes and operators.
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Fixed memory of a node: the program, its threads, the metadata, and the buffers that are pinned for I/O.
+/// Fixed memory of a node: the program, its threads, the metadata, and the buffers that are pinned
+/// for I/O.
 const BASE_BYTES: u64 = 100 * MIB;
-/// Fixed memory of a shard: its buffer pools, its dispatcher's window and its batches for child topics.
+/// Fixed memory of a shard: its buffer pools, its dispatcher's window and its batches for child
+/// topics.
 const SHARD_BYTES: u64 = 40 * MIB;
-/// The minimum memory per shard to divide into shares: every share then fits several of the largest batches.
+/// The minimum memory per shard to divide into shares: every share then fits several of the largest
+/// batches.
 const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
 /// Memory cost of an idle connection with its TLS state and buffers.
 pub const MEMORY_PER_CONNECTION_BYTES: u64 = 48 * KIB;
@@ -38,8 +42,8 @@ pub const fn min_memory_budget_bytes(shards: u32) -> u64 {
     fixed_bytes(shards) + shards as u64 * DIVIDED_MIN_BYTES
 }
 
-/// The default memory budget of a node. It leaves half of a machine to others, and a quarter of a cgroup's limit for
-/// what the allocator and the kernel keep.
+/// The default memory budget of a node. It leaves half of a machine to others, and a quarter of a
+/// cgroup's limit for what the allocator and the kernel keep.
 pub fn default_memory_budget_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
     let of_cgroup = cgroup_bytes.map_or(u64::MAX, |limit| limit / 4 * 3);
     (machine_bytes / 2).min(of_cgroup)
@@ -58,7 +62,8 @@ pub struct MemoryShares {
     pub polls: u64,
     /// Memory for caching the recent records and read-ahead of all logs.
     pub caches: u64,
-    /// Memory for the leases and waiting records of the whole node, since one partition may need most of it.
+    /// Memory for the leases and waiting records of the whole node, since one partition may need
+    /// most of it.
     pub delivery: u64,
 }
 
@@ -92,9 +97,9 @@ pub struct MemoryShareUsage {
 }
 
 impl MemoryShareUsage {
-    /// Whether the holder may reserve `more` bytes. The first 70 % of the share are first come, first served. Beyond
-    /// that, no holder gets more than remains free, so each further large holder leaves half. The last 10 % are for
-    /// nodes and operators.
+    /// Whether the holder may reserve `more` bytes. The first 70 % of the share are first come,
+    /// first served. Beyond that, no holder gets more than remains free, so each further large
+    /// holder leaves half. The last 10 % are for nodes and operators.
     pub const fn may_reserve(self, more: u64) -> bool {
         let tenth = self.limit / 10;
         let ceiling = if self.is_privileged {

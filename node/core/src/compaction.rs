@@ -1,10 +1,12 @@
 //! Decides which segments are rewritten without their acked records.
 //!
-//! Deleting from a log's front stops at the first unfinished record. Compaction frees the space behind that record.
+//! Deleting from a log's front stops at the first unfinished record. Compaction frees the space
+//! behind that record.
 //!
-//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`TOLERATED_WASTE_BYTES`]; a log
-//! whose records finish in order and at speed is never compacted; a segment whose unfinished records could not be
-//! measured stays; after the first measurement, reads are in proportion to the records that finish.
+//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus
+//! [`TOLERATED_WASTE_BYTES`]; a log whose records finish in order and at speed is never compacted;
+//! a segment whose unfinished records could not be measured stays; after the first measurement,
+//! reads are in proportion to the records that finish.
 
 mod key_order;
 mod sizes;
@@ -18,26 +20,30 @@ use crate::retention::SizeLimit;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// Disk space that a log may take beyond twice its unfinished records. The rest of the promised 64 MiB is for reserved
-/// space and the journal.
+/// Disk space that a log may take beyond twice its unfinished records. The rest of the promised 64
+/// MiB is for reserved space and the journal.
 pub const TOLERATED_WASTE_BYTES: u64 = 32 << 20;
-/// The minimum space that a compaction must free, since it costs a Raft read barrier and rules out a downgrade.
+/// The minimum space that a compaction must free, since it costs a Raft read barrier and rules out
+/// a downgrade.
 const GAIN_MIN_BYTES: u64 = 16 << 20;
-/// The minimum space that a compaction must free while producers are refused for lack of space, or soon will be.
+/// The minimum space that a compaction must free while producers are refused for lack of space, or
+/// soon will be.
 const URGENT_GAIN_MIN_BYTES: u64 = 64 << 10;
-/// A segment of which at most one part in this many is unfinished is copied early. That adds 6 % to the bytes written.
+/// A segment of which at most one part in this many is unfinished is copied early. That adds 6 % to
+/// the bytes written.
 const CHEAP_SHARE: u64 = 16;
 /// While disk space is short, a segment is compacted once 1/N of it is done, where N is this value.
 const URGENT_DONE_SHARE: u64 = 8;
 /// How long a half-acked segment is left to its consumers, who may finish it and save the copy.
 const PATIENCE_MS: u64 = 20_000;
-/// Neighbours are merged up to this size, so that the files are few and a nearly full disk has room for the result.
+/// Neighbours are merged up to this size, so that the files are few and a nearly full disk has room
+/// for the result.
 const MERGED_MAX_BYTES: u64 = 4 << 20;
-/// A neighbouring segment up to this size is always merged. A larger one is merged only with a segment of at least
-/// half its size, so that a record is copied few times.
+/// A neighbouring segment up to this size is always merged. A larger one is merged only with a
+/// segment of at least half its size, so that a record is copied few times.
 const TINY_BYTES: u64 = 64 << 10;
-/// The retention period is divided into this many time buckets. Only segments of one bucket are merged, because a
-/// merged segment expires with its youngest record.
+/// The retention period is divided into this many time buckets. Only segments of one bucket are
+/// merged, because a merged segment expires with its youngest record.
 const RETENTION_PARTS: u64 = 32;
 
 /// A segment, and how much of it is unfinished.
@@ -111,8 +117,8 @@ pub struct CompactionPlanner {
 struct Group {
     offsets: OffsetRange,
     bytes: u64,
-    /// The time bucket of the retention period in which these segments were written; `None` without records or
-    /// retention.
+    /// The time bucket of the retention period in which these segments were written; `None` without
+    /// records or retention.
     period: Option<u64>,
     is_rewritten: bool,
 }
@@ -136,7 +142,8 @@ impl CompactionPlanner {
         log_bytes >= URGENT_GAIN_MIN_BYTES
     }
 
-    /// Notes which parts of a measured segment have lost unfinished records. `count` gives those of a range.
+    /// Notes which parts of a measured segment have lost unfinished records. `count` gives those of
+    /// a range.
     pub fn recount(&mut self, segment: &SegmentUsage, count: impl Fn(OffsetRange) -> u64) {
         if let Some(sizes) = self.sizes.get_mut(&segment.id) {
             sizes.recount(segment.unfinished, count);
@@ -162,7 +169,8 @@ impl CompactionPlanner {
         self.sparse_since = sparse.map(|one| (one.id, since(one.id))).collect();
     }
 
-    /// Whether the active segment is sealed now, so that consumers can finish it before it is compacted.
+    /// Whether the active segment is sealed now, so that consumers can finish it before it is
+    /// compacted.
     pub fn should_seal_active_segment(&self, active: &SegmentUsage) -> bool {
         self.has_old_records && active.estimated_done_bytes() >= GAIN_MIN_BYTES / 2
     }
@@ -223,7 +231,8 @@ impl CompactionPlanner {
         due.filter(|_| pays).map(|one| one.id).collect()
     }
 
-    /// The ranges of a segment whose sizes [`Self::plan`] needs, given the [candidates](Self::candidate_segments).
+    /// The ranges of a segment whose sizes [`Self::plan`] needs, given the
+    /// [candidates](Self::candidate_segments).
     pub fn ranges_to_measure(
         &self,
         segment: &SegmentUsage,
@@ -237,7 +246,8 @@ impl CompactionPlanner {
         }
     }
 
-    /// Notes the sizes of the unfinished records in one of a sealed segment's [ranges](Self::ranges_to_measure).
+    /// Notes the sizes of the unfinished records in one of a sealed segment's
+    /// [ranges](Self::ranges_to_measure).
     pub fn set_record_sizes(
         &mut self,
         segment: SegmentId,
@@ -250,13 +260,15 @@ impl CompactionPlanner {
             .replace(offsets, sizes);
     }
 
-    /// Forgets the sizes of the segments in a range after a failed read, so that the damaged one is left out.
+    /// Forgets the sizes of the segments in a range after a failed read, so that the damaged one is
+    /// left out.
     pub fn forget_record_sizes(&mut self, offsets: OffsetRange) {
         self.sizes
             .retain(|id, _| !(offsets.from..offsets.to).contains(&id.base));
     }
 
-    /// The ranges that become one compacted segment each. The smallest come first, and make room for the others.
+    /// The ranges that become one compacted segment each. The smallest come first, and make room
+    /// for the others.
     pub fn plan(&self, segments: &[SegmentUsage], conditions: PlanningContext) -> Vec<OffsetRange> {
         let candidates = self.candidate_segments(segments, conditions);
         let period_ms = conditions

@@ -1,9 +1,11 @@
-//! Tracks consumers for display: which consumer holds a lease, and each consumer's recent activity on one shard.
+//! Tracks consumers for display: which consumer holds a lease, and each consumer's recent activity
+//! on one shard.
 //!
-//! A lease's nonce carries a hash of its consumer's identity. So the holder is saved and moved with the lease at no cost,
-//! and only the names behind the hashes are kept here, in memory.
+//! A lease's nonce carries a hash of its consumer's identity. So the holder is saved and moved with
+//! the lease at no cost, and only the names behind the hashes are kept here, in memory.
 //!
-//! Invariants: no delivery decision depends on this data; the oldest entries are evicted at [`TRACKED_CONSUMERS_MAX`].
+//! Invariants: no delivery decision depends on this data; the oldest entries are evicted at
+//! [`TRACKED_CONSUMERS_MAX`].
 
 use crate::ids::{MonoMs, Nonce, TopicId};
 use crate::routing;
@@ -16,7 +18,8 @@ use serde::{Deserialize, Serialize};
 pub const TRACKED_CONSUMERS_MAX: usize = 4_096;
 /// Longest name of a consumer: a program, a host name and a process id fit.
 pub const NAME_MAX_BYTES: usize = 128;
-/// A consumer without leases is listed for this long after its last call, which may have been a poll of a minute.
+/// A consumer without leases is listed for this long after its last call, which may have been a
+/// poll of a minute.
 pub const IDLE_CONSUMER_LISTED_MS: u64 = 70_000;
 /// The window for measuring ack rates. A rate is the mean over one to two windows.
 const WINDOW_MS: u64 = 5_000;
@@ -26,7 +29,8 @@ const WINDOW_MS: u64 = 5_000;
 pub struct LeaseHolderHash(pub u32);
 
 impl LeaseHolderHash {
-    /// Hashes the parts of a consumer's identity. The result is never 0, which means no holder on the wire.
+    /// Hashes the parts of a consumer's identity. The result is never 0, which means no holder on
+    /// the wire.
     pub fn from_identity(parts: [&[u8]; 3]) -> Self {
         let mixed = parts.iter().fold(0_u64, |all, part| {
             all.rotate_left(21) ^ routing::stable_hash(part)
@@ -70,7 +74,8 @@ pub struct ConsumerActivity {
 struct Entry {
     identity: Option<Identity>,
     seen: MonoMs,
-    /// The index of the latest rate window with an ack, and the ack counts of the previous window and that window.
+    /// The index of the latest rate window with an ack, and the ack counts of the previous window
+    /// and that window.
     acks: (u64, [u64; 2]),
 }
 

@@ -1,11 +1,12 @@
 //! The dedup ids of one partition's recent records.
 //!
-//! The log is the truth, and this table is rebuilt from its visible records. So nothing of it is saved or moved, and an
-//! id of a hidden or torn record does not count.
+//! The log is the truth, and this table is rebuilt from its visible records. So nothing of it is
+//! saved or moved, and an id of a hidden or torn record does not count.
 //!
-//! Invariants: a duplicate is dropped only if the original is durable or in the same batch; the dedup window is
-//! measured between the times at which the two were accepted, however late either arrives. A table is used either with
-//! a window, or with ids that count [until their records are done](DedupTable::deduplicate_against_unfinished).
+//! Invariants: a duplicate is dropped only if the original is durable or in the same batch; the
+//! dedup window is measured between the times at which the two were accepted, however late either
+//! arrives. A table is used either with a window, or with ids that count [until their records are
+//! done](DedupTable::deduplicate_against_unfinished).
 
 mod until_done;
 
@@ -16,10 +17,11 @@ pub use crate::meta::DedupScope;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-/// Dedup ids are kept this many ms beyond their window, so that duplicates arriving from an ingress WAL still match.
+/// Dedup ids are kept this many ms beyond their window, so that duplicates arriving from an ingress
+/// WAL still match.
 pub const EXPIRY_GRACE_MS: u64 = 10_000;
-/// After a record arrives unusually late, no dedup id expires for this many ms: more late records of its WAL will
-/// follow.
+/// After a record arrives unusually late, no dedup id expires for this many ms: more late records
+/// of its WAL will follow.
 const LATE_HOLD_MS: u64 = 30_000;
 
 /// A record's hashed dedup id, with the time at which the record was accepted.
@@ -43,15 +45,18 @@ pub struct AssignedOffset {
 /// Why a batch cannot be appended now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmitError {
-    /// The original of a duplicate is being written, and that may still fail. Ask again after [`DedupTable::finish_append`].
+    /// The original of a duplicate is being written, and that may still fail. Ask again after
+    /// [`DedupTable::finish_append`].
     Writing,
     /// The batch has new dedup ids, and there is no memory for them.
     NoRoom,
-    /// The previous owner may have finished the original of a duplicate. Ask again after the handover.
+    /// The previous owner may have finished the original of a duplicate. Ask again after the
+    /// handover.
     Uncertain,
 }
 
-/// A batch whose new dedup ids are in the table. The caller appends it at once, and then calls [`DedupTable::finish_append`].
+/// A batch whose new dedup ids are in the table. The caller appends it at once, and then calls
+/// [`DedupTable::finish_append`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct AdmittedBatch {
@@ -73,7 +78,8 @@ pub struct DedupTable {
 }
 
 impl DedupTable {
-    /// Creates an empty table. The caller then loads the id of every record accepted at `since` or later.
+    /// Creates an empty table. The caller then loads the id of every record accepted at `since` or
+    /// later.
     pub const fn new(since: WallMs) -> Self {
         Self {
             offsets: BTreeMap::new(),
@@ -112,7 +118,8 @@ impl DedupTable {
         }
     }
 
-    /// Decides which records of a batch are appended, from `base` on. `ids` has `None` for a record without one.
+    /// Decides which records of a batch are appended, from `base` on. `ids` has `None` for a record
+    /// without one.
     ///
     /// # Errors
     /// [`AdmitError`]; nothing is changed then.
@@ -127,8 +134,8 @@ impl DedupTable {
         self.admit_by(ids, base, has_room, first_copy, |id, _| id)
     }
 
-    /// Deduplicates a batch like [`Self::deduplicate_batch`]. `entry` gives the table key under which a new record is
-    /// stored.
+    /// Deduplicates a batch like [`Self::deduplicate_batch`]. `entry` gives the table key under
+    /// which a new record is stored.
     fn admit_by(
         &mut self,
         ids: &[Option<TimestampedIdHash>],
@@ -176,7 +183,8 @@ impl DedupTable {
         Ok((slots, ticket))
     }
 
-    /// Ends an append. If it failed, its dedup ids are removed, so that a retry is not dropped as a duplicate.
+    /// Ends an append. If it failed, its dedup ids are removed, so that a retry is not dropped as a
+    /// duplicate.
     pub fn finish_append(&mut self, ticket: AdmittedBatch, is_durable: bool) {
         if let Some(at) = self.writing.iter().position(|run| *run == ticket.run) {
             self.writing.swap_remove(at);
@@ -195,7 +203,8 @@ impl DedupTable {
         }
     }
 
-    /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for late duplicates.
+    /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for
+    /// late duplicates.
     pub fn expire_old_ids(&mut self, now: WallMs, window_ms: u64, is_short: bool, max: usize) {
         if now < self.hold_until && !is_short {
             return;

@@ -1,7 +1,8 @@
-//! Default timeouts and limits. Const assertions check that they fit together, even if a process stalls for a second.
+//! Default timeouts and limits. Const assertions check that they fit together, even if a process
+//! stalls for a second.
 //!
-//! Invariants: lease + clock drift < dead-after < force-promote-after, so that a cut-off owner has fenced itself
-//! before anyone can promote.
+//! Invariants: lease + clock drift < dead-after < force-promote-after, so that a cut-off owner has
+//! fenced itself before anyone can promote.
 
 /// Interval of a node's heartbeats to the leader, in ms.
 pub const HEARTBEAT_MS: u64 = 1_000;
@@ -28,16 +29,17 @@ pub const MAX_VOTERS: usize = 5;
 pub const VISIBILITY_MS: u64 = 30_000;
 /// The default limit on leases per partition.
 pub const LEASES_MAX: usize = 1_024;
-/// The most records that one consume gives beyond a worker's slots. More gain little, and two workers can then have
-/// them within half of [`LEASES_MAX`].
+/// The most records that one consume gives beyond a worker's slots. More gain little, and two
+/// workers can then have them within half of [`LEASES_MAX`].
 pub const AHEAD_MAX: usize = 256;
-/// The most out-of-order acked ranges in a move's manifest. The target uses them if the lease handover fails.
+/// The most out-of-order acked ranges in a move's manifest. The target uses them if the lease
+/// handover fails.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
-/// Records of a partition that may wait for their time, a retry or the dead-letter topic before no fresh record is
-/// delivered: at most 128 MiB of memory.
+/// Records of a partition that may wait for their time, a retry or the dead-letter topic before no
+/// fresh record is delivered: at most 128 MiB of memory.
 pub const WAITING_RECORDS_MAX: usize = 2_000_000;
-/// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_RECORDS_MAX`] is for
-/// retries, and for delayed records that other nodes have accepted.
+/// Records that may wait in a partition before it refuses delayed ones. The rest of
+/// [`WAITING_RECORDS_MAX`] is for retries, and for delayed records that other nodes have accepted.
 pub const DELAYED_RECORDS_MAX: usize = 1_500_000;
 /// The default deduplication window, in ms, as in SQS.
 pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
@@ -45,7 +47,8 @@ pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
 pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The reason of a nack is cut to this many bytes: a line of an exception.
 pub const NACK_REASON_MAX_BYTES: usize = 512;
-/// The most nack reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
+/// The most nack reasons that a partition keeps for records on their way to the dead-letter topic:
+/// at most 40 MiB.
 pub const STORED_NACK_REASONS_MAX: usize = 65_536;
 /// The most different reasons that a partition keeps for records that wait for a retry.
 pub const RETRY_REASONS_MAX: usize = 4_096;
@@ -53,35 +56,44 @@ pub const RETRY_REASONS_MAX: usize = 4_096;
 pub const RETRY_REASONS_MAX_BYTES: usize = 256 << 10;
 /// The highest count of a `max_rate`: a second's worth is more than a partition delivers.
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
-/// A partition saves up so many ms of its rate, or one record: enough that late timers and polls cost no throughput.
+/// A partition saves up so many ms of its rate, or one record: enough that late timers and polls
+/// cost no throughput.
 pub const RATE_BURST_MS: u64 = 100;
-/// The most changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
+/// The most changes in one update of a lease table: about a millisecond of a shard's time, and less
+/// than 1 MiB.
 pub const LEASE_UPDATE_CHANGES_MAX: usize = 8_192;
-/// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has to find the owner first.
+/// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has
+/// to find the owner first.
 pub const RESTORED_LEASE_GRACE_MS: u64 = 5_000;
-/// How long a new owner waits for an answer to its handover, in ms: longer than a stalled process is silent.
+/// How long a new owner waits for an answer to its handover, in ms: longer than a stalled process
+/// is silent.
 pub const LEASE_HANDOVER_TIMEOUT_MS: u64 = 5_000;
 /// The maximum number of leases that a topic may allow a partition; it bounds their memory.
 pub const CONFIGURABLE_LEASES_MAX: u32 = 65_536;
-/// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be copied within the
-/// freeze budget.
+/// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be
+/// copied within the freeze budget.
 pub const LAG_AT_FREEZE_MAX_BYTES: u64 = 4 << 20;
 /// The intended length of a move's freeze, during which the partition takes no appends, in ms.
 pub const MOVE_FREEZE_GOAL_MS: u64 = 5;
 /// A freeze without progress of the target for this long is cancelled through Raft, in ms.
 pub const MOVE_FREEZE_TIMEOUT_MS: u64 = 10_000;
-/// The most copy passes of a move that may fail to reduce the uncopied bytes, counted from their minimum so far.
+/// The most copy passes of a move that may fail to reduce the uncopied bytes, counted from their
+/// minimum so far.
 pub const STALLED_COPY_PASSES_MAX: u32 = 20;
-/// A move converges if the write rate is at most this percentage of the copy bandwidth: the uncopied tail then shrinks
-/// by a tenth every two passes.
+/// A move converges if the write rate is at most this percentage of the copy bandwidth: the
+/// uncopied tail then shrinks by a tenth every two passes.
 pub const CONVERGING_WRITE_RATE_PERCENT: u64 = 95;
-/// A move's uncopied tail counts as a new minimum once it is at most this percentage of the previous minimum.
+/// A move's uncopied tail counts as a new minimum once it is at most this percentage of the
+/// previous minimum.
 pub const CATCH_UP_PROGRESS_PERCENT: u64 = 90;
-/// While writes are slower than the copy, a growing tail below this many bytes counts as a burst, not as a stall.
+/// While writes are slower than the copy, a growing tail below this many bytes counts as a burst,
+/// not as a stall.
 pub const CATCH_UP_BURST_MAX_BYTES: u64 = 16 << 20;
-/// The longest time that a move diverts new records to other partitions, in ms. Dispatched records wait for as long.
+/// The longest time that a move diverts new records to other partitions, in ms. Dispatched records
+/// wait for as long.
 pub const WRITE_STEERING_MAX_MS: u64 = 10_000;
-/// The longest time that a move diverts keyed records, in ms. Like a freeze, this interrupts their per-key order.
+/// The longest time that a move diverts keyed records, in ms. Like a freeze, this interrupts their
+/// per-key order.
 pub const KEYED_WRITE_STEERING_MAX_MS: u64 = 100;
 /// The default limit on concurrent partition moves in the whole cluster.
 pub const MAX_IN_FLIGHT_MOVES: usize = 8;
@@ -89,31 +101,36 @@ pub const MAX_IN_FLIGHT_MOVES: usize = 8;
 pub const MAX_MOVES_IN: usize = 4;
 /// The default limit on concurrent partition moves out of one node.
 pub const MAX_MOVES_OUT: usize = 4;
-/// A partition below this size counts as small: disk syncs, not bandwidth, determine how long its move takes.
+/// A partition below this size counts as small: disk syncs, not bandwidth, determine how long its
+/// move takes.
 pub const SMALL_PARTITION_BYTES: u64 = 1 << 20;
-/// Small partitions that count as one move, unless the operator has set a limit. So 32 leave a node at a time.
+/// Small partitions that count as one move, unless the operator has set a limit. So 32 leave a node
+/// at a time.
 pub const SMALL_MOVES_PER_SLOT: usize = 8;
 /// Bytes after which a segment is sealed.
 pub const SEGMENT_BYTES: u64 = 256 << 20;
-/// Free disk bytes that logs and ingress WALs must leave, for closing files cleanly, the lists of files and the Raft
-/// log.
+/// Free disk bytes that logs and ingress WALs must leave, for closing files cleanly, the lists of
+/// files and the Raft log.
 pub const APPEND_MIN_FREE_DISK_BYTES: u64 = 256 << 20;
-/// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write, of 4 MiB.
+/// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write,
+/// of 4 MiB.
 pub const DISK_FULL_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + (4 << 20);
 /// A node needs more free bytes than this to get a partition, even an empty one: the reserve and
 /// one segment.
 pub const PLACEMENT_MIN_FREE_DISK_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + SEGMENT_BYTES;
-/// Free disk bytes that moves must leave on a target. The reserve lets its partitions keep appending until an operator
-/// or retention frees space. It covers three segments, plus what moves write while the planner's
-/// disk report is two heartbeats old.
+/// Free disk bytes that moves must leave on a target. The reserve lets its partitions keep
+/// appending until an operator or retention frees space. It covers three segments, plus what moves
+/// write while the planner's disk report is two heartbeats old.
 pub const MOVE_MIN_FREE_DISK_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;
-/// In an SQS queue, a key (the group id) of up to this many bytes does not count toward the record size limit.
+/// In an SQS queue, a key (the group id) of up to this many bytes does not count toward the record
+/// size limit.
 pub const SQS_KEY_ALLOWANCE_BYTES: usize = 128;
 /// The largest key and value that a log has to take, in bytes.
 pub const STORED_RECORD_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + SQS_KEY_ALLOWANCE_BYTES;
-/// The default number of partitions: one for each node of the smallest cluster that survives a loss.
+/// The default number of partitions: one for each node of the smallest cluster that survives a
+/// loss.
 pub const DEFAULT_PARTITIONS: u32 = 3;
 /// The maximum number of partitions of a topic.
 pub const PARTITIONS_MAX: u32 = 10_000;
@@ -122,12 +139,14 @@ pub const WAL_DISK_MAX_PERCENT: u64 = 10;
 /// Earlier incarnations of a node's process that the metadata remembers, to tell a late
 /// registration; a process registers within seconds of its start, so a few are enough.
 pub const PAST_NODE_INCARNATIONS_MAX: usize = 16;
-/// The maximum number of recoveries from a lost quorum, which are rare. The limit also keeps topic ids below 2^53, so
-/// that every JSON reader represents them exactly.
+/// The maximum number of recoveries from a lost quorum, which are rare. The limit also keeps topic
+/// ids below 2^53, so that every JSON reader represents them exactly.
 pub const QUORUM_RECOVERIES_MAX: usize = 1_000;
-/// The number of low bits of a topic id that hold the Raft index of its creation. Higher bits count quorum recoveries.
+/// The number of low bits of a topic id that hold the Raft index of its creation. Higher bits count
+/// quorum recoveries.
 pub const TOPIC_ID_RAFT_INDEX_BITS: u32 = 40;
-/// The maximum number of topics. Together with the partition limit, it bounds the size of a Raft snapshot.
+/// The maximum number of topics. Together with the partition limit, it bounds the size of a Raft
+/// snapshot.
 pub const TOPICS_MAX: usize = 10_000;
 /// The maximum number of partitions of all topics together.
 pub const ALL_PARTITIONS_MAX: usize = 100_000;
@@ -137,15 +156,18 @@ pub const MEMBERS_MAX: usize = 1_000;
 pub const MEMBER_FIELD_MAX_BYTES: usize = 256;
 /// Longest visibility timeout, in ms: twelve hours.
 pub const VISIBILITY_MAX_MS: u64 = 12 * 60 * 60 * 1_000;
-/// The maximum number of children of a topic: their cursors fit one slot of a partition's meta file.
+/// The maximum number of children of a topic: their cursors fit one slot of a partition's meta
+/// file.
 pub const CHILD_TOPICS_MAX: usize = 108;
 /// The shortest delay of a child topic, since records may be up to a second late anyway.
 pub const DELAY_MIN_MS: u64 = 1_000;
 /// The longest delivery delay: one year.
 pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_BEYOND_DELAY_MS;
-/// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
+/// How much longer than a delay the parent must keep records, so that a short outage on a full disk
+/// loses none.
 pub const RETENTION_BEYOND_DELAY_MS: u64 = 60 * 60 * 1_000;
-/// The tolerance for wall clocks, in ms: clocks within it agree, and a smaller adjustment does not count as a jump.
+/// The tolerance for wall clocks, in ms: clocks within it agree, and a smaller adjustment does not
+/// count as a jump.
 pub const CLOCK_JUMP_MS: u64 = 60_000;
 
 /// A process may stall this long without anything being mistaken for a death, in ms.

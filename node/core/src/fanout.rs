@@ -1,11 +1,13 @@
-//! Fan-out from a parent topic to its children: where each child starts, when records are due, and which partition
-//! gets them.
+//! Fan-out from a parent topic to its children: where each child starts, when records are due, and
+//! which partition gets them.
 //!
-//! A cursor sends records as a dispatcher does, with their offsets as sequences, so the child drops what it gets twice.
-//! Offsets can be reused after a forced promotion or a restore. So each opening of a log draws a new stream id, and
-//! uses an earlier one only for the offsets that were saved with it.
+//! A cursor sends records as a dispatcher does, with their offsets as sequences, so the child drops
+//! what it gets twice. Offsets can be reused after a forced promotion or a restore. So each opening
+//! of a log draws a new stream id, and uses an earlier one only for the offsets that were saved
+//! with it.
 //!
-//! Invariants: a cursor never advances past a record that its child topic should receive and does not have yet.
+//! Invariants: a cursor never advances past a record that its child topic should receive and does
+//! not have yet.
 
 use crate::defaults::CLOCK_JUMP_MS;
 pub use crate::defaults::{
@@ -18,7 +20,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Clock skew between nodes above this causes a warning: after a move, delayed records can be early by as much.
+/// Clock skew between nodes above this causes a warning: after a move, delayed records can be early
+/// by as much.
 pub const CLOCK_SKEW_WARN_MS: u64 = 500;
 /// How many consecutive unkeyed records go to the same child partition, so that appends stay large.
 const UNKEYED_RUN: u64 = 1_024;
@@ -59,8 +62,8 @@ impl Cursor {
         }
     }
 
-    /// The cursor to use for the next batch, which must end by `stream_end`. `own` is the stream id drawn when the log
-    /// was opened.
+    /// The cursor to use for the next batch, which must end by `stream_end`. `own` is the stream id
+    /// drawn when the log was opened.
     #[must_use]
     pub fn for_batch(self, own: StreamId, hwm: Offset) -> Self {
         if self.stream != own && self.next < self.stream_end {
@@ -79,8 +82,8 @@ pub fn find_child_cursor(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Curso
     cursors.iter().find(|cursor| cursor.epoch == epoch).copied()
 }
 
-/// The cursors that a partition should have. A child without a known beginning gets none here: it begins at the first
-/// record stored since [`AttachedChildTopic::earliest_record_time`].
+/// The cursors that a partition should have. A child without a known beginning gets none here: it
+/// begins at the first record stored since [`AttachedChildTopic::earliest_record_time`].
 pub fn reconcile_cursors(
     cursors: &[Cursor],
     children: &[Arc<AttachedChildTopic>],
@@ -128,8 +131,8 @@ pub struct PartitionMapping {
 }
 
 impl PartitionMapping {
-    /// The child partition for a record. An unkeyed record goes to one that placement keeps off the parent partition's
-    /// node.
+    /// The child partition for a record. An unkeyed record goes to one that placement keeps off the
+    /// parent partition's node.
     pub fn child_partition(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
         if let Some(key) = key {
             return routing::partition_for_key(key, self.child_partitions);
@@ -140,8 +143,9 @@ impl PartitionMapping {
         PartitionIndex(first + turn as u32 * self.parent_partitions)
     }
 
-    /// The sender id under which the child partition `home` deduplicates these records. It hashes every input of the
-    /// mapping: a partition drops sequences below the highest seen from a sender, so a changed mapping needs a new id.
+    /// The sender id under which the child partition `home` deduplicates these records. It hashes
+    /// every input of the mapping: a partition drops sequences below the highest seen from a
+    /// sender, so a changed mapping needs a new id.
     pub fn dedup_sender_id(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
         let parts = [
             cursor.stream.0,
@@ -158,8 +162,8 @@ impl PartitionMapping {
     }
 }
 
-/// The child partition to send to: `home`, or one with a live owner while the owner of `home` is dead; `None` if there
-/// is none.
+/// The child partition to send to: `home`, or one with a live owner while the owner of `home` is
+/// dead; `None` if there is none.
 pub fn live_child_partition(
     state: &MetaState,
     child: &Topic,
@@ -184,9 +188,9 @@ pub struct DelaySchedule {
 }
 
 impl DelaySchedule {
-    /// When the record at `offset` is due in the child. A record without a `stored` time is from an older release and
-    /// predates the attach. A time far in the future comes from a wrong clock and would block all later records, so
-    /// the delay then counts from when the record was first seen.
+    /// When the record at `offset` is due in the child. A record without a `stored` time is from an
+    /// older release and predates the attach. A time far in the future comes from a wrong clock and
+    /// would block all later records, so the delay then counts from when the record was first seen.
     pub fn record_due_time(
         &mut self,
         child: &AttachedChildTopic,
@@ -217,7 +221,8 @@ pub struct Lag {
     pub bytes: u64,
     /// How long the oldest record that the child has not received has been due.
     pub overdue_ms: u64,
-    /// Records lost to retention or damage before the child received them, since the parent's log was opened.
+    /// Records lost to retention or damage before the child received them, since the parent's log
+    /// was opened.
     pub dropped: u64,
     /// The number of records that the child has not received because their delay is not over.
     pub not_due: u64,
@@ -233,7 +238,8 @@ impl core::ops::AddAssign for Lag {
     }
 }
 
-/// By how much at least another clock is ahead, if it showed `theirs` between `sent` and `received` on ours.
+/// By how much at least another clock is ahead, if it showed `theirs` between `sent` and `received`
+/// on ours.
 pub fn clock_skew_ms(sent: WallMs, theirs: WallMs, received: WallMs) -> i64 {
     theirs.0.wrapping_sub(theirs.max(sent).min(received).0) as i64
 }

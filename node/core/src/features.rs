@@ -1,9 +1,10 @@
 //! Feature gates for rolling upgrades: a new format is written only once every member can read it.
 //!
-//! A member's features follow from the version that it registers, which every release stores and passes on. So a new
-//! feature comes with a new version of the workspace.
+//! A member's features follow from the version that it registers, which every release stores and
+//! passes on. So a new feature comes with a new version of the workspace.
 //!
-//! Invariants: an unparsable version supports no feature; a dead member counts too, since it may come back.
+//! Invariants: an unparsable version supports no feature; a dead member counts too, since it may
+//! come back.
 
 /// A change to the format of metadata, manifests or moved files, which older releases cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,26 +15,31 @@ pub enum Feature {
     AckedRanges,
     /// Manifests carry the times at which segments were stored, and members report their clocks.
     StoredTimes,
-    /// Creating a topic while avoiding nodes with full disks: [`crate::meta::Command::CreateTopicAvoiding`].
+    /// Creating a topic while avoiding nodes with full disks:
+    /// [`crate::meta::Command::CreateTopicAvoiding`].
     PlacementByRoom,
     /// Support for child topics, their fan-out cursors, and adding partitions to a topic.
     FanOut,
-    /// Altering a topic whose dead-letter topic was deleted: [`crate::meta::Command::AlterWithoutDeadLetter`].
+    /// Altering a topic whose dead-letter topic was deleted:
+    /// [`crate::meta::Command::AlterWithoutDeadLetter`].
     AlterWithoutDeadLetter,
     /// Leases move with their partition, and topics may have a retry backoff.
     DeliveryState,
     /// Quotas of users and topics, and keeping the names of deleted users.
     Quotas,
-    /// Records with headers, a due time or a dedup id, in segments of format 2; the reasons of nacks; ordered topics.
+    /// Records with headers, a due time or a dedup id, in segments of format 2; the reasons of
+    /// nacks; ordered topics.
     Extras,
-    /// Support for topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
+    /// Support for topics that are paused, delete what is acked or only feed children; purge; the
+    /// holders of leases.
     QueueCommands,
     /// Support for SQS queue attributes ([`crate::meta::SqsQueueMetadata`]) and access keys.
     Sqs,
-    /// Redrives with a [`crate::redrive::RedriveProgressReport`], also of topics that are no queues of SQS.
+    /// Redrives with a [`crate::redrive::RedriveProgressReport`], also of topics that are no queues
+    /// of SQS.
     Redrives,
-    /// Support for postponing, rejecting and cancelling jobs, dedup ids that last until their job is done, and purges
-    /// that free dedup ids.
+    /// Support for postponing, rejecting and cancelling jobs, dedup ids that last until their job
+    /// is done, and purges that free dedup ids.
     JobControl,
     /// Segments of format 3, which hold only the unfinished records of a log's front.
     Compaction,

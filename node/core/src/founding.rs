@@ -1,9 +1,9 @@
-//! Cluster bootstrap. Decides whether a founder (an initial member) with an empty Raft log creates the cluster, waits,
-//! joins an existing cluster, or refuses to start.
+//! Cluster bootstrap. Decides whether a founder (an initial member) with an empty Raft log creates
+//! the cluster, waits, joins an existing cluster, or refuses to start.
 //!
-//! Invariants: a cluster is created only after every founder has reported that it was never part of one; a saved vote
-//! without a log is evidence of an earlier cluster; if a majority of founders has lost its disks, no second cluster is
-//! created beside the survivors.
+//! Invariants: a cluster is created only after every founder has reported that it was never part of
+//! one; a saved vote without a log is evidence of an earlier cluster; if a majority of founders has
+//! lost its disks, no second cluster is created beside the survivors.
 
 use crate::ids::NodeId;
 use crate::quorum::majority_of;
@@ -55,8 +55,8 @@ pub enum BootstrapDecision {
     },
 }
 
-/// Decides how `me`, which has no Raft log, bootstraps. `mine` is its own disk; `answers` has the founders that
-/// responded.
+/// Decides how `me`, which has no Raft log, bootstraps. `mine` is its own disk; `answers` has the
+/// founders that responded.
 pub fn decide_bootstrap(
     me: &NodeId,
     mine: &FounderRaftState,

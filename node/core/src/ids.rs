@@ -1,8 +1,8 @@
 //! Newtypes for the ids, offsets and timestamps used throughout Narad.
 //!
-//! Invariants: two things that must never be mixed up (an epoch and an offset, a move id and a handoff id,
-//! milliseconds of one clock and of another) are different types, and every one of them has a stable text and JSON
-//! form.
+//! Invariants: two things that must never be mixed up (an epoch and an offset, a move id and a
+//! handoff id, milliseconds of one clock and of another) are different types, and every one of them
+//! has a stable text and JSON form.
 
 use crate::defaults::CLOCK_JUMP_MS;
 use alloc::string::String;
@@ -27,8 +27,8 @@ macro_rules! number {
 }
 
 number!(
-    /// Identity of one incarnation of a topic: the Raft log index of its creation. The same name made again is another
-    /// incarnation and shares nothing with the old one.
+    /// Identity of one incarnation of a topic: the Raft log index of its creation. The same name
+    /// made again is another incarnation and shares nothing with the old one.
     TopicId(u64)
 );
 number!(
@@ -48,12 +48,13 @@ number!(
     MoveId(u64)
 );
 number!(
-    /// The id of a handoff, the last phase of a move, in which writes freeze: the Raft log index of its BeginHandoff
-    /// (rule R5).
+    /// The id of a handoff, the last phase of a move, in which writes freeze: the Raft log index of
+    /// its BeginHandoff (rule R5).
     HandoffId(u64)
 );
 number!(
-    /// Identity of one attachment of a child to its parent; made from the log index as a [`TopicId`] is.
+    /// Identity of one attachment of a child to its parent; made from the log index as a
+    /// [`TopicId`] is.
     AttachEpoch(u64)
 );
 number!(
@@ -85,8 +86,8 @@ number!(
     DeathGeneration(u64)
 );
 number!(
-    /// Identity of an ingress WAL (one shard of one node), drawn at random when the WAL is made. With a sequence it
-    /// identifies a dispatched record.
+    /// Identity of an ingress WAL (one shard of one node), drawn at random when the WAL is made.
+    /// With a sequence it identifies a dispatched record.
     WalId(u64)
 );
 number!(
@@ -94,7 +95,8 @@ number!(
     WalSeq(u64)
 );
 number!(
-    /// The token that a consumer presents to settle its lease; never repeats across restarts or owners.
+    /// The token that a consumer presents to settle its lease; never repeats across restarts or
+    /// owners.
     Nonce(u64)
 );
 number!(
@@ -112,7 +114,8 @@ number!(
 );
 
 impl Offset {
-    /// The offset `count` records later. It stops at the largest one, which a caller may name and no log reaches.
+    /// The offset `count` records later. It stops at the largest one, which a caller may name and
+    /// no log reaches.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
@@ -139,8 +142,9 @@ impl MonoMs {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Shifts this instant to a clock on which `now` is [`Self::REBASED_NOW`], and clamps distances beyond the longest
-    /// timeout. Model checks use this to merge states that differ only in absolute time.
+    /// Shifts this instant to a clock on which `now` is [`Self::REBASED_NOW`], and clamps distances
+    /// beyond the longest timeout. Model checks use this to merge states that differ only in
+    /// absolute time.
     #[must_use]
     pub fn rebased(self, now: Self) -> Self {
         let (zero, far) = (Self::REBASED_NOW.0, Self::REBASED_NOW.0 / 2);
@@ -272,8 +276,8 @@ impl fmt::Display for PartitionKey {
     }
 }
 
-/// Identifies one copy of a partition on disk. A deletion always names topic, partition and epoch, never just "the
-/// partition's directory" (rule R2).
+/// Identifies one copy of a partition on disk. A deletion always names topic, partition and epoch,
+/// never just "the partition's directory" (rule R2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CopyId {
     /// The partition.
@@ -297,7 +301,8 @@ pub struct Origin {
     pub seq: WalSeq,
 }
 
-/// The machine's boot time: wall clock minus monotonic clock. It changes when the wall clock is set.
+/// The machine's boot time: wall clock minus monotonic clock. It changes when the wall clock is
+/// set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootTime(pub i64);
 

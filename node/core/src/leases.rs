@@ -1,8 +1,9 @@
 //! The delivery state of one partition: which records are leased, wait, or are done.
 //!
-//! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting`, `behind` or `spent`. It is done once it has
-//! left all six, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
-//! memory. An [`LeaseTableUpdate`], which may be lost on its way, names done records explicitly.
+//! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting`, `behind` or `spent`.
+//! It is done once it has left all six, which only an ack, a dead letter or a skip brings about.
+//! Acks therefore cost no memory. An [`LeaseTableUpdate`], which may be lost on its way, names done
+//! records explicitly.
 //!
 //! Invariants:
 //! - the frontier never passes a record that is not done;
@@ -10,9 +11,9 @@
 //! - a record has at most one lease at a time, and a nonce is never used twice;
 //! - memory is bounded: no fresh record is delivered while [`WAITING_RECORDS_MAX`] records wait.
 //!
-//! Reading a record takes time, so delivery has two steps: [`LeaseTable::reserve_for_delivery`] reserves offsets,
-//! and the caller then grants, defers, gives back or skips each of them, even if its consumer has gone
-//! away.
+//! Reading a record takes time, so delivery has two steps: [`LeaseTable::reserve_for_delivery`]
+//! reserves offsets, and the caller then grants, defers, gives back or skips each of them, even if
+//! its consumer has gone away.
 
 use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
 use crate::consumers::LeaseHolderHash;
@@ -114,7 +115,8 @@ pub struct GrantedLease {
     pub deliveries: u32,
     /// When the lease expires.
     pub until: MonoMs,
-    /// The record may be crashing its consumers, so the consumer should process no other record at the same time.
+    /// The record may be crashing its consumers, so the consumer should process no other record at
+    /// the same time.
     pub alone: bool,
 }
 
@@ -132,7 +134,8 @@ pub struct LeaseTable {
     unseen: OffsetRangeSet,
     /// Records that wait for their own due time. Unlike retries, they never count as leases.
     scheduled: WaitingJobs,
-    /// The due times of unseen records that cannot be scheduled yet, since they are not known to be the first of their keys.
+    /// The due times of unseen records that cannot be scheduled yet, since they are not known to be
+    /// the first of their keys.
     later: WaitingJobs,
     /// The offset from which cached due times may still be those of an earlier [queue's
     /// delay](DeliveryPolicy::queue_delay_ms).
@@ -144,7 +147,8 @@ pub struct LeaseTable {
     expiry: BTreeSet<(MonoMs, Offset)>,
     /// Records that wait for their next delivery.
     waiting: WaitingJobs,
-    /// Records that were returned from a same-key batch, and wait for an earlier record of their key.
+    /// Records that were returned from a same-key batch, and wait for an earlier record of their
+    /// key.
     behind: WaitingJobs,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     exhausted: WaitingJobs,
@@ -273,13 +277,14 @@ impl LeaseTable {
             + self.bucket.as_deref().map_or(0, TokenBucket::memory_bytes)
     }
 
-    /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
-    /// memory.
+    /// Sets whether the node is out of memory for delivery state. If so, only retries are
+    /// delivered, since they free memory.
     pub fn set_out_of_memory(&mut self, crowded: bool) {
         self.out_of_memory = crowded;
     }
 
-    /// The next time at which a record becomes deliverable, because its delay ends or its lease expires.
+    /// The next time at which a record becomes deliverable, because its delay ends or its lease
+    /// expires.
     pub fn next_due_time(&self) -> Option<MonoMs> {
         let retry = self.next_to_be_due().and_then(WaitingJobs::first_due_time);
         retry.into_iter().chain(self.next_expiry()).min()
@@ -291,7 +296,8 @@ impl LeaseTable {
         expiry.filter(|_| self.is_in_charge())
     }
 
-    /// Whether every record below `hwm` is done, exhausted or under a running lease, so that nothing can be delivered.
+    /// Whether every record below `hwm` is done, exhausted or under a running lease, so that
+    /// nothing can be delivered.
     pub fn has_nothing_to_deliver(&self, now: MonoMs, hwm: Offset) -> bool {
         self.unseen.first_range().is_none_or(|run| run.from >= hwm)
             && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
@@ -317,9 +323,9 @@ impl LeaseTable {
             || self.next_key_index_offset(hwm, 1).is_some()
     }
 
-    /// Reserves up to `max` records for delivery: first those due again, longest overdue first, then fresh ones below
-    /// `hwm`. Returns ranges in offset order. A record that has to run [alone](GrantedLease::alone) is taken by
-    /// itself, and only if the answer `is_empty` so far.
+    /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
+    /// then fresh ones below `hwm`. Returns ranges in offset order. A record that has to run
+    /// [alone](GrantedLease::alone) is taken by itself, and only if the answer `is_empty` so far.
     pub fn reserve_for_delivery(
         &mut self,
         now: MonoMs,
@@ -382,9 +388,9 @@ impl LeaseTable {
         runs
     }
 
-    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was skipped or the table
-    /// closed during its read, if its same-key batch has ended before it, or if the rate has been lowered meanwhile; it
-    /// must not be delivered then.
+    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was
+    /// skipped or the table closed during its read, if its same-key batch has ended before it, or
+    /// if the rate has been lowered meanwhile; it must not be delivered then.
     ///
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
@@ -479,8 +485,8 @@ impl LeaseTable {
         unfinished
     }
 
-    /// Permanently stops granting and settling leases, so that the next updates to the journal and a move's target are
-    /// final.
+    /// Permanently stops granting and settling leases, so that the next updates to the journal and
+    /// a move's target are final.
     pub fn close(&mut self) {
         self.closed = true;
     }
@@ -490,7 +496,8 @@ impl LeaseTable {
         self.closed
     }
 
-    /// Whether this table is authoritative: it is neither closed nor waiting for the previous owner's handover.
+    /// Whether this table is authoritative: it is neither closed nor waiting for the previous
+    /// owner's handover.
     const fn is_in_charge(&self) -> bool {
         !self.closed && self.uncertain_below.is_none()
     }
@@ -542,8 +549,8 @@ impl LeaseTable {
     /// The next never-delivered records that the table's limits allow, at most `max`.
     fn next_fresh(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
         if self.policy.ordered {
-            // The memory limit does not apply here: finishing a key's first record unblocks the others, which frees
-            // memory.
+            // The memory limit does not apply here: finishing a key's first record unblocks the
+            // others, which frees memory.
             let max = max.min(self.fresh_room() as u64);
             return self
                 .keys
@@ -591,14 +598,16 @@ impl LeaseTable {
         ]
     }
 
-    /// Removes a record's job, and drops its reason. The record counts as done unless the caller reinserts the job.
+    /// Removes a record's job, and drops its reason. The record counts as done unless the caller
+    /// reinserts the job.
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
         let mut job = self.take_job(offset)?;
         self.retry_reasons.release(core::mem::take(&mut job.reason));
         Some(job)
     }
 
-    /// Takes a job out of whichever set holds it. It keeps its reason, so the caller must reinsert it.
+    /// Takes a job out of whichever set holds it. It keeps its reason, so the caller must reinsert
+    /// it.
     fn take_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
             self.exhausted_reasons.remove(&offset);

@@ -1,8 +1,8 @@
 //! The decision logic of a Narad node, as pure state machines without I/O.
 //!
-//! Invariants: this crate never accesses a clock, a socket or a file. Time and randomness are passed in; each machine
-//! is stepped with a closed input enum and answers with a closed effect enum, so that the node, the simulator and the
-//! model checks run the same code.
+//! Invariants: this crate never accesses a clock, a socket or a file. Time and randomness are
+//! passed in; each machine is stepped with a closed input enum and answers with a closed effect
+//! enum, so that the node, the simulator and the model checks run the same code.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! The leader's failure detector: uses heartbeats to decide which members are alive, which get a move lease, and when
-//! a forced promotion is allowed.
+//! The leader's failure detector: uses heartbeats to decide which members are alive, which get a
+//! move lease, and when a forced promotion is allowed.
 //!
 //! Invariants:
 //! - a heartbeat is answered only after a quorum round that *started after it arrived* confirmed
@@ -8,9 +8,9 @@
 //! - heartbeats share rounds, since each round goes to every member;
 //! - a member that is marked dead, or whose death is being proposed, gets no lease before it is
 //!   marked alive again (R11);
-//! - silence is counted on this leader's own clock alone, from the later of its election and the last heartbeat of the
-//!   registered process; a gap in its own confirmation (a stall, a lost quorum) restarts the timers, because the
-//!   leader itself may have been cut off;
+//! - silence is counted on this leader's own clock alone, from the later of its election and the
+//!   last heartbeat of the registered process; a gap in its own confirmation (a stall, a lost
+//!   quorum) restarts the timers, because the leader itself may have been cut off;
 //! - lease + drift < dead-after < force-promote-after, so every lease of a silent owner has run
 //!   out long before anyone may promote its partitions.
 
@@ -54,9 +54,11 @@ struct Leadership {
     term: RaftTerm,
     /// Heartbeats for which no quorum round has started yet.
     fresh: Vec<Waiting>,
-    /// The running leadership check (quorum round), its start time, and the heartbeats that wait for it.
+    /// The running leadership check (quorum round), its start time, and the heartbeats that wait
+    /// for it.
     round: Option<(LeadershipCheckId, MonoMs, Vec<Waiting>)>,
-    /// Heartbeats whose quorum round has succeeded, and that wait until this Raft index is applied here.
+    /// Heartbeats whose quorum round has succeeded, and that wait until this Raft index is applied
+    /// here.
     confirmed: Vec<(RaftIndex, Waiting)>,
     /// A quorum round failed to confirm leadership; the next one waits for a timer tick.
     resting: bool,
@@ -64,7 +66,8 @@ struct Leadership {
     held_until: MonoMs,
     /// The caller was asked to tell when `held_until` has come.
     has_timer: bool,
-    /// The start of the latest quorum round that confirmed this leader; initially the time of its election.
+    /// The start of the latest quorum round that confirmed this leader; initially the time of its
+    /// election.
     confirmed_at: MonoMs,
 }
 
@@ -162,7 +165,8 @@ impl FailureDetectorMachine {
         machine
     }
 
-    /// Time since a member's last heartbeat, in ms; `None` if this node is not the leader or the member is unknown.
+    /// Time since a member's last heartbeat, in ms; `None` if this node is not the leader or the
+    /// member is unknown.
     pub fn since_last_heartbeat_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
         self.leading.as_ref()?;
         Some(now.since(self.members.get(node)?.heard))
@@ -227,8 +231,8 @@ impl FailureDetectorMachine {
                 proposing: false,
             });
             if watched.incarnation != member.incarnation {
-                // The node has restarted and just registered. A pending proposal to mark its old process dead no
-                // longer applies.
+                // The node has restarted and just registered. A pending proposal to mark its old
+                // process dead no longer applies.
                 watched.incarnation = member.incarnation;
                 watched.heard = now;
                 watched.dying = false;
@@ -264,8 +268,8 @@ impl FailureDetectorMachine {
             effects.push(LivenessEffect::Refuse { beat, busy: true });
             return;
         }
-        // A heartbeat counts on arrival, even before leadership is confirmed: that can only delay marking the member
-        // dead.
+        // A heartbeat counts on arrival, even before leadership is confirmed: that can only delay
+        // marking the member dead.
         if let Some(member) = self.members.get_mut(node)
             && member.incarnation == incarnation
         {
@@ -298,7 +302,8 @@ impl FailureDetectorMachine {
             return;
         }
 
-        // A removal waits for a draining member's heartbeat, and a dead one's partitions for its own.
+        // A removal waits for a draining member's heartbeat, and a dead one's partitions for its
+        // own.
         let is_urgent = |waiting: &Waiting| {
             let member = self.members.get(&waiting.node);
             member.is_some_and(|member| member.draining || member.status == MemberStatus::Dead)
@@ -360,7 +365,8 @@ impl FailureDetectorMachine {
                 member.settles_at = member.dying.then_some(index);
             }
             ProposalResult::Logged(_) | ProposalResult::NotProposed => member.dying = false,
-            // The proposal may still commit, so the member gets no lease until a retry has a known outcome.
+            // The proposal may still commit, so the member gets no lease until a retry has a known
+            // outcome.
             ProposalResult::Unknown => {}
         }
     }
@@ -370,8 +376,8 @@ impl FailureDetectorMachine {
             return;
         };
         leading.resting = false;
-        // If no quorum has confirmed this leader lately, it may be the one that is cut off, so it marks no member
-        // dead.
+        // If no quorum has confirmed this leader lately, it may be the one that is cut off, so it
+        // marks no member dead.
         let unconfirmed_ms = now.since(leading.confirmed_at);
         let confirmed = unconfirmed_ms <= self.timings.lease_ms;
         let idle = unconfirmed_ms >= self.timings.heartbeat_ms;
@@ -396,7 +402,8 @@ impl FailureDetectorMachine {
         self.start_round(now, idle, effects);
     }
 
-    /// Responds to the heartbeats whose quorum round has succeeded and whose commit index is applied here.
+    /// Responds to the heartbeats whose quorum round has succeeded and whose commit index is
+    /// applied here.
     fn answer(&mut self, effects: &mut Vec<LivenessEffect>) {
         let Some(leading) = self.leading.as_mut() else {
             return;

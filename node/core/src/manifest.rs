@@ -1,7 +1,8 @@
-//! Manifests: the description of a partition's segments and offsets that its owner sends to a move's target.
+//! Manifests: the description of a partition's segments and offsets that its owner sends to a
+//! move's target.
 //!
-//! Invariants: a manifest speaks only of durable bytes, and lists segments in offset order without a gap; two nodes
-//! that agree on (segment, length, digest) hold the same bytes below that length.
+//! Invariants: a manifest speaks only of durable bytes, and lists segments in offset order without
+//! a gap; two nodes that agree on (segment, length, digest) hold the same bytes below that length.
 
 use crate::fanout::Cursor;
 use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin, WallMs};
@@ -15,13 +16,14 @@ use serde::{Deserialize, Serialize};
 pub struct SegmentId {
     /// Offset of the first record that the segment holds or would hold.
     pub base: Offset,
-    /// Epoch under which the segment was made. A compacted segment has the top bit set, and its generation in the
-    /// others.
+    /// Epoch under which the segment was made. A compacted segment has the top bit set, and its
+    /// generation in the others.
     pub epoch: Epoch,
 }
 
 impl SegmentId {
-    /// No epoch reaches this bit, so a compacted segment sorts after the one with its base that it replaces.
+    /// No epoch reaches this bit, so a compacted segment sorts after the one with its base that it
+    /// replaces.
     const COMPACTED: u64 = 1 << 63;
 
     /// The identity of a compacted segment.
@@ -32,7 +34,8 @@ impl SegmentId {
         }
     }
 
-    /// How often the records from this base were compacted; `None` for a segment that appends have written.
+    /// How often the records from this base were compacted; `None` for a segment that appends have
+    /// written.
     pub const fn generation(self) -> Option<u64> {
         self.epoch.0.checked_sub(Self::COMPACTED)
     }
@@ -42,16 +45,16 @@ impl SegmentId {
         self.generation().is_some()
     }
 
-    /// The id of the segment that a compaction starting at this segment writes; `None` if the generation would
-    /// overflow.
+    /// The id of the segment that a compaction starting at this segment writes; `None` if the
+    /// generation would overflow.
     #[must_use]
     pub fn next_generation(self) -> Option<Self> {
         let next = self.generation().unwrap_or(0) + 1;
         (next < Self::COMPACTED).then(|| Self::compacted(self.base, next))
     }
 
-    /// Whether this segment, which ends at `end`, has taken the place of `other`. Compaction never splits a segment, so one
-    /// that begins inside another is the older.
+    /// Whether this segment, which ends at `end`, has taken the place of `other`. Compaction never
+    /// splits a segment, so one that begins inside another is the older.
     pub fn replaces(self, end: Offset, other: Self) -> bool {
         self.is_compacted()
             && match other.base == self.base {
@@ -87,16 +90,19 @@ pub struct Manifest {
     pub hwm: Offset,
     /// The consumers' committed offset.
     pub frontier: Offset,
-    /// The ranges acked above the frontier. Older releases ignore this field and deliver those records again.
+    /// The ranges acked above the frontier. Older releases ignore this field and deliver those
+    /// records again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acked: Vec<OffsetRange>,
-    /// When the last record of each segment was stored. A segment without an entry counts as stored on arrival.
+    /// When the last record of each segment was stored. A segment without an entry counts as stored
+    /// on arrival.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored: Vec<(SegmentId, WallMs)>,
     /// Each child topic's fan-out position in this partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cursors: Vec<Cursor>,
-    /// For each ingress WAL, the highest sequence number appended from it, by which resent records are dropped.
+    /// For each ingress WAL, the highest sequence number appended from it, by which resent records
+    /// are dropped.
     pub marks: Vec<Origin>,
     /// Visibility fence still standing at the owner: records from `.0` up to `.1` are hidden until
     /// an append passes `.1`.
@@ -116,8 +122,8 @@ impl Manifest {
     }
 }
 
-/// Records which move installed a partition copy. The directory keeps it until the outcome of the ownership change is
-/// known (rule R3).
+/// Records which move installed a partition copy. The directory keeps it until the outcome of the
+/// ownership change is known (rule R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct InstallMark {
     /// The move that made the copy.
@@ -127,8 +133,8 @@ pub struct InstallMark {
 }
 
 impl InstallMark {
-    /// The mark of a copy that is renamed into place, until the source's final state is durable (R15). No handoff has
-    /// the id 0.
+    /// The mark of a copy that is renamed into place, until the source's final state is durable
+    /// (R15). No handoff has the id 0.
     pub const fn no_capture(move_id: MoveId) -> Self {
         Self {
             move_id,

@@ -1,10 +1,11 @@
-//! Finds the address at which a member is reachable, and decides which process may send Raft messages under its id.
+//! Finds the address at which a member is reachable, and decides which process may send Raft
+//! messages under its id.
 //!
-//! When all nodes get new addresses at once, none can register its own: that takes a leader. So an address that answers
-//! with a member's id stands in for the registered one.
+//! When all nodes get new addresses at once, none can register its own: that takes a leader. So an
+//! address that answers with a member's id stands in for the registered one.
 //!
-//! Invariants: such a fallback address is used only after the registered address has failed, ends when the member
-//! registers another one, and is never part of the metadata.
+//! Invariants: such a fallback address is used only after the registered address has failed, ends
+//! when the member registers another one, and is never part of the metadata.
 
 use crate::ids::{NodeId, NodeIncarnation};
 use crate::meta::{Member, MetaState};
@@ -27,7 +28,8 @@ impl FallbackAddresses {
         }
     }
 
-    /// Records which addresses respond with the id of an unreachable member. Returns whether its address has changed.
+    /// Records which addresses respond with the id of an unreachable member. Returns whether its
+    /// address has changed.
     pub fn record_discovered_addresses(
         &mut self,
         id: &NodeId,
@@ -60,8 +62,8 @@ impl MetaState {
     }
 }
 
-/// Whether to accept a Raft message from the process `sender`. `speaker` is the connected, recently active process
-/// with the same node id, if any. Two processes under one id could vote twice.
+/// Whether to accept a Raft message from the process `sender`. `speaker` is the connected, recently
+/// active process with the same node id, if any. Two processes under one id could vote twice.
 pub fn accepts_raft_sender(
     sender: NodeIncarnation,
     speaker: Option<NodeIncarnation>,

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt::Display;
 
-/// Formats a count with the words that agree with it, as in `1 record is` and `2 records are`. The count may be
-/// formatted already, such as `1,000`.
+/// Formats a count with the words that agree with it, as in `1 record is` and `2 records are`. The
+/// count may be formatted already, such as `1,000`.
 pub fn count_with_noun(count: impl Display, one: &str, many: &str) -> String {
     let count = count.to_string();
     format!("{count} {}", if count == "1" { one } else { many })

@@ -1,7 +1,9 @@
-//! Chooses which of a node's waiting consumers poll a topic's other owners, so that idle consumers cost no traffic.
+//! Chooses which of a node's waiting consumers poll a topic's other owners, so that idle consumers
+//! cost no traffic.
 //!
-//! Only the *head* of a line polls every owner. A consumer that gets records sends *scouts*, which poll that owner once
-//! each. So the polls of a busy owner multiply with every round trip, and those of an idle one die out.
+//! Only the *head* of a line polls every owner. A consumer that gets records sends *scouts*, which
+//! poll that owner once each. So the polls of a busy owner multiply with every round trip, and
+//! those of an idle one die out.
 //!
 //! Invariants: a line that is not empty has exactly one head.
 
@@ -10,7 +12,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound::{Excluded, Unbounded};
 
-/// The scouts for each answer with records. With its successor, a head then makes three polls of one.
+/// The scouts for each answer with records. With its successor, a head then makes three polls of
+/// one.
 const SCOUTS: usize = 2;
 
 /// A consumer's place in a line: the end of its wait, and a serial number.
@@ -49,8 +52,8 @@ impl<W: Clone> PollLine<W> {
         (place, is_head)
     }
 
-    /// Removes a consumer, and returns the new head if there is one. That is the consumer with the longest wait ahead,
-    /// since every change of the head starts a poll at each owner.
+    /// Removes a consumer, and returns the new head if there is one. That is the consumer with the
+    /// longest wait ahead, since every change of the head starts a poll at each owner.
     #[must_use]
     pub fn leave(&mut self, place: Place) -> Option<W> {
         if self.head != Some(place) {

@@ -1,9 +1,9 @@
-//! Classifies the partition copies on a node's disk by the applied metadata, and decides when an old copy may be
-//! deleted.
+//! Classifies the partition copies on a node's disk by the applied metadata, and decides when an
+//! old copy may be deleted.
 //!
-//! Invariants: a copy is identified by topic, partition and epoch (R2); it is never reclaimed while the outcome of its
-//! move is unknown (R3); records that only an old copy holds are salvaged before it is deleted (R9); a copy that the
-//! metadata does not account for is kept.
+//! Invariants: a copy is identified by topic, partition and epoch (R2); it is never reclaimed while
+//! the outcome of its move is unknown (R3); records that only an old copy holds are salvaged before
+//! it is deleted (R9); a copy that the metadata does not account for is kept.
 
 use crate::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey};
 use crate::manifest::InstallMark;
@@ -14,11 +14,13 @@ use crate::meta::{Assignment, EpochEndCause, MetaState, UnreclaimedEpoch};
 pub enum PartitionCopyStatus {
     /// The log that this node serves, or will.
     Ours,
-    /// The copy's epoch has ended: salvage, then reclaim after a Raft read barrier once the new owner serves.
+    /// The copy's epoch has ended: salvage, then reclaim after a Raft read barrier once the new
+    /// owner serves.
     Ended(UnreclaimedEpoch),
     /// The copy's topic is gone: delete after a Raft read barrier.
     TopicGone,
-    /// The copy's topic, or the outcome of its move, is not known here yet: wait, or the mover rolls it back.
+    /// The copy's topic, or the outcome of its move, is not known here yet: wait, or the mover
+    /// rolls it back.
     Unknown,
     /// The metadata does not account for the copy. It is kept and reported.
     Stray,
@@ -32,8 +34,8 @@ pub fn classify_partition_copy(
     install: Option<InstallMark>,
 ) -> PartitionCopyStatus {
     let Some(assignment) = state.assignment(copy.key) else {
-        // Topic ids are log indexes, so an id above the applied index is unknown, not deleted. A topic lost in a
-        // quorum recovery was not deleted either.
+        // Topic ids are log indexes, so an id above the applied index is unknown, not deleted. A
+        // topic lost in a quorum recovery was not deleted either.
         return if state.is_topic_deleted(copy.key.topic) {
             PartitionCopyStatus::TopicGone
         } else if state.was_topic_lost_in_recovery(copy.key.topic) {
@@ -58,7 +60,8 @@ pub fn classify_partition_copy(
     PartitionCopyStatus::Stray
 }
 
-/// The offset from which an old copy may hold records that no other node has (R9). `frontier` is the copy's own.
+/// The offset from which an old copy may hold records that no other node has (R9). `frontier` is
+/// the copy's own.
 pub const fn first_offset_to_salvage(end: EpochEndCause, frontier: Offset) -> Offset {
     match end {
         EpochEndCause::Completed { captured_end } => captured_end,
@@ -78,9 +81,11 @@ impl PartitionCopyStatus {
 /// The steps completed so far toward deleting an old partition copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReclaimProgress {
-    /// The records that only this copy held, given this end of its epoch, are durable in the ingress WAL.
+    /// The records that only this copy held, given this end of its epoch, are durable in the
+    /// ingress WAL.
     pub salvaged: Option<EpochEndCause>,
-    /// The copy's status was confirmed by a Raft read barrier after its missing records were recovered.
+    /// The copy's status was confirmed by a Raft read barrier after its missing records were
+    /// recovered.
     pub confirmed: bool,
     /// The new owner has confirmed, after the Raft read barrier, that it serves the partition.
     pub served: bool,
@@ -93,8 +98,8 @@ pub struct ReclaimProgress {
 pub enum ReclaimStep {
     /// Keep the copy for now.
     Stay,
-    /// Write the copy's visible records from its [`first_offset_to_salvage`] on to the ingress WAL (R9). Earlier
-    /// confirmations must then be repeated.
+    /// Write the copy's visible records from its [`first_offset_to_salvage`] on to the ingress WAL
+    /// (R9). Earlier confirmations must then be repeated.
     Salvage {
         /// How the copy's epoch has ended.
         end: EpochEndCause,
@@ -108,16 +113,18 @@ pub enum ReclaimStep {
         /// The deletion must be reported, because the metadata lists the copy's epoch as ended.
         report: bool,
     },
-    /// Move the copy aside and report it as reclaimed. Its damaged parts may be the last trace of acknowledged
-    /// records, which an operator may want to inspect.
+    /// Move the copy aside and report it as reclaimed. Its damaged parts may be the last trace of
+    /// acknowledged records, which an operator may want to inspect.
     SetAside,
 }
 
-/// The next step in reclaiming an old copy. Only this order loses nothing: salvage, barrier, ask the owner, delete.
-/// Recompute `standing` before every step; no append may be in flight on the copy (R8).
+/// The next step in reclaiming an old copy. Only this order loses nothing: salvage, barrier, ask
+/// the owner, delete. Recompute `standing` before every step; no append may be in flight on the
+/// copy (R8).
 pub fn next_reclaim_step(standing: &PartitionCopyStatus, done: ReclaimProgress) -> ReclaimStep {
     match standing {
-        // Salvage again if a later owner was forgotten since, which changes the records that must be saved.
+        // Salvage again if a later owner was forgotten since, which changes the records that must
+        // be saved.
         PartitionCopyStatus::Ended(ended) if done.salvaged != Some(ended.end) => {
             ReclaimStep::Salvage { end: ended.end }
         }
@@ -134,8 +141,8 @@ pub fn next_reclaim_step(standing: &PartitionCopyStatus, done: ReclaimProgress) 
     }
 }
 
-/// A partition's ended epochs at `me` that have no copy on disk, and must still be reported as reclaimed. `here` says
-/// whether an epoch has a copy.
+/// A partition's ended epochs at `me` that have no copy on disk, and must still be reported as
+/// reclaimed. `here` says whether an epoch has a copy.
 pub fn unreported_reclaimed_epochs<'a>(
     me: &'a NodeId,
     assignment: &'a Assignment,
@@ -152,8 +159,8 @@ pub enum StagingCleanup {
     Keep,
     /// The staged copy is no longer needed.
     Delete,
-    /// Delete the staged copy once it is old enough and the owner confirms that it serves. Until then it may be the
-    /// last copy.
+    /// Delete the staged copy once it is old enough and the owner confirms that it serves. Until
+    /// then it may be the last copy.
     AskOwner {
         /// The owner to ask.
         owner: NodeId,
@@ -189,15 +196,17 @@ pub fn partition_log_was_created(assignment: &Assignment) -> bool {
     assignment.opened || assignment.epoch > assignment.born
 }
 
-/// Whether the owner may open the copy of its epoch. A node that inherited the partition from a forgotten owner may
-/// not while the copy lacks its final state: the mover still writes it, or rolls it back (R15). After a completed
-/// move, that mark only means that the newer meta slot is damaged.
+/// Whether the owner may open the copy of its epoch. A node that inherited the partition from a
+/// forgotten owner may not while the copy lacks its final state: the mover still writes it, or
+/// rolls it back (R15). After a completed move, that mark only means that the newer meta slot is
+/// damaged.
 pub fn owner_may_open_copy(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
     partition_log_was_created(assignment) || mark.is_none_or(InstallMark::is_captured)
 }
 
-/// Whether a copy that ends at `end` lacks the last records of its move, as on a restored snapshot, while the old
-/// owner still has the rest. Serving it would let that owner delete the only whole copy.
+/// Whether a copy that ends at `end` lacks the last records of its move, as on a restored snapshot,
+/// while the old owner still has the rest. Serving it would let that owner delete the only whole
+/// copy.
 pub fn copy_lacks_final_records(
     assignment: &Assignment,
     mark: Option<InstallMark>,

@@ -63,7 +63,8 @@ impl Record {
         self.timed(Some(time), 0)
     }
 
-    /// Sets the record's dedup id. Within its topic's window, a further record with the same key and id is not stored.
+    /// Sets the record's dedup id. Within its topic's window, a further record with the same key
+    /// and id is not stored.
     #[must_use]
     pub fn dedup_id(mut self, id: impl AsRef<[u8]>) -> Self {
         let old = self.extras.as_ref();
@@ -79,8 +80,8 @@ impl Record {
         self
     }
 
-    /// The same record as one to be produced again: it keeps its producer's headers, and loses its due time, its
-    /// dedup id and the `narad.` headers.
+    /// The same record as one to be produced again: it keeps its producer's headers, and loses its
+    /// due time, its dedup id and the `narad.` headers.
     #[must_use]
     pub fn without_delivery_metadata(mut self) -> Self {
         self.extras = Extras::new(Fields::default(), self.extras.as_ref().producers_headers());

@@ -1,19 +1,21 @@
 //! Decides how a node starts from a restored backup of its data directory.
 //!
-//! The copy has forgotten votes and entries that the original confirmed, and sequences that it used.
+//! The copy has forgotten votes and entries that the original confirmed, and sequences that it
+//! used.
 //!
 //! The original may still be running, at the addresses that the copy remembers.
 //!
-//! Invariants: such a node accepts Raft messages only after the others have removed it from the membership, and votes
-//! only after it has caught up with everything that was committed before; it uses no address that only the copy names;
-//! it does not lead beside a leader of its cluster.
+//! Invariants: such a node accepts Raft messages only after the others have removed it from the
+//! membership, and votes only after it has caught up with everything that was committed before; it
+//! uses no address that only the copy names; it does not lead beside a leader of its cluster.
 
 use crate::ids::{ClusterId, CopyId, Epoch, NodeId, NodeIncarnation};
 use crate::meta::{Assignment, Member, MetaState};
 use crate::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use alloc::sync::Arc;
 
-/// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
+/// Whether a partition on the restored disk has moved away since, and was reclaimed on the
+/// original.
 pub fn partition_moved_since_backup(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
     classify_partition_copy(me, state, copy, None) == PartitionCopyStatus::Stray
         && state
@@ -21,28 +23,30 @@ pub fn partition_moved_since_backup(me: &NodeId, state: &MetaState, copy: CopyId
             .is_some_and(|now| copy.epoch < now.epoch)
 }
 
-/// The epoch under which a copy that has [`partition_moved_since_backup`] is served again: its partition has come back,
-/// and no other disk has the records.
+/// The epoch under which a copy that has [`partition_moved_since_backup`] is served again: its
+/// partition has come back, and no other disk has the records.
 pub fn epoch_if_moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
     let now = state.assignment(copy.key)?;
     (now.owner == *me && missing_partition_starts_empty(now) && now.born <= copy.epoch)
         .then_some(now.epoch)
 }
 
-/// Whether a partition that the restored disk lacks begins empty: no other node can still have its records.
+/// Whether a partition that the restored disk lacks begins empty: no other node can still have its
+/// records.
 pub fn missing_partition_starts_empty(assignment: &Assignment) -> bool {
     assignment.ended.is_empty() && assignment.target.is_none()
 }
 
-/// The identity of a cluster that is restored under a new name. Every node derives the same one from its own backup.
+/// The identity of a cluster that is restored under a new name. Every node derives the same one
+/// from its own backup.
 pub fn derive_cluster_id(original: Option<ClusterId>, name: &str) -> ClusterId {
     let original = original.map_or(0, |cluster| cluster.0);
     let hash = crate::routing::stable_hash(&[&original.to_le_bytes(), name.as_bytes()].concat());
     ClusterId(hash.max(1))
 }
 
-/// Whether a disk of the cluster `own` may be salvaged into the cluster that reports the id `told`. Older releases
-/// report 0, and may be the original of a `renamed` cluster.
+/// Whether a disk of the cluster `own` may be salvaged into the cluster that reports the id `told`.
+/// Older releases report 0, and may be the original of a `renamed` cluster.
 pub fn may_salvage_into_cluster(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
     match told {
         0 => !renamed,
@@ -58,8 +62,9 @@ impl Member {
 }
 
 impl MetaState {
-    /// Cuts restored metadata off from the original cluster, whose nodes may still run at the saved addresses. Neither
-    /// nodes nor clients can reach a member until it registers again. `cluster` is the identity of the data directory.
+    /// Cuts restored metadata off from the original cluster, whose nodes may still run at the saved
+    /// addresses. Neither nodes nor clients can reach a member until it registers again. `cluster`
+    /// is the identity of the data directory.
     pub fn detach_from_original_cluster(&mut self, cluster: Option<ClusterId>) {
         self.cluster = cluster.or(self.cluster);
         for member in self.members.values_mut() {
@@ -85,8 +90,8 @@ pub enum PeerContact {
     Leader,
 }
 
-/// Whether a restored node may ask the addresses in its copy for the leader. A call to the original's own address
-/// shows that the copy has taken the original's place.
+/// Whether a restored node may ask the addresses in its copy for the leader. A call to the
+/// original's own address shows that the copy has taken the original's place.
 pub fn may_contact_saved_peers(at_saved_address: bool, called: PeerContact) -> bool {
     at_saved_address && called != PeerContact::Nothing
 }
@@ -123,7 +128,8 @@ impl DataDirStartupState {
                 RaftStartMode::Refuse
             }
             (false, ..) => RaftStartMode::Resume,
-            // A sole voter has made no Raft promises to other voters, so its restored log is safe to use.
+            // A sole voter has made no Raft promises to other voters, so its restored log is safe
+            // to use.
             (true, true, _, PeerContact::Nothing) => RaftStartMode::Detach,
             (true, ..) => RaftStartMode::Rejoin,
         }
@@ -133,7 +139,8 @@ impl DataDirStartupState {
 /// How far a node takes part in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RaftParticipation {
-    /// The node is restored, and the others still rely on its lost Raft state, so it responds to nothing.
+    /// The node is restored, and the others still rely on its lost Raft state, so it responds to
+    /// nothing.
     Silent,
     /// The node has rejoined with an empty log. It accepts entries, but does not vote.
     Learning,
@@ -147,7 +154,8 @@ impl RaftParticipation {
         !matches!(self, Self::Silent)
     }
 
-    /// Whether the node votes and stands for election. A lagging candidate may still count a restored node as a voter.
+    /// Whether the node votes and stands for election. A lagging candidate may still count a
+    /// restored node as a voter.
     pub const fn may_vote(self) -> bool {
         matches!(self, Self::Whole)
     }

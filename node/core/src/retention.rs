@@ -1,12 +1,12 @@
-//! Retention decisions: whether the wall clock can be trusted, which records have expired, and which acked records may
-//! be deleted.
+//! Retention decisions: whether the wall clock can be trusted, which records have expired, and
+//! which acked records may be deleted.
 //!
-//! The wall clock minus the time since boot is constant until somebody sets the clock. A change in that difference
-//! reveals a clock jump.
+//! The wall clock minus the time since boot is constant until somebody sets the clock. A change in
+//! that difference reveals a clock jump.
 //!
-//! Invariants: a clock that has jumped is trusted again only when it jumps back, most members' clocks agree with it,
-//! or the operator confirms it; retention by size takes an unfinished record only if newer ones fill the limit
-//! without it, wherever segments end.
+//! Invariants: a clock that has jumped is trusted again only when it jumps back, most members'
+//! clocks agree with it, or the operator confirms it; retention by size takes an unfinished record
+//! only if newer ones fill the limit without it, wherever segments end.
 
 use crate::defaults::APPEND_MIN_FREE_DISK_BYTES;
 pub use crate::defaults::CLOCK_JUMP_MS;
@@ -29,8 +29,8 @@ pub enum ClockVerdict {
     Doubted,
 }
 
-/// Judges a clock that is not trusted: more than half of all `members` must agree with it, and a node that is alone
-/// cannot confirm itself. `awaited` members have not registered since a restore.
+/// Judges a clock that is not trusted: more than half of all `members` must agree with it, and a
+/// node that is alone cannot confirm itself. `awaited` members have not registered since a restore.
 pub fn check_clock_against_members(
     own: BootTime,
     others: &[BootTime],
@@ -58,15 +58,15 @@ pub struct SavedClockState {
 }
 
 impl SavedClockState {
-    /// Whether the saved clock state is valid after a restore. The boot time of another machine says nothing about
-    /// this clock.
+    /// Whether the saved clock state is valid after a restore. The boot time of another machine
+    /// says nothing about this clock.
     pub const fn is_valid_after_restore(self, same_boot: bool) -> bool {
         same_boot || self.doubted
     }
 }
 
-/// The boot time that a node trusts at startup, before it can ask other members. After a reboot, a forward clock jump
-/// cannot be told from downtime.
+/// The boot time that a node trusts at startup, before it can ask other members. After a reboot, a
+/// forward clock jump cannot be told from downtime.
 pub const fn trusted_boot_time_at_start(
     noted: SavedClockState,
     same_boot: bool,
@@ -109,26 +109,27 @@ pub struct Expiring {
 pub struct SizeLimit(pub u64);
 
 impl SizeLimit {
-    /// A log has this many segments at its limit, so it keeps at most one part in this many beyond the limit.
+    /// A log has this many segments at its limit, so it keeps at most one part in this many beyond
+    /// the limit.
     const SEGMENTS: u64 = 8;
     /// Smaller segments would cost a new file for almost every append.
     const SEGMENT_MIN_BYTES: u64 = 64 << 10;
     /// A full disk's reserve has room to rewrite a segment of this size.
     const REWRITABLE_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES / 4;
-    /// Segments double in size whenever a log has this many more. That bounds the files of a log with a large limit,
-    /// or one that a child holds far beyond its limit.
+    /// Segments double in size whenever a log has this many more. That bounds the files of a log
+    /// with a large limit, or one that a child holds far beyond its limit.
     const SEGMENTS_PER_DOUBLING: usize = 256;
     /// A segment is rewritten on a full disk only if that frees one part in this many.
     const CUT_SHARE: u64 = 256;
 
-    /// Whether the first `first_bytes` of a log are deleted. Unless all their records are done, the rest of the log
-    /// must fill the limit without them.
+    /// Whether the first `first_bytes` of a log are deleted. Unless all their records are done, the
+    /// rest of the log must fill the limit without them.
     pub const fn deletes(self, log_bytes: u64, first_bytes: u64, is_done: bool) -> bool {
         log_bytes > self.0 && (is_done || log_bytes.saturating_sub(first_bytes) >= self.0)
     }
 
-    /// The bytes of a log's first segment if the limit lies within it, and otherwise 0. A quota does not count them,
-    /// because only further appends make that segment go.
+    /// The bytes of a log's first segment if the limit lies within it, and otherwise 0. A quota
+    /// does not count them, because only further appends make that segment go.
     pub const fn spared_bytes(self, log_bytes: u64, first_bytes: u64) -> u64 {
         match log_bytes > self.0 && !self.deletes(log_bytes, first_bytes, false) {
             true => first_bytes,
@@ -136,13 +137,15 @@ impl SizeLimit {
         }
     }
 
-    /// Whether a full disk gains enough from rewriting a [spared](Self::spared_bytes) segment without its oldest records.
+    /// Whether a full disk gains enough from rewriting a [spared](Self::spared_bytes) segment
+    /// without its oldest records.
     pub const fn is_worth_cutting(self, log_bytes: u64, first_bytes: u64) -> bool {
         self.spared_bytes(log_bytes, first_bytes) > 0
             && log_bytes - self.0 >= first_bytes / Self::CUT_SHARE
     }
 
-    /// The size at which a log with so many segments begins a new one, unless the node's own setting is lower.
+    /// The size at which a log with so many segments begins a new one, unless the node's own
+    /// setting is lower.
     pub fn segment_bytes(self, segments: usize) -> u64 {
         let bytes =
             (self.0 / Self::SEGMENTS).clamp(Self::SEGMENT_MIN_BYTES, Self::REWRITABLE_BYTES);
@@ -150,18 +153,18 @@ impl SizeLimit {
     }
 }
 
-/// An unfinished record is reported once it keeps this many acked bytes on disk. A partition should shrink below this
-/// size.
+/// An unfinished record is reported once it keeps this many acked bytes on disk. A partition should
+/// shrink below this size.
 pub const UNDELETABLE_ACKED_WARN_BYTES: u64 = 64 << 20;
-/// A partition that is written to waits for this many deletable bytes, or for [`DELETE_WAIT_MS`]. Deleting costs a new
-/// segment.
+/// A partition that is written to waits for this many deletable bytes, or for [`DELETE_WAIT_MS`].
+/// Deleting costs a new segment.
 const DELETE_BYTES: u64 = 8 << 20;
 const DELETE_WAIT_MS: u64 = 60_000;
 
 /// The offset below which all records are acked and copied to every child topic.
 ///
-/// An owner that is cut off may not know of a child. So `frontier` covers only records that were stored before a
-/// barrier, and the `children` are read after it.
+/// An owner that is cut off may not know of a child. So `frontier` covers only records that were
+/// stored before a barrier, and the `children` are read after it.
 pub fn deletable_end_offset(
     frontier: Offset,
     cursors: &[Cursor],
@@ -171,7 +174,8 @@ pub fn deletable_end_offset(
         .map_or(frontier, |held| held.min(frontier))
 }
 
-/// Whether deletable records are deleted now. A quiet partition has had no append since the last look.
+/// Whether deletable records are deleted now. A quiet partition has had no append since the last
+/// look.
 pub const fn should_delete_acked_now(bytes: u64, is_quiet: bool, waited_ms: u64) -> bool {
     is_quiet || bytes >= DELETE_BYTES || waited_ms >= DELETE_WAIT_MS
 }
@@ -181,8 +185,8 @@ pub fn estimate_acked_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
     (u128::from(bytes) * u128::from(acked.min(records)) / u128::from(records.max(1))) as u64
 }
 
-/// Records that were stored and due before this time have expired. The log does not know that a FIFO queue's delay was
-/// raised, so the present delay comes on top.
+/// Records that were stored and due before this time have expired. The log does not know that a
+/// FIFO queue's delay was raised, so the present delay comes on top.
 pub fn expiry_cutoff_time(policy: &DeliveryPolicy, now: WallMs, retention_ms: u64) -> WallMs {
     let kept_ms = retention_ms.saturating_add(policy.queue_delay_ms.unwrap_or(0));
     WallMs(now.0.saturating_sub(kept_ms))

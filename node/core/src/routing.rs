@@ -88,7 +88,8 @@ pub enum RecordDestination {
 /// commits, and few enough that partitions fill evenly.
 pub const STICKY_PARTITION_MAX_BYTES: u64 = 1 << 20;
 
-/// A shard counts as having no producer after this many rounds of partition rotation in which it took no turn.
+/// A shard counts as having no producer after this many rounds of partition rotation in which it
+/// took no turn.
 const IDLE_ROUNDS: u64 = 4;
 
 /// The partition that records without a key stick to. Each shard has one for each topic.
@@ -99,7 +100,8 @@ pub struct StickyPartition {
 }
 
 impl StickyPartition {
-    /// Adds bytes to the sticky partition's count that were not counted when their records were routed.
+    /// Adds bytes to the sticky partition's count that were not counted when their records were
+    /// routed.
     pub const fn add_routed_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
@@ -116,8 +118,8 @@ impl StickyPartition {
 }
 
 impl Topic {
-    /// Whether each record without a key goes to the next partition. A partition has only its share of a `max_rate`, so
-    /// a backlog in one of them would be delivered at a fraction of the rate.
+    /// Whether each record without a key goes to the next partition. A partition has only its share
+    /// of a `max_rate`, so a backlog in one of them would be delivered at a fraction of the rate.
     pub fn spreads_unkeyed_records(&self) -> bool {
         self.settings.max_rate.is_some() && self.partitions.len() > 1
     }
@@ -126,8 +128,8 @@ impl Topic {
 /// An open partition of this node, and its shard.
 pub type OpenLocalPartition = (PartitionIndex, ShardIndex);
 
-/// Round-robin state for a topic's unkeyed records: when each shard and partition last had a turn. A node's shards
-/// share it.
+/// Round-robin state for a topic's unkeyed records: when each shard and partition last had a turn.
+/// A node's shards share it.
 #[derive(Debug, Default)]
 pub struct PartitionRotation {
     count: u64,
@@ -136,8 +138,9 @@ pub struct PartitionRotation {
 }
 
 impl PartitionRotation {
-    /// Chooses the least recently used partition, the first in a tie. Another shard's partition costs a thread hop, so
-    /// it is chosen only if that shard has no producer, or this shard has no partition.
+    /// Chooses the least recently used partition, the first in a tie. Another shard's partition
+    /// costs a thread hop, so it is chosen only if that shard has no producer, or this shard has no
+    /// partition.
     ///
     /// # Panics
     /// When `open` is empty.
@@ -207,8 +210,9 @@ impl RouteContext<'_> {
         }
     }
 
-    /// As [`Self::route_record`], but avoids the partitions that are `steered` here. Diverting never causes a refusal:
-    /// a record keeps its route if there is no other partition, or no WAL space to reach one.
+    /// As [`Self::route_record`], but avoids the partitions that are `steered` here. Diverting
+    /// never causes a refusal: a record keeps its route if there is no other partition, or no WAL
+    /// space to reach one.
     #[must_use]
     pub fn route_avoiding_steered(
         &self,
@@ -271,8 +275,9 @@ impl RouteContext<'_> {
                 pinned: false,
             };
         }
-        // The partition is frozen here or its owner is dead. A sibling (another partition of the topic) takes the
-        // record, and a key keeps its sibling as long as the set of siblings is unchanged.
+        // The partition is frozen here or its owner is dead. A sibling (another partition of the
+        // topic) takes the record, and a key keeps its sibling as long as the set of siblings is
+        // unchanged.
         match pick(
             &self.all().filter(|p| self.is_open(*p)).collect::<Vec<_>>(),
             hash,
@@ -286,7 +291,8 @@ impl RouteContext<'_> {
         }
     }
 
-    /// The next partition on any node, if the topic [spreads its records](Topic::spreads_unkeyed_records).
+    /// The next partition on any node, if the topic [spreads its
+    /// records](Topic::spreads_unkeyed_records).
     fn in_turn(&self, sticky: &mut StickyPartition) -> Option<RecordDestination> {
         if !self.topic.spreads_unkeyed_records() {
             return None;
@@ -335,7 +341,8 @@ impl RouteContext<'_> {
         RecordDestination::Append(partition)
     }
 
-    /// No partition is open here, so any with a living owner will do. That includes a frozen local one.
+    /// No partition is open here, so any with a living owner will do. That includes a frozen local
+    /// one.
     fn any_by_wal(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {
         let alive = |p: &PartitionIndex| {
             self.state
@@ -400,8 +407,8 @@ fn pick(from: &[PartitionIndex], hash: u64) -> Option<PartitionIndex> {
     (count > 0).then(|| from[bucket(hash.rotate_left(32), count) as usize])
 }
 
-/// The partitions that can take records diverted from a moving partition: they are not moving, and their owners are
-/// alive.
+/// The partitions that can take records diverted from a moving partition: they are not moving, and
+/// their owners are alive.
 pub fn live_unmoving_partitions<'a>(
     state: &'a MetaState,
     topic: &'a Topic,
@@ -434,7 +441,8 @@ pub fn pick_other_live_partition(
 /// diverted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Steer {
-    /// Divert only records without a key. Records dispatched to the partition wait in their ingress WALs.
+    /// Divert only records without a key. Records dispatched to the partition wait in their ingress
+    /// WALs.
     Unkeyed,
     /// Divert records both with and without a key.
     All,

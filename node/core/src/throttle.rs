@@ -1,18 +1,20 @@
-//! The adaptive throttle: limits the copying of moving partitions so that clients keep their latency.
+//! The adaptive throttle: limits the copying of moving partitions so that clients keep their
+//! latency.
 //!
-//! Without client load, copies are unlimited. They slow down as the clients' p99 rises above its baseline (the p99
-//! while nothing is copied) and speed up as it falls. The next copy starts at the last limit that client traffic
-//! tolerated. Copies keep at least half of their unthrottled rate, so a move always ends. They get less only while a
-//! shorter disk queue is being probed, or if the machine has become slower.
+//! Without client load, copies are unlimited. They slow down as the clients' p99 rises above its
+//! baseline (the p99 while nothing is copied) and speed up as it falls. The next copy starts at the
+//! last limit that client traffic tolerated. Copies keep at least half of their unthrottled rate,
+//! so a move always ends. They get less only while a shorter disk queue is being probed, or if the
+//! machine has become slower.
 //!
 //! There are two limits:
-//! - In-flight bytes. The disk serves requests in order, so a client sync waits behind these bytes. `queue.rs` probes
-//!   for the shortest disk queue that sustains the copies on this disk.
-//! - The rate. If it is at its minimum and the p99 is still high, the disk queue shrinks step by step for as long as
-//!   copies reach that rate.
+//! - In-flight bytes. The disk serves requests in order, so a client sync waits behind these bytes.
+//!   `queue.rs` probes for the shortest disk queue that sustains the copies on this disk.
+//! - The rate. If it is at its minimum and the p99 is still high, the disk queue shrinks step by
+//!   step for as long as copies reach that rate.
 //!
-//! Under client load, copy threads also run at a lower priority. A saturated CPU could starve them, so they return to
-//! normal priority for a while when copies fall far below their allowed rate.
+//! Under client load, copy threads also run at a lower priority. A saturated CPU could starve them,
+//! so they return to normal priority for a while when copies fall far below their allowed rate.
 
 use alloc::collections::VecDeque;
 use peak::{CopyRateConstraint, PeakCopyRate};
@@ -34,50 +36,53 @@ pub use wait_budget::CopyWaitBudget;
 pub const LATENCY_SAMPLES_MIN: u64 = 20;
 /// How many measurement windows without partition copies make up the baseline latency.
 const BASELINE_WINDOWS: usize = 16;
-/// Measurement windows whose median p99 is compared with the baseline, so that a single outlier is ignored.
+/// Measurement windows whose median p99 is compared with the baseline, so that a single outlier is
+/// ignored.
 const RECENT_WINDOWS: usize = 3;
-/// Measurement windows for which copies run at the minimum rate to measure a baseline, if client load started after
-/// the copy.
+/// Measurement windows for which copies run at the minimum rate to measure a baseline, if client
+/// load started after the copy.
 const CALIBRATION_WINDOWS: u32 = 2;
-/// Copies slow down when p99 exceeds this percentage of the baseline. It is below the documented bound of 150.
+/// Copies slow down when p99 exceeds this percentage of the baseline. It is below the documented
+/// bound of 150.
 const DECREASE_PERCENT: u64 = 130;
 /// Copies speed up when p99 is below this percentage of the baseline.
 const INCREASE_PERCENT: u64 = 115;
-/// Bounds on the percentage of the copy rate that remains after a slowdown. Within them, the slowdown is proportional
-/// to the excess p99 latency.
+/// Bounds on the percentage of the copy rate that remains after a slowdown. Within them, the
+/// slowdown is proportional to the excess p99 latency.
 const STEP_DOWN_PERCENT: (u64, u64) = (50, 85);
 /// The copy rate limit after an increase, as a percentage of the rate before.
 const STEP_UP_PERCENT: u64 = 125;
-/// The guaranteed copy rate, or floor: the percentage of the peak rate that copies always keep, slightly above the
-/// promised half. Each extra percent is costly, since client traffic waits 1.5 times as long on a disk that is 3/4
-/// busy as on one that is 2/3 busy.
+/// The guaranteed copy rate, or floor: the percentage of the peak rate that copies always keep,
+/// slightly above the promised half. Each extra percent is costly, since client traffic waits 1.5
+/// times as long on a disk that is 3/4 busy as on one that is 2/3 busy.
 const FLOOR_PERCENT: u64 = 55;
 /// Measurement windows without copies after which the last copy rate limit is too stale to reuse.
 const FORGET_WINDOWS: u32 = 120;
 /// Consecutive windows of low p99 needed before an increase. One window's p99 rests on its slowest
 /// call or two, and an excessive rate shows only after several windows.
 const CALM_WINDOWS: u32 = 8;
-/// Measurement windows for which copies run unlimited to measure the peak rate. A starting copy fills only part of the
-/// first.
+/// Measurement windows for which copies run unlimited to measure the peak rate. A starting copy
+/// fills only part of the first.
 const PROBE_WINDOWS: u32 = 2;
-/// Fewest bytes in one window for an unfinished measurement of the peak copy rate to count. A peak taken from a
-/// smaller copy would throttle the next copy to almost nothing.
+/// Fewest bytes in one window for an unfinished measurement of the peak copy rate to count. A peak
+/// taken from a smaller copy would throttle the next copy to almost nothing.
 const PROBE_MIN_BYTES: u64 = 32 << 20;
-/// Throttled windows between probes of the peak rate, which can fall over time. Probes hurt client traffic, so they
-/// are rare enough to stay out of its p99.
+/// Throttled windows between probes of the peak rate, which can fall over time. Probes hurt client
+/// traffic, so they are rare enough to stay out of its p99.
 const PROBE_EVERY_WINDOWS: u32 = 480;
-/// Consecutive windows below a quarter of the guaranteed copy rate after which low-priority copies count as starved.
+/// Consecutive windows below a quarter of the guaranteed copy rate after which low-priority copies
+/// count as starved.
 const STARVED_WINDOWS: u32 = 4;
-/// Measurement windows for which starved copies run at normal priority. Ten times the detection time, so that a move
-/// on a busy machine makes progress most of the time.
+/// Measurement windows for which starved copies run at normal priority. Ten times the detection
+/// time, so that a move on a busy machine makes progress most of the time.
 const BOOST_WINDOWS: u32 = 40;
 /// The lowest rate limit that the throttle sets on partition copies.
 const FLOOR_BYTES_PER_S: u64 = 1 << 20;
 /// Copies reach their limit if the best recent window exceeds this percentage of it. The best is
 /// used because copies may have begun or ended in the others.
 const REACHED_PERCENT: u64 = 98;
-/// The copies' I/O depth is too low if their best recent rate is below this percentage of the rate limit. Between this
-/// and [`REACHED_PERCENT`] the depth is left alone.
+/// The copies' I/O depth is too low if their best recent rate is below this percentage of the rate
+/// limit. Between this and [`REACHED_PERCENT`] the depth is left alone.
 const MISSED_PERCENT: u64 = 97;
 
 const _: () = {
@@ -142,8 +147,8 @@ impl AdaptiveCopyThrottle {
         median(&self.baseline_p99s_us)
     }
 
-    /// Whether to end the current window early, given its client calls and copied bytes so far. Client load that
-    /// starts during an unlimited copy should not suffer it for a whole window.
+    /// Whether to end the current window early, given its client calls and copied bytes so far.
+    /// Client load that starts during an unlimited copy should not suffer it for a whole window.
     pub fn should_end_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
         self.queue.clients_are_idle()
             && self.calibrating_windows == 0
@@ -154,7 +159,8 @@ impl AdaptiveCopyThrottle {
     /// Takes a finished window's measurements and returns the copy limits for the next window.
     pub fn compute_next_limits(&mut self, window: ThrottleWindowStats) -> CopyThrottleLimits {
         let protecting = CopyThrottleLimits::yields_to_client_io(self.in_flight_bytes());
-        // Copies that fall back to normal priority after starvation say nothing about the peak copy rate either.
+        // Copies that fall back to normal priority after starvation say nothing about the peak copy
+        // rate either.
         let competing = !self.low_priority && self.boost_windows == 0;
         let constraint = match self.limit {
             Some(_) => CopyRateConstraint::Rate,
@@ -173,8 +179,9 @@ impl AdaptiveCopyThrottle {
         self.limits(bytes_per_s)
     }
 
-    /// Takes a finished window in which an operator's fixed limit applied, or no limit if `unlimited`. Such a window
-    /// updates the baseline and, if unlimited, the peak copy rate, but not the disk queue or the rate.
+    /// Takes a finished window in which an operator's fixed limit applied, or no limit if
+    /// `unlimited`. Such a window updates the baseline and, if unlimited, the peak copy rate, but
+    /// not the disk queue or the rate.
     ///
     /// Returns the limits to use if the throttle becomes adaptive again: those for a copy that
     /// starts after a pause.
@@ -207,8 +214,8 @@ impl AdaptiveCopyThrottle {
         }
     }
 
-    /// Returns whether the window had enough client calls. If so, and nothing was copied or removed, adds its p99 to
-    /// the baseline.
+    /// Returns whether the window had enough client calls. If so, and nothing was copied or
+    /// removed, adds its p99 to the baseline.
     fn record_baseline(&mut self, window: ThrottleWindowStats) -> bool {
         let has_foreground = window.samples >= LATENCY_SAMPLES_MIN;
         if has_foreground && window.copied_bytes == 0 && !window.removing {
@@ -252,7 +259,8 @@ impl AdaptiveCopyThrottle {
         self.queue
             .count_down_backoffs(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
         if window.copied_bytes == 0 {
-            // A copy that ended during a probe still gives the peak copy rate, if it was large enough.
+            // A copy that ended during a probe still gives the peak copy rate, if it was large
+            // enough.
             let max = self.probing.take().map_or(0, |(_, max)| max);
             self.peak_known |= max / 1_000 * THROTTLE_WINDOW_MS >= PROBE_MIN_BYTES;
             return self.between_copies(has_foreground);
@@ -262,7 +270,8 @@ impl AdaptiveCopyThrottle {
         }
         let copied_per_s = window.copied_bytes_per_s();
         if !has_foreground {
-            // Without client load, an unfinished measurement of the peak copy rate is abandoned and later starts over.
+            // Without client load, an unfinished measurement of the peak copy rate is abandoned and
+            // later starts over.
             self.probing = None;
             self.clear_recent();
             self.queue.note_no_client_load();
@@ -328,8 +337,9 @@ impl AdaptiveCopyThrottle {
     /// Throttles copies harder, because the clients' p99 is `now` instead of `baseline`.
     fn decrease(&mut self, baseline: u64, now: u64, copied_per_s: u64) {
         if self.queue.revert_to_sufficient_depth() {
-            // The effect of the shorter disk queue shows in the next windows. If a rate limit is set, the longer disk
-            // queue served a rate that the shorter one cannot reach, so lower that too.
+            // The effect of the shorter disk queue shows in the next windows. If a rate limit is
+            // set, the longer disk queue served a rate that the shorter one cannot reach, so lower
+            // that too.
             self.clear_recent();
             if self.limit.is_none() {
                 return;
@@ -349,8 +359,9 @@ impl AdaptiveCopyThrottle {
         self.limit.is_some_and(|limit| limit <= self.floor())
     }
 
-    /// Lowers the I/O depth if copies reach their guaranteed rate with it, and returns whether it did. This ignores
-    /// p99: client I/O always waits behind all in-flight bytes, and a few windows of p99 are noisy.
+    /// Lowers the I/O depth if copies reach their guaranteed rate with it, and returns whether it
+    /// did. This ignores p99: client I/O always waits behind all in-flight bytes, and a few windows
+    /// of p99 are noisy.
     fn shorten_queue(&mut self) -> bool {
         let reached =
             self.at_floor() && self.best_rate().is_some() && self.reaches(REACHED_PERCENT);
@@ -375,7 +386,8 @@ impl AdaptiveCopyThrottle {
         self.recent_rates.iter().copied().max().filter(|_| full)
     }
 
-    /// Lengthens the disk queue if it may be keeping copies below their limit, and returns whether it did.
+    /// Lengthens the disk queue if it may be keeping copies below their limit, and returns whether
+    /// it did.
     fn lengthen_queue(&mut self) -> bool {
         let Some(best_rate) = self.best_rate().filter(|_| !self.reaches(MISSED_PERCENT)) else {
             return false;
@@ -388,7 +400,8 @@ impl AdaptiveCopyThrottle {
         longer
     }
 
-    /// Doubles the disk queue if it is the only limit on copies, and returns whether it did. Called while p99 is low.
+    /// Doubles the disk queue if it is the only limit on copies, and returns whether it did. Called
+    /// while p99 is low.
     fn double_queue(&mut self) -> bool {
         let longer = self.limit.is_none()
             && self
@@ -400,7 +413,8 @@ impl AdaptiveCopyThrottle {
         longer
     }
 
-    /// Drops to the guaranteed copy rate, if it is known, because client load has started during a copy.
+    /// Drops to the guaranteed copy rate, if it is known, because client load has started during a
+    /// copy.
     fn foreground_started(&mut self) -> Option<u64> {
         self.clear_recent();
         self.peak_known |= self.peak.has_enough_samples();
@@ -417,8 +431,9 @@ impl AdaptiveCopyThrottle {
         self.recent_rates.clear();
     }
 
-    /// Sets the disk queue and the rate limit for the next copy. With client load, the disk queue starts short,
-    /// because a whole window passes before any correction. The last sufficient disk queue length is kept.
+    /// Sets the disk queue and the rate limit for the next copy. With client load, the disk queue
+    /// starts short, because a whole window passes before any correction. The last sufficient disk
+    /// queue length is kept.
     fn between_copies(&mut self, has_foreground: bool) -> Option<u64> {
         if has_foreground {
             self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
@@ -433,8 +448,8 @@ impl AdaptiveCopyThrottle {
         self.starting_limit(has_foreground)
     }
 
-    /// The rate limit for the next copy: the last limit while that is fresh, then the guaranteed copy rate if there is
-    /// client load, because a whole window passes before any correction.
+    /// The rate limit for the next copy: the last limit while that is fresh, then the guaranteed
+    /// copy rate if there is client load, because a whole window passes before any correction.
     fn starting_limit(&mut self, has_foreground: bool) -> Option<u64> {
         self.last_limit = match (self.limit.take(), self.last_limit) {
             (Some(limit), _) => Some((limit, 0)),
@@ -447,9 +462,10 @@ impl AdaptiveCopyThrottle {
         self.last_limit.map(|(limit, _)| limit)
     }
 
-    /// Measures the peak copy rate again when a large copy begins under a low estimate. That estimate may stem from
-    /// small partitions or short tails, which wait for syncs and round trips. Source and target see the same
-    /// beginning, and their probes are long enough to overlap.
+    /// Measures the peak copy rate again when a large copy begins under a low estimate. That
+    /// estimate may stem from small partitions or short tails, which wait for syncs and round
+    /// trips. Source and target see the same beginning, and their probes are long enough to
+    /// overlap.
     fn doubt_low_peak(&mut self, window: ThrottleWindowStats) {
         let is_long = window.longest_range_bytes >= crate::defaults::SMALL_PARTITION_BYTES;
         let begins = !core::mem::replace(&mut self.had_long_range, is_long) && is_long;

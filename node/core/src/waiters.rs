@@ -1,10 +1,12 @@
-//! Chooses which waiting consumer of a topic a record wakes. A node's shards share one [`Waiters`] for each topic.
+//! Chooses which waiting consumer of a topic a record wakes. A node's shards share one [`Waiters`]
+//! for each topic.
 //!
-//! A woken consumer has a *turn* at a partition. It asks that partition's shard for records, and then passes the turn
-//! on, also if it has left or got nothing. So one record wakes one consumer, however many wait.
+//! A woken consumer has a *turn* at a partition. It asks that partition's shard for records, and
+//! then passes the turn on, also if it has left or got nothing. So one record wakes one consumer,
+//! however many wait.
 //!
-//! Invariants: while a partition is ready and a consumer that could take its records is parked, some consumer has a turn
-//! at it.
+//! Invariants: while a partition is ready and a consumer that could take its records is parked,
+//! some consumer has a turn at it.
 
 use crate::ids::{PartitionIndex, ShardIndex};
 use alloc::collections::BTreeMap;
@@ -12,7 +14,8 @@ use alloc::collections::BTreeMap;
 /// What a waiting consumer can take, and where it waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Waiter {
-    /// The consumer also polls other nodes, or is another node. Other consumers go first, since they need no further hop.
+    /// The consumer also polls other nodes, or is another node. Other consumers go first, since
+    /// they need no further hop.
     pub is_local_only: bool,
     /// The only partition that it consumes.
     pub partition: Option<PartitionIndex>,
@@ -76,7 +79,8 @@ impl<W> Waiters<W> {
         self.ready.remove(&partition);
     }
 
-    /// The turn that a consumer takes instead of parking, because records have arrived since it last looked.
+    /// The turn that a consumer takes instead of parking, because records have arrived since it
+    /// last looked.
     pub fn turn_for(&self, waiter: Waiter) -> Option<Turn> {
         let (&partition, &owner) = match waiter.partition {
             Some(only) => self.ready.get_key_value(&only),
@@ -106,8 +110,8 @@ impl<W> Waiters<W> {
         is_ready.then(|| self.wake(turn))?
     }
 
-    /// Wakes the consumer that has waited longest for such records. Preferring the partition's own shard would save two
-    /// messages, but give one worker nearly all jobs of a quiet topic.
+    /// Wakes the consumer that has waited longest for such records. Preferring the partition's own
+    /// shard would save two messages, but give one worker nearly all jobs of a quiet topic.
     #[must_use]
     pub fn wake(&mut self, turn: Turn) -> Option<Woken<W>> {
         let first = |class| {

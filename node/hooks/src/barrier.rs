@@ -1,15 +1,18 @@
 //! An executor that goes to sleep interrupts nobody.
 //!
-//! Before an executor of glommio 0.9 sleeps it raises a flag, and then looks once more for what other threads have
-//! left for it; they look at the flag after they have left something. Neither may be ahead of its own writing, or a
-//! wake-up is lost. glommio has the kernel see to that for both sides, with `membarrier`: for each sleep, thousands a
-//! second, it interrupts every processor on which a thread of the process runs, and the sleeper waits for the slowest. (On
-//! a virtual machine whose other processor was taken away, that was up to 18 ms.)
+//! Before an executor of glommio 0.9 sleeps it raises a flag, and then looks once more for what
+//! other threads have left for it; they look at the flag after they have left something. Neither
+//! may be ahead of its own writing, or a wake-up is lost. glommio has the kernel see to that for
+//! both sides, with `membarrier`: for each sleep, thousands a second, it interrupts every processor
+//! on which a thread of the process runs, and the sleeper waits for the slowest. (On a virtual
+//! machine whose other processor was taken away, that was up to 18 ms.)
 //!
-//! On x86-64 the others need no help: each looks at the flag with a compare-and-exchange, and reads and writes do not
-//! pass such an instruction (Intel's manual, volume 3, "Memory Ordering"). A fence of the sleeper's own is enough there.
+//! On x86-64 the others need no help: each looks at the flag with a compare-and-exchange, and reads
+//! and writes do not pass such an instruction (Intel's manual, volume 3, "Memory Ordering"). A
+//! fence of the sleeper's own is enough there.
 //!
-//! Since the barrier tells when an executor goes to sleep, what else is to be done then is done here ([`before_sleep`]).
+//! Since the barrier tells when an executor goes to sleep, what else is to be done then is done
+//! here ([`before_sleep`]).
 //!
 //! Invariants: on other processors, and for every other system call, everything is as it was.
 //!
@@ -20,14 +23,16 @@ use std::ffi::{c_int, c_long};
 use std::sync::OnceLock;
 use std::sync::atomic::{Ordering, fence};
 
-/// `MEMBARRIER_CMD_PRIVATE_EXPEDITED` of `linux/membarrier.h`: a barrier on all threads of the process that run.
+/// `MEMBARRIER_CMD_PRIVATE_EXPEDITED` of `linux/membarrier.h`: a barrier on all threads of the
+/// process that run.
 const PRIVATE_EXPEDITED: c_int = 1 << 3;
 
 /// See [`before_sleep`].
 static BEFORE_SLEEP: OnceLock<fn()> = OnceLock::new();
 
-/// Has every executor of the process call this before each of its sleeps: for what may wait until it has nothing else to do.
-/// It must not block. The first one counts; nobody calls it where the program is linked without the hooks.
+/// Has every executor of the process call this before each of its sleeps: for what may wait until
+/// it has nothing else to do. It must not block. The first one counts; nobody calls it where the
+/// program is linked without the hooks.
 pub fn before_sleep(call: fn()) {
     let _ = BEFORE_SLEEP.set(call);
 }
@@ -37,8 +42,8 @@ thread_local! {
     static QUIET: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A system call is about to be made, with this first argument. Whether it is made up for: it is not made then, and has
-/// succeeded.
+/// A system call is about to be made, with this first argument. Whether it is made up for: it is
+/// not made then, and has succeeded.
 pub fn instead_of(number: c_long, first: c_long) -> bool {
     // An `int` in a register of twice its size, where the rest is anything.
     if number != nix::libc::SYS_membarrier || first as c_int != PRIVATE_EXPEDITED {
@@ -55,7 +60,8 @@ pub fn instead_of(number: c_long, first: c_long) -> bool {
     quiet
 }
 
-/// Barriers of this thread that interrupted nobody so far; 0 where the program is linked without the hooks.
+/// Barriers of this thread that interrupted nobody so far; 0 where the program is linked without
+/// the hooks.
 pub fn quiet() -> u64 {
     QUIET.get()
 }

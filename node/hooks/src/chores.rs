@@ -1,15 +1,17 @@
 //! An executor does not set and cancel the same timers at every turn.
 //!
-//! For each sleep glommio 0.9 makes five requests for itself and cancels them again: two timers that count completions, the
-//! timer that preempts tasks, one for the nearest timer of a task, and a poll that links its two rings. With them a sleep takes
-//! ten system calls, and without them two. glommio never looks at their results: it reads the clock and its rings at every
-//! turn. So they are completed here at once, and the kernel gets only what is not there yet (`Standing`).
+//! For each sleep glommio 0.9 makes five requests for itself and cancels them again: two timers
+//! that count completions, the timer that preempts tasks, one for the nearest timer of a task, and
+//! a poll that links its two rings. With them a sleep takes ten system calls, and without them two.
+//! glommio never looks at their results: it reads the clock and its rings at every turn. So they
+//! are completed here at once, and the kernel gets only what is not there yet (`Standing`).
 //!
-//! Invariants: after a timer is asked for, something completes in its ring by that time and `SLACK_NS`; an executor sleeps
-//! only while its rings are linked and the kernel has taken all their entries; every other request is passed on in its order.
+//! Invariants: after a timer is asked for, something completes in its ring by that time and
+//! `SLACK_NS`; an executor sleeps only while its rings are linked and the kernel has taken all
+//! their entries; every other request is passed on in its order.
 //!
-//! The price: a timer that is no longer needed still ends a sleep, so an idle executor wakes once in each preemption interval.
-//! And a turn ends by time alone, not after so many completions.
+//! The price: a timer that is no longer needed still ends a sleep, so an idle executor wakes once
+//! in each preemption interval. And a turn ends by time alone, not after so many completions.
 
 use crate::liburing::{CANCEL, Completion, Entry, IO_LINK, POLL_ADD, Ring, TIMEOUT};
 use nix::errno::Errno;
@@ -17,10 +19,11 @@ use std::cell::{Cell, RefCell};
 use std::ffi::c_int;
 use std::time::Instant;
 
-/// A timer stands in for one that is due so much earlier: the kernel's default slack. glommio gives durations, so the same
-/// due time differs by microseconds from turn to turn.
+/// A timer stands in for one that is due so much earlier: the kernel's default slack. glommio gives
+/// durations, so the same due time differs by microseconds from turn to turn.
 const SLACK_NS: u64 = 50_000;
-/// The `user_data` of the link. That of a timer has its due time added. glommio's are small indexes.
+/// The `user_data` of the link. That of a timer has its due time added. glommio's are small
+/// indexes.
 const OWN: u64 = 1 << 63;
 /// Over a century. With [`OWN`] it stays below the value that liburing keeps for itself.
 const DUE_MAX_NS: u64 = 1 << 62;
@@ -46,7 +49,8 @@ enum Fate {
 /// The requests that stand in one ring for those of glommio.
 #[derive(Default)]
 struct Standing {
-    /// Due times, the nearest last. Each is nearer than all before it by the slack, so there are no more than tasks have set.
+    /// Due times, the nearest last. Each is nearer than all before it by the slack, so there are no
+    /// more than tasks have set.
     timers: Vec<u64>,
     is_linked: bool,
     /// glommio's latest link, which it cancels after its sleep.
@@ -92,7 +96,8 @@ struct Rings {
     began: Instant,
     /// By file descriptor.
     all: Vec<(c_int, Standing)>,
-    /// The ring of the latest timer. Every turn sets one before any sleep, and a poll of that ring is the link.
+    /// The ring of the latest timer. Every turn sets one before any sleep, and a poll of that ring
+    /// is the link.
     timed: Option<c_int>,
 }
 
@@ -111,7 +116,8 @@ impl Rings {
             TIMEOUT if entry.offset > 0 => Request::CountingTimer,
             TIMEOUT => {
                 self.timed = Some(fd);
-                // SAFETY: a timer's address is that of its seconds and nanoseconds, which live until it completes.
+                // SAFETY: a timer's address is that of its seconds and nanoseconds, which live
+                // until it completes.
                 let [seconds, ns] = unsafe { *(entry.address as *const [u64; 2]) };
                 let now_ns = self.began.elapsed().as_nanos() as u64;
                 let due_ns = (seconds.saturating_mul(1_000_000_000)).saturating_add(ns + now_ns);
@@ -131,7 +137,8 @@ impl Rings {
         while from != ring.tail {
             let mut entry = *ring.entry(from);
             from = from.wrapping_add(1);
-            // The write behind a counting timer goes with it. It has no `user_data`, so nobody waits for it.
+            // The write behind a counting timer goes with it. It has no `user_data`, so nobody
+            // waits for it.
             if std::mem::take(&mut is_chained) {
                 continue;
             }
@@ -191,7 +198,8 @@ pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
     let (fd, unsent) = (filled.fd, filled.unsent() as c_int);
     if dropped > 0 && unsent == 0 {
         if filled.has_unposted() {
-            // Any system call has them posted. A task that only computes and yields would make none.
+            // Any system call has them posted. A task that only computes and yields would make
+            // none.
             let _ = nix::unistd::getppid();
         }
         return dropped;
@@ -233,7 +241,8 @@ pub unsafe fn peek(real: Peek, seen: Seen, ring: *mut Ring, found: *mut *mut Com
         return 0;
     }
     loop {
-        // SAFETY: the caller's promise. After a success `found` points to a completion, which stays until it is seen.
+        // SAFETY: the caller's promise. After a success `found` points to a completion, which stays
+        // until it is seen.
         unsafe {
             let failure = real(ring, found);
             if failure != 0 || (**found).user_data < OWN {
@@ -257,12 +266,14 @@ pub unsafe fn seen(real: Seen, ring: *mut Ring, completion: *mut Completion) {
     }
 }
 
-/// glommio is about to sleep: what it gets to hear instead, if it has entries to submit again first.
+/// glommio is about to sleep: what it gets to hear instead, if it has entries to submit again
+/// first.
 pub fn refusal() -> Option<c_int> {
     IS_BEHIND.take().then_some(-(Errno::EINTR as c_int))
 }
 
-/// System calls that have submitted entries for this thread's executors; 0 where the program is linked without the hooks.
+/// System calls that have submitted entries for this thread's executors; 0 where the program is
+/// linked without the hooks.
 pub fn submissions() -> u64 {
     SUBMISSIONS.get()
 }

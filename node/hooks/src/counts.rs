@@ -1,7 +1,8 @@
 //! Counts the work of a thread. Unlike times, counts hold still on a busy machine.
 //!
-//! A program calls [`counting_hooks!`](crate::counting_hooks) once and is linked as `link.rs` says. System calls are counted
-//! where they pass the C functions for sockets, descriptors and io_uring. Those for directories and memory are not.
+//! A program calls [`counting_hooks!`](crate::counting_hooks) once and is linked as `link.rs` says.
+//! System calls are counted where they pass the C functions for sockets, descriptors and io_uring.
+//! Those for directories and memory are not.
 
 use std::cell::Cell;
 
@@ -44,14 +45,15 @@ macro_rules! counting_hooks {
     };
     ($count:ident: $($name:literal),*) => {$(
         const _: () = {
-            // SAFETY: the linker's name for the C library's function. Each takes at most four integers or pointers, which
-            // lie in registers, and ignores the rest.
+            // SAFETY: the linker's name for the C library's function. Each takes at most four
+            // integers or pointers, which lie in registers, and ignores the rest.
             unsafe extern "C" {
                 #[link_name = concat!("__real_", $name)]
                 fn real(a: usize, b: usize, c: usize, d: usize) -> usize;
             }
 
-            // SAFETY: nothing else has this name; it is called as the C library's function would be.
+            // SAFETY: nothing else has this name; it is called as the C library's function would
+            // be.
             #[unsafe(export_name = concat!("__wrap_", $name))]
             unsafe extern "C" fn counted(a: usize, b: usize, c: usize, d: usize) -> usize {
                 $crate::counts::add(|counts| &mut counts.$count);

@@ -1,8 +1,9 @@
 //! Keeps glommio from looking disks up.
 //!
-//! glommio 0.9 reads the properties of a disk from `/sys/dev/block/MAJOR:0`, whatever its minor number is. That is
-//! another disk, or a partition, over which it panics. Where it finds nothing it still uses O_DIRECT, and does not poll
-//! the device. The storage layer asks for a file's block size by itself.
+//! glommio 0.9 reads the properties of a disk from `/sys/dev/block/MAJOR:0`, whatever its minor
+//! number is. That is another disk, or a partition, over which it panics. Where it finds nothing it
+//! still uses O_DIRECT, and does not poll the device. The storage layer asks for a file's block
+//! size by itself.
 //!
 //! Invariants: only that look-up is hidden; every other path resolves as usual.
 

@@ -1,6 +1,7 @@
 //! Link-time fixes for glommio 0.9, which has no settings for them.
 //!
-//! The linker wraps eight C functions. Each wrapper calls the real function, or answers as that function may.
+//! The linker wraps eight C functions. Each wrapper calls the real function, or answers as that
+//! function may.
 //!
 //! | function | fix |
 //! | --- | --- |
@@ -10,8 +11,9 @@
 //! | `syscall` | going to sleep interrupts no other processor ([`barrier`]) |
 //! | `realpath` | glommio does not look up the wrong disk ([`devices`]) |
 //!
-//! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`). With those arguments it
-//! needs the macro even if it does not use glommio, because the standard library calls `syscall`.
+//! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`).
+//! With those arguments it needs the macro even if it does not use glommio, because the standard
+//! library calls `syscall`.
 //!
 //! [`wakers`] and [`cold`] are fixes that callers apply themselves, and the crate in `cflags` is
 //! one for glommio's build. [`counts`] only measures.
@@ -150,8 +152,9 @@ macro_rules! runtime_hooks {
             unsafe { __real_io_uring_wait_cqes(ring, completion, count, time, signals) }
         }
 
-        // SAFETY: nothing else has this name; it is called as the C library's function would be. That one takes any number
-        // of arguments, and reads as many as these of whatever its caller has put there.
+        // SAFETY: nothing else has this name; it is called as the C library's function would be.
+        // That one takes any number of arguments, and reads as many as these of whatever its caller
+        // has put there.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn __wrap_syscall(
             number: ::std::ffi::c_long,

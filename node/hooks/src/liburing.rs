@@ -1,4 +1,5 @@
-//! The parts of liburing's and the kernel's structures that the hooks use. Their layout is part of liburing's ABI.
+//! The parts of liburing's and the kernel's structures that the hooks use. Their layout is part of
+//! liburing's ABI.
 
 use std::ffi::{c_int, c_uint};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -69,8 +70,8 @@ const _: () = assert!(size_of::<Entry>() == 64 && size_of::<Completion>() == 16)
 impl Ring {
     /// The entry at a position from `head` to `tail`.
     pub(crate) fn entry(&mut self, position: c_uint) -> &mut Entry {
-        // SAFETY: both point into the ring's mappings, and the mask keeps the index inside. The kernel reads entries only
-        // during a system call of this thread.
+        // SAFETY: both point into the ring's mappings, and the mask keeps the index inside. The
+        // kernel reads entries only during a system call of this thread.
         unsafe { &mut *self.entries.add((position & *self.mask) as usize) }
     }
 

@@ -1,19 +1,20 @@
 //! An executor does not sleep while a task of it can run.
 //!
-//! An executor of glommio 0.9 takes turns: it looks at its rings, runs tasks until there are none or something has
-//! completed in the ring for what is urgent, and sleeps where it ran none. When a completion that no task waits
-//! for, such as the preemption timer's, comes after the look and before the first task, no task runs, and
-//! the executor takes that for "there are none": it sleeps, whatever can run, until something else
-//! happens. Measured with three such executors a processor that call their blocking threads and write to a
-//! disk: one in about 60 slept for good, and with this one in 60 was kept from a sleep. (Found upstream too, and
-//! mended there in a version that is not released: a turn that was cut short no longer ends in a sleep.)
+//! An executor of glommio 0.9 takes turns: it looks at its rings, runs tasks until there are none
+//! or something has completed in the ring for what is urgent, and sleeps where it ran none. When a
+//! completion that no task waits for, such as the preemption timer's, comes after the look and
+//! before the first task, no task runs, and the executor takes that for "there are none": it
+//! sleeps, whatever can run, until something else happens. Measured with three such executors a
+//! processor that call their blocking threads and write to a disk: one in about 60 slept for good,
+//! and with this one in 60 was kept from a sleep. (Found upstream too, and mended there in a
+//! version that is not released: a turn that was cut short no longer ends in a sleep.)
 //!
-//! Invariants: the sleep after a turn in which no queue of tasks was even looked at is refused, as if
-//! a signal had come; every other sleep is as it was.
+//! Invariants: the sleep after a turn in which no queue of tasks was even looked at is refused, as
+//! if a signal had come; every other sleep is as it was.
 //!
-//! How it is told: each look at the rings makes one timer that counts completions, and there is one look before the
-//! tasks and one before a sleep. Between those two the number of looks at queues goes up, unless the
-//! turn was cut short.
+//! How it is told: each look at the rings makes one timer that counts completions, and there is one
+//! look before the tasks and one before a sleep. Between those two the number of looks at queues
+//! goes up, unless the turn was cut short.
 
 use nix::errno::Errno;
 use std::cell::Cell;
@@ -26,8 +27,8 @@ thread_local! {
     static REFUSED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// glommio makes a timer; one that counts `events` belongs to a look at the rings. Only an executor calls this,
-/// outside its tasks. Takes the executor's statistics, which nobody else reads.
+/// glommio makes a timer; one that counts `events` belongs to a look at the rings. Only an executor
+/// calls this, outside its tasks. Takes the executor's statistics, which nobody else reads.
 pub fn timer_is_made(events: c_uint) {
     if events > 0 {
         let looks = glommio::executor().executor_stats().scheduler_runs();
@@ -35,7 +36,8 @@ pub fn timer_is_made(events: c_uint) {
     }
 }
 
-/// glommio is about to sleep until something completes: what it gets to hear instead, if it must not.
+/// glommio is about to sleep until something completes: what it gets to hear instead, if it must
+/// not.
 pub fn refusal() -> Option<c_int> {
     if LOOKED.get() {
         return None;
@@ -45,7 +47,8 @@ pub fn refusal() -> Option<c_int> {
     Some(-(Errno::EINTR as c_int))
 }
 
-/// Sleeps of this thread's executors that were refused so far; 0 where the program is linked without the hooks.
+/// Sleeps of this thread's executors that were refused so far; 0 where the program is linked
+/// without the hooks.
 pub fn refused() -> u64 {
     REFUSED.get()
 }
@@ -58,8 +61,8 @@ mod tests {
 
     /// About as long as a turn takes until its first task.
     const PREEMPT: Duration = Duration::from_micros(20);
-    /// Without the hooks the executor sleeps for good within a thousand; where turns are short it takes longer until
-    /// one is cut short.
+    /// Without the hooks the executor sleeps for good within a thousand; where turns are short it
+    /// takes longer until one is cut short.
     const CALLS: std::ops::Range<u64> = 20_000..2_000_000;
     /// Longer than that is for good.
     const HANG: Duration = Duration::from_secs(90);

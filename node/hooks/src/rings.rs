@@ -1,10 +1,10 @@
 //! How a program's rings tell that something is done.
 //!
-//! By default the kernel interrupts the thread that a ring belongs to with each completion, so that the
-//! completion is posted at once: an inter-processor interrupt for every readable socket, where the thread
-//! runs anyway and will look by itself. With `IORING_SETUP_COOP_TASKRUN` (Linux 5.19) the kernel posts
-//! at the thread's next entry, whatever that is for, and raises a flag until then. Every turn of an executor enters
-//! the kernel if that flag is up ([`chores`](crate::chores)).
+//! By default the kernel interrupts the thread that a ring belongs to with each completion, so that
+//! the completion is posted at once: an inter-processor interrupt for every readable socket, where
+//! the thread runs anyway and will look by itself. With `IORING_SETUP_COOP_TASKRUN` (Linux 5.19)
+//! the kernel posts at the thread's next entry, whatever that is for, and raises a flag until then.
+//! Every turn of an executor enters the kernel if that flag is up ([`chores`](crate::chores)).
 //!
 //! Invariants: a ring that polls its device is made as it was asked for; a kernel
 //! that does not know the flag makes the ring without it.
@@ -25,7 +25,8 @@ static AS_ASKED: AtomicBool = AtomicBool::new(false);
 #[cfg(test)]
 static TRIED: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
 
-/// Makes and uses the rings of this process as glommio asks for them, from now on: for what a node is compared with.
+/// Makes and uses the rings of this process as glommio asks for them, from now on: for what a node
+/// is compared with.
 pub fn make_as_asked() {
     AS_ASKED.store(true, Ordering::Relaxed);
 }
@@ -49,8 +50,8 @@ pub type Init = unsafe extern "C" fn(c_uint, *mut c_void, *mut Params) -> c_int;
 /// Makes a ring with the flag, or as it was asked for where that is not possible.
 ///
 /// # Safety
-/// As for `init`, which is called with the same ring and parameters: both point to what it wants, for the time
-/// of the call.
+/// As for `init`, which is called with the same ring and parameters: both point to what it wants,
+/// for the time of the call.
 pub unsafe fn init(init: Init, entries: c_uint, ring: *mut c_void, params: *mut Params) -> c_int {
     // SAFETY: the caller's promise.
     let asked = unsafe { (*params).flags };

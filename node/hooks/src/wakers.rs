@@ -1,10 +1,12 @@
 //! A pending request keeps a bounded number of its task's wakers.
 //!
-//! glommio 0.9 keeps one more waker for each poll of a pending request, and panics when a task has 32,767. A `join` or `select`
-//! polls all its futures whenever one is woken, so a stalled disk beside a busy socket would get there within seconds.
+//! glommio 0.9 keeps one more waker for each poll of a pending request, and panics when a task has
+//! 32,767. A `join` or `select` polls all its futures whenever one is woken, so a stalled disk
+//! beside a busy socket would get there within seconds.
 //!
-//! Invariants: every request of a file, a blocking thread or a listener is awaited through this module, unless it has a task of
-//! its own. Timers, locks, and reads and writes of sockets keep one waker, and need nothing.
+//! Invariants: every request of a file, a blocking thread or a listener is awaited through this
+//! module, unless it has a task of its own. Timers, locks, and reads and writes of sockets keep one
+//! waker, and need nothing.
 
 use futures::channel::oneshot;
 use futures::future::LocalBoxFuture;

@@ -53,7 +53,8 @@ impl Cluster {
         self.try_add(id, more).expect("free ports")
     }
 
-    /// Adds the founding members, whose ids are `prefix` and a number from 1. They are not started yet.
+    /// Adds the founding members, whose ids are `prefix` and a number from 1. They are not started
+    /// yet.
     pub fn try_add_founders(&mut self, prefix: &str, count: usize, more: &[&str]) -> Result<()> {
         let mut peers = Vec::new();
         for id in (1..=count).map(|n| format!("{prefix}{n}")) {

@@ -16,7 +16,8 @@ fn exchange(mut stream: impl Read + Write, request: &str) -> Result<String> {
     std::io::read_to_string(stream.take(ANSWER_MAX_BYTES))
 }
 
-/// Returns the status and body of the answer to a `call` such as `GET /readyz`. Each of `headers` has its line end.
+/// Returns the status and body of the answer to a `call` such as `GET /readyz`. Each of `headers`
+/// has its line end.
 pub fn request(
     addr: &str,
     tls: Option<Arc<rustls::ClientConfig>>,
@@ -46,7 +47,8 @@ pub fn request(
     parse().ok_or(ErrorKind::InvalidData.into())
 }
 
-/// The sum of a metric's samples, if there are any. `name` may end in the first labels: `calls{call="Ack"`.
+/// The sum of a metric's samples, if there are any. `name` may end in the first labels:
+/// `calls{call="Ack"`.
 pub fn metric(metrics: &str, name: &str) -> Option<u64> {
     let samples = metrics.lines().filter_map(|line| line.strip_prefix(name));
     samples

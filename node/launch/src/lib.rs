@@ -1,7 +1,7 @@
 //! Starts and ends nodes as processes, for tests and benchmarks. Scripts use `scripts/cluster.sh`.
 //!
-//! No node outlives the process that started it, and every wait has a deadline. A method whose name begins with `try_`
-//! returns its error. The others are for tests, and panic.
+//! No node outlives the process that started it, and every wait has a deadline. A method whose name
+//! begins with `try_` returns its error. The others are for tests, and panic.
 
 mod cluster;
 pub mod http;
@@ -27,7 +27,8 @@ fn poll<T>(pause: Duration, mut found: impl FnMut() -> Option<T>) -> Option<T> {
         if value.is_some() || began >= until {
             return value;
         }
-        // A look that starts a command is expensive, and must leave the processor to the nodes half of the time.
+        // A look that starts a command is expensive, and must leave the processor to the nodes half
+        // of the time.
         std::thread::sleep(began.elapsed().clamp(pause, 5 * pause));
     }
 }

@@ -1,7 +1,8 @@
 //! A network namespace for each machine, and a switch in user space between their TUN devices.
 //!
-//! It needs root and the programs `ip` and `nsenter`, but neither netem nor a packet filter. The namespaces have no name
-//! and no device on the host, so they end with the process, however it ends.
+//! It needs root and the programs `ip` and `nsenter`, but neither netem nor a packet filter. The
+//! namespaces have no name and no device on the host, so they end with the process, however it
+//! ends.
 
 mod probe;
 mod switch;
@@ -19,12 +20,15 @@ use std::sync::Arc;
 use std::thread::{self, ThreadId};
 use switch::Switch;
 
-/// Jumbo frames, as in a data centre. They set TCP's first window; the switch gets up to 64 KiB at once all the same.
+/// Jumbo frames, as in a data centre. They set TCP's first window; the switch gets up to 64 KiB at
+/// once all the same.
 const MTU_BYTES: usize = 9_000;
-/// Packets that wait for the switch's thread. The default of 500 overflows when that thread is late.
+/// Packets that wait for the switch's thread. The default of 500 overflows when that thread is
+/// late.
 const DEVICE_QUEUE_PACKETS: usize = 10_000;
 
-/// Machines, numbered from 0, and one more host for their clients. All links begin without delay or limit.
+/// Machines, numbered from 0, and one more host for their clients. All links begin without delay or
+/// limit.
 #[derive(Debug)]
 pub struct Network {
     switch: Arc<Switch>,
@@ -64,7 +68,8 @@ fn run_ip(words: &str) -> Result<()> {
     }
 }
 
-/// Makes the device `tun0`. It leaves segmentation and checksums undone, as for a network card, which keeps the switch cheap.
+/// Makes the device `tun0`. It leaves segmentation and checksums undone, as for a network card,
+/// which keeps the switch cheap.
 fn open_device() -> Result<File> {
     let mut options = File::options();
     options.read(true).write(true);
@@ -87,7 +92,8 @@ fn open_device() -> Result<File> {
     Ok(device)
 }
 
-/// Moves the calling thread to a new namespace with this host's address. Returns its device and the namespace.
+/// Moves the calling thread to a new namespace with this host's address. Returns its device and the
+/// namespace.
 fn make_host(host: usize) -> Result<(File, File)> {
     unshare(CloneFlags::CLONE_NEWNET).map_err(|error| context("a network namespace", error))?;
     let device = open_device().map_err(|error| context("/dev/net/tun", error))?;
@@ -96,14 +102,16 @@ fn make_host(host: usize) -> Result<(File, File)> {
         "link set tun0 up mtu {MTU_BYTES} txqueuelen {DEVICE_QUEUE_PACKETS}"
     ))?;
     run_ip("link set lo up")?;
-    // Otherwise a connection would begin with what an earlier one has learned, perhaps over another link.
+    // Otherwise a connection would begin with what an earlier one has learned, perhaps over another
+    // link.
     std::fs::write("/proc/sys/net/ipv4/tcp_no_metrics_save", "1")?;
     Ok((device, own_namespace()?))
 }
 
 impl Network {
-    /// The calling thread becomes the host after the last machine, and so do the threads and commands that it starts
-    /// later. It returns to its own namespace when it drops the network. `seed` decides which packets are lost.
+    /// The calling thread becomes the host after the last machine, and so do the threads and
+    /// commands that it starts later. It returns to its own namespace when it drops the network.
+    /// `seed` decides which packets are lost.
     pub fn try_new(machines: usize, seed: u64) -> Result<Self> {
         crate::process::start_parent();
         let hosts = (0..=machines).map(|host| on_new_thread(|| make_host(host)));
@@ -139,7 +147,8 @@ impl Network {
         })
     }
 
-    /// Sets the largest size of a connection's buffers in `tcp_rmem` and `tcp_wmem`, which each namespace has for itself.
+    /// Sets the largest size of a connection's buffers in `tcp_rmem` and `tcp_wmem`, which each
+    /// namespace has for itself.
     pub fn try_set_tcp_buffers(&self, max_bytes: u64) -> Result<()> {
         let set = |name: &str| {
             let path = format!("/proc/sys/net/ipv4/{name}");
@@ -152,7 +161,8 @@ impl Network {
             .try_for_each(|host| self.on_host(host, || set("tcp_rmem").and(set("tcp_wmem"))))
     }
 
-    /// Shapes all links between machines, but for those with a fault. The clients' links stay as they are.
+    /// Shapes all links between machines, but for those with a fault. The clients' links stay as
+    /// they are.
     pub fn shape(&self, shape: Shape) {
         self.switch.links().between_machines = shape;
     }

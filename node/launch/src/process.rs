@@ -12,7 +12,8 @@ use std::time::Duration;
 
 type Request = (Command, mpsc::Sender<io::Result<Child>>);
 
-/// The kernel sends the death signal when the parent *thread* ends, so one lasting thread is the parent of all.
+/// The kernel sends the death signal when the parent *thread* ends, so one lasting thread is the
+/// parent of all.
 static PARENT: LazyLock<mpsc::Sender<Request>> = LazyLock::new(|| {
     let (sender, requests) = mpsc::channel::<Request>();
     std::thread::spawn(move || {
@@ -39,7 +40,8 @@ pub(crate) fn spawn(mut command: Command, log: &Path) -> io::Result<Child> {
     child.recv().expect("the thread lasts")
 }
 
-/// Has the kernel end the command with SIGALRM after `limit`, which also ends every wait for it or its output.
+/// Has the kernel end the command with SIGALRM after `limit`, which also ends every wait for it or
+/// its output.
 pub fn limit_time(command: &mut Command, limit: Duration) {
     let alarm = move || {
         nix::unistd::alarm::set(limit.as_secs().max(1) as u32);

@@ -1,7 +1,7 @@
 //! Requests segment bytes from the source's bulk channel, and hands them out in the log's order.
 //!
-//! Invariants: a download holds at most one chunk; what is requested ahead waits in the kernel's buffers. A caller may
-//! stop waiting for a chunk at any time, and loses no byte.
+//! Invariants: a download holds at most one chunk; what is requested ahead waits in the kernel's
+//! buffers. A caller may stop waiting for a chunk at any time, and loses no byte.
 
 use crate::limits::{COPY_PIPELINE_DEPTH, COPY_REQUEST_MAX_BYTES, STREAMS_PER_MOVE};
 use futures::FutureExt;
@@ -48,8 +48,8 @@ pub(super) struct Chunk {
     pub(super) source_times: Option<SourceTimes>,
 }
 
-/// The requests of a download, which meet at pages. They are made one by one, because the lengths come from a peer and
-/// may be huge.
+/// The requests of a download, which meet at pages. They are made one by one, because the lengths
+/// come from a peer and may be huge.
 pub(super) struct Requests {
     ranges: VecDeque<SegmentByteRange>,
     /// Where the requests go on after the ranges, if the log is followed.
@@ -74,7 +74,8 @@ impl Requests {
             self.beyond = Some((segment, to));
             return Some(SegmentByteRange { segment, from, to });
         };
-        // Behind one long request, the other stream would spend half of the bandwidth on bytes beyond the pass.
+        // Behind one long request, the other stream would spend half of the bandwidth on bytes
+        // beyond the pass.
         let bytes = self.beyond.map_or(COPY_REQUEST_MAX_BYTES, |_| stripe_bytes);
         let to = range.to.min(end_after(range.from, bytes).max(range.from));
         let request = SegmentByteRange { to, ..*range };
@@ -158,7 +159,8 @@ impl Lanes {
             let Some(piece) = stream.next_piece().await? else {
                 return Ok(None);
             };
-            // An unaligned write needs exclusive access to the file, so a long piece goes on at a page.
+            // An unaligned write needs exclusive access to the file, so a long piece goes on at a
+            // page.
             let room = sizes.chunk_bytes - (piece.from % PAGE_BYTES) as usize;
             let len = usize::try_from(piece.len).map_or(room, |left| left.min(room));
             let mut bytes = StageBuf::new(len);
@@ -194,7 +196,8 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// Prepares a download over `streams`, and makes further ones as needed. Only a source that sends pieces is followed.
+    /// Prepares a download over `streams`, and makes further ones as needed. Only a source that
+    /// sends pieces is followed.
     pub(super) fn new(
         source: DownloadSource,
         mut streams: Vec<BulkStream>,

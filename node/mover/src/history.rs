@@ -27,8 +27,8 @@ pub(super) struct MoveFreezeTimings {
 }
 
 impl MoveFreezeTimings {
-    /// Records that the shard began serving at `since`. That can precede the mover learning of the ownership change,
-    /// because applied metadata is published to all executors at once.
+    /// Records that the shard began serving at `since`. That can precede the mover learning of the
+    /// ownership change, because applied metadata is published to all executors at once.
     pub(super) fn record_serving_start(&mut self, since: Instant) {
         if let Some((began, known)) = self.flip {
             self.split.flip_us = us(known.min(since).saturating_duration_since(began));

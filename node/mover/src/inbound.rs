@@ -1,7 +1,8 @@
 //! What the movers of a node share: its inbound moves, and the limits on all of them together.
 //!
-//! Invariants: a move counts as running from before its mover gets it until its task has ended. A new move goes to a
-//! mover with the fewest, so that moves share a core only when each core has one.
+//! Invariants: a move counts as running from before its mover gets it until its task has ended. A
+//! new move goes to a mover with the fewest, so that moves share a core only when each core has
+//! one.
 
 use crate::history::FinishedMoveHistory;
 use crate::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
@@ -17,7 +18,8 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 
 pub(super) struct RunningMove {
     mover: usize,
-    /// The least that this move counts towards the limit on concurrent moves, in fractions of a slot.
+    /// The least that this move counts towards the limit on concurrent moves, in fractions of a
+    /// slot.
     parts: usize,
     /// The move's progress as operators see it; `None` until its task has begun.
     pub(super) view: Option<FullMoveView>,
@@ -27,13 +29,15 @@ pub(super) struct RunningMove {
 pub(super) struct InboundMoveTable {
     pub(super) running: BTreeMap<PartitionKey, RunningMove>,
     pub(super) history: FinishedMoveHistory,
-    /// Partitions whose move ran out of space. The janitor deletes their staging without the usual delay.
+    /// Partitions whose move ran out of space. The janitor deletes their staging without the usual
+    /// delay.
     pub(super) out_of_space: BTreeSet<PartitionKey>,
 }
 
 pub(super) struct InboundMoves {
     moves: Mutex<InboundMoveTable>,
-    /// A channel to each mover thread for its newly assigned moves. The limit on running moves bounds them.
+    /// A channel to each mover thread for its newly assigned moves. The limit on running moves
+    /// bounds them.
     queues: Vec<mpsc::UnboundedSender<InboundMoveMachine>>,
     /// Limits concurrent handoffs; see [`crate::permit`].
     pub(super) handoff_permits: Arc<Semaphore>,

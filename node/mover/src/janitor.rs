@@ -1,8 +1,8 @@
 //! Deletes staging directories that no move needs.
 //!
-//! Invariants: staged bytes are deleted only after a read barrier, and only if the topic is gone, this node owns the
-//! partition, or the owner has confirmed that it serves (until then they may be the last copy); staging that a running
-//! move may adopt is kept.
+//! Invariants: staged bytes are deleted only after a read barrier, and only if the topic is gone,
+//! this node owns the partition, or the owner has confirmed that it serves (until then they may be
+//! the last copy); staging that a running move may adopt is kept.
 
 use crate::limits::ABANDONED_STAGING_RETENTION_MS;
 use crate::source::MoveSourceClient;
@@ -44,7 +44,8 @@ impl PartitionMover {
             .filter_map(|path| Some((key_of(&path)?, path)))
             .filter(|(key, _)| idle(*key))
             .collect();
-        // Check for report files too: a move that crashed after installing its copy leaves them, but no staging.
+        // Check for report files too: a move that crashed after installing its copy leaves them,
+        // but no staging.
         let no_moves = self.inbound.lock().running.is_empty();
         if left.is_empty()
             && asides.is_empty()
@@ -56,7 +57,8 @@ impl PartitionMover {
         let state = self.ctx.applied_metadata();
         for staging in left {
             let gone = self.may_delete(&state, staging.key, &staging.path).await;
-            // Check again before deleting: a move of this partition may have begun during the call to its owner.
+            // Check again before deleting: a move of this partition may have begun during the call
+            // to its owner.
             if gone && idle(staging.key) {
                 barrier
                     .delete_staged_copy(&self.root, staging.key, staging.move_id)
@@ -122,8 +124,8 @@ fn key_of(path: &Path) -> Option<PartitionKey> {
     })
 }
 
-/// Whether the directory has been unchanged for [`ABANDONED_STAGING_RETENTION_MS`]. An unreadable mtime counts as
-/// recent.
+/// Whether the directory has been unchanged for [`ABANDONED_STAGING_RETENTION_MS`]. An unreadable
+/// mtime counts as recent.
 fn old_enough(path: &Path) -> bool {
     let modified = std::fs::metadata(path).and_then(|meta| meta.modified());
     modified

@@ -1,12 +1,12 @@
-//! The movers: the executors that carry out the moves into this node. The first mover also assigns the moves and
-//! deletes leftover staging directories.
+//! The movers: the executors that carry out the moves into this node. The first mover also assigns
+//! the moves and deletes leftover staging directories.
 //!
-//! Invariants: each partition has at most one task, on one mover, driven by the applied metadata; an installed copy
-//! whose ownership change is unknown (rule R3) is resolved before any other move of its partition; no move begins
-//! until a read barrier has confirmed this start of the node.
+//! Invariants: each partition has at most one task, on one mover, driven by the applied metadata;
+//! an installed copy whose ownership change is unknown (rule R3) is resolved before any other move
+//! of its partition; no move begins until a read barrier has confirmed this start of the node.
 //!
-//! This crate may touch staged copies, the bulk channel and the source's node. It reaches shards and the control core
-//! only by messages.
+//! This crate may touch staged copies, the bulk channel and the source's node. It reaches shards
+//! and the control core only by messages.
 
 #[cfg(test)]
 narad_wire::runtime_hooks!();
@@ -108,8 +108,8 @@ pub fn create_movers(
 }
 
 impl UnstartedMover {
-    /// Runs the mover until the node stops. Its tasks are dropped with the executor: all state that matters is on disk
-    /// or in the metadata.
+    /// Runs the mover until the node stops. Its tasks are dropped with the executor: all state that
+    /// matters is on disk or in the metadata.
     ///
     /// # Errors
     /// [`MoverStartError`] when the data directory cannot be read at the start.
@@ -171,7 +171,8 @@ async fn lead(
     mover: &Rc<PartitionMover>,
     mut requests: mpsc::Receiver<MoverStatusRequest>,
 ) -> Result<(), MoverStartError> {
-    // Partition copies that were installed before the restart, with an unknown ownership change and no task yet.
+    // Partition copies that were installed before the restart, with an unknown ownership change and
+    // no task yet.
     let mut unresolved = find_installed(&mover.root).await?;
     let mut meta = mover.ctx.meta.clone();
     let mut confirmed = mover.ctx.confirmed.clone();
@@ -225,7 +226,8 @@ async fn next_value<T>(values: &mut watch::Receiver<T>) {
     }
 }
 
-/// Finds the partition copies on disk whose marker file shows that a move installed them and has not finished.
+/// Finds the partition copies on disk whose marker file shows that a move installed them and has
+/// not finished.
 async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, StorageError> {
     layout::finish_deletions(root).await?;
     let mut out = Vec::new();
@@ -244,7 +246,8 @@ async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, Stor
 }
 
 impl PartitionMover {
-    /// Starts a task for each inbound move without one, and for each installed copy whose ownership change is unknown.
+    /// Starts a task for each inbound move without one, and for each installed copy whose ownership
+    /// change is unknown.
     fn reconcile(&self, state: &MetaState, unresolved: Vec<InstalledCopyAtStartup>) {
         let per_slot = self.ctx.config.moves.small_per_slot;
         for found in unresolved {
@@ -267,13 +270,14 @@ impl PartitionMover {
             if self.inbound.lock().running.contains_key(&key) {
                 continue;
             }
-            // The leader has already checked a planned move's size against the concurrency limit. This node learns the
-            // size only from the source.
+            // The leader has already checked a planned move's size against the concurrency limit.
+            // This node learns the size only from the source.
             let parts = if target.manual { per_slot } else { 1 };
             if self.inbound.used_concurrency(per_slot) + parts
                 > self.ctx.config.moves.max_in * per_slot
             {
-                // The limit on concurrent moves is reached. The rest are tried again when a running move ends.
+                // The limit on concurrent moves is reached. The rest are tried again when a running
+                // move ends.
                 break;
             }
             let id = self.ctx.id.clone();

@@ -2,7 +2,8 @@
 //!
 //! Invariants: a move holds its permit from `PrepareInstall` until the new owner serves, or until
 //! it starts any other effect that may take long; no move waits for a permit longer than
-//! [`HANDOFF_PERMIT_TIMEOUT_MS`]. Permits affect only latency: a handoff without one is still correct.
+//! [`HANDOFF_PERMIT_TIMEOUT_MS`]. Permits affect only latency: a handoff without one is still
+//! correct.
 
 use crate::download::range_bytes;
 use crate::limits::{
@@ -37,8 +38,9 @@ impl HandoffPermit {
         }
     }
 
-    /// Acquires a permit or a small partition's part of one, unless the move has one or has timed out. Returns whether it had to wait,
-    /// in which case the source's tail may have grown. Dropping the future leaves the queue.
+    /// Acquires a permit or a small partition's part of one, unless the move has one or has timed
+    /// out. Returns whether it had to wait, in which case the source's tail may have grown.
+    /// Dropping the future leaves the queue.
     pub(super) async fn acquire(&self, partition_bytes: u64) -> bool {
         let parts =
             narad_core::planner::move_weight_for_size(partition_bytes, SMALL_PARTITIONS_PER_PERMIT)

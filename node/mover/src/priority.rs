@@ -53,7 +53,8 @@ fn is_urgent(effect: &InboundMoveEffect) -> Option<bool> {
             | Command::CancelHandoff { .. },
         ) => Some(true),
         InboundMoveEffect::CopyRanges { renew, .. } => Some(renew.is_some()),
-        // These steps leave the CPU priority unchanged: they occur both inside an ownership handoff and outside one.
+        // These steps leave the CPU priority unchanged: they occur both inside an ownership handoff
+        // and outside one.
         InboundMoveEffect::QueryBarrier
         | InboundMoveEffect::Wait { .. }
         | InboundMoveEffect::Interrupt
@@ -88,7 +89,8 @@ impl HandoffCpuBoost {
         }
     }
 
-    /// Raises the thread's CPU priority if the move's next step is urgent, and releases the boost if it is not.
+    /// Raises the thread's CPU priority if the move's next step is urgent, and releases the boost
+    /// if it is not.
     pub(super) fn update_for_move_step(&self, effect: &InboundMoveEffect) {
         if let Some(urgent) = is_urgent(effect) {
             self.set(urgent);

@@ -97,8 +97,8 @@ impl Stopwatch {
 }
 
 impl Receiver<'_> {
-    /// Stages the download up to the position `until`, or to its end. After a failure, the bytes received so far remain
-    /// staged.
+    /// Stages the download up to the position `until`, or to its end. After a failure, the bytes
+    /// received so far remain staged.
     pub(super) async fn run(
         &self,
         download: &mut Download,
@@ -110,8 +110,8 @@ impl Receiver<'_> {
         while !until.is_some_and(|until| download.has_reached(until)) {
             self.priority.apply();
             if let Some(throttle) = self.throttle {
-                // Each source node throttles its own output, so this inbound rate limit matters only with several
-                // sources.
+                // Each source node throttles its own output, so this inbound rate limit matters
+                // only with several sources.
                 self.stop
                     .run_until_cancelled(throttle.wait_until_repaid())
                     .await?;
@@ -172,7 +172,8 @@ impl Receiver<'_> {
         Ok(())
     }
 
-    /// Stages the log's last bytes, which came with the capture, but for those that were followed meanwhile.
+    /// Stages the log's last bytes, which came with the capture, but for those that were followed
+    /// meanwhile.
     pub(super) async fn write_tail_to_staging(
         &self,
         staging: &mut StagedCopy,
@@ -209,7 +210,8 @@ impl Receiver<'_> {
             .inc_by(bytes as u64);
     }
 
-    /// Renews the source's write freeze while the final copy makes progress, without waiting for the response.
+    /// Renews the source's write freeze while the final copy makes progress, without waiting for
+    /// the response.
     fn renew_if_due(&self, renewed: &mut Instant) {
         let Some((source, handoff_id)) = self.renew else {
             return;

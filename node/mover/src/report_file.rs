@@ -12,7 +12,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// A move's report files are padded to a multiple of this size, so that overwriting rarely grows them.
+/// A move's report files are padded to a multiple of this size, so that overwriting rarely grows
+/// them.
 const SLOT_BYTES: usize = 4_096;
 
 fn dir(root: &Path) -> PathBuf {
@@ -64,7 +65,8 @@ fn read(path: &Path) -> Option<(u64, SourcePartitionReport)> {
     decode(&bytes)
 }
 
-/// The last saved report of a move's source. Its generation selects which of two files the next save overwrites.
+/// The last saved report of a move's source. Its generation selects which of two files the next
+/// save overwrites.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SavedMoveSourceReport {
     generation: u64,
@@ -72,8 +74,8 @@ pub(super) struct SavedMoveSourceReport {
 }
 
 impl SavedMoveSourceReport {
-    /// Drops the source's report but keeps the save counter, so that later saves supersede a file that was not
-    /// deleted.
+    /// Drops the source's report but keeps the save counter, so that later saves supersede a file
+    /// that was not deleted.
     pub(super) fn without_report(&self) -> Self {
         Self {
             generation: self.generation,
@@ -131,7 +133,8 @@ pub(super) async fn save_move_report(
             .open(&path)?;
         file.write_all(&bytes)?;
         file.sync_data()?;
-        // Sync the directory for the first two saves, which each create a file, even when they are retried.
+        // Sync the directory for the first two saves, which each create a file, even when they are
+        // retried.
         io::Result::Ok((!existed || generation <= 2).then_some(dir))
     });
     if let Some(dir) = unsynced_dir.await? {

@@ -1,4 +1,5 @@
-//! The I/O side of one inbound move, which performs the effects that the move's state machine requests.
+//! The I/O side of one inbound move, which performs the effects that the move's state machine
+//! requests.
 //!
 //! Invariants: every effect is answered by exactly one input; local disk failures, network failures
 //! and refusals are distinct inputs.
@@ -144,7 +145,8 @@ impl InboundMoveDriver {
         self.events.take()
     }
 
-    /// Performs the I/O that the move's state machine has requested, and returns the result as its next input.
+    /// Performs the I/O that the move's state machine has requested, and returns the result as its
+    /// next input.
     pub(super) async fn perform_effect(
         &self,
         effect: InboundMoveEffect,
@@ -254,7 +256,8 @@ impl InboundMoveDriver {
 
         let began = Instant::now();
         let lost = narad_base::failpoint::should_drop_reply(&command);
-        // The order matters: the ownership change goes to the control core before the shard is given work.
+        // The order matters: the ownership change goes to the control core before the shard is
+        // given work.
         let asked = join(self.mover.ctx.propose_metadata_command(command), async {
             if flip {
                 self.announce_installed();

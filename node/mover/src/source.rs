@@ -105,7 +105,8 @@ impl MoveSourceClient {
         })
     }
 
-    /// Opens a session at the move's source for copying the partition. Also returns whether the source sends pieces.
+    /// Opens a session at the move's source for copying the partition. Also returns whether the
+    /// source sends pieces.
     pub(super) async fn open_copy_session(
         &self,
         epoch: Epoch,
@@ -142,7 +143,8 @@ impl MoveSourceClient {
             request.send(),
             |answer| {
                 check(answer.has_error(), answer.get_error())?;
-                // Limit the damaged offset ranges: one for each hole in the segment, and one for a truncated end.
+                // Limit the damaged offset ranges: one for each hole in the segment, and one for a
+                // truncated end.
                 let damaged =
                     read_ranges(answer.get_damaged()?, narad_storage::limits::MAX_HOLES + 1);
                 Ok(SegmentDamageReport {
@@ -163,7 +165,8 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Fetches the source's current manifest, and whether it routes new records to other partitions as requested.
+    /// Fetches the source's current manifest, and whether it routes new records to other partitions
+    /// as requested.
     pub(super) async fn refresh_manifest(
         &self,
         steer: Option<Steer>,
@@ -202,8 +205,8 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Stops appends at the source and fetches its final manifest, with the bytes after `staged` if they are few and
-    /// `wants_tail`.
+    /// Stops appends at the source and fetches its final manifest, with the bytes after `staged` if
+    /// they are few and `wants_tail`.
     pub(super) async fn freeze_partition(
         &self,
         handoff_id: HandoffId,

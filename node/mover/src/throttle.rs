@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The node's token bucket, which may go into debt by one chunk of each copy. Later chunks wait until the debt is repaid.
+/// The node's token bucket, which may go into debt by one chunk of each copy. Later chunks wait
+/// until the debt is repaid.
 pub(super) struct CopyTokenBucket {
     pace: Arc<SharedCopyThrottleState>,
     level: Mutex<Level>,
@@ -85,7 +86,8 @@ impl InboundCopyThrottle {
     pub(super) fn disk_write_limiter(&self) -> &Rc<WriteGate> {
         let max_bytes = self.in_flight_bytes();
         let is_low = CopyThrottleLimits::yields_to_client_io(max_bytes);
-        // At low priority the mover threads write one at a time, so each may use the whole in-flight limit.
+        // At low priority the mover threads write one at a time, so each may use the whole
+        // in-flight limit.
         let busy = self.bucket.busy_movers.load(Ordering::Relaxed);
         let sharers = if is_low { 1 } else { busy.max(1) };
         self.gate.set_max_bytes(max_bytes / sharers);

@@ -1,4 +1,5 @@
-//! Gives each move the versions of the metadata that concern it. Otherwise every step of one move would wake all others.
+//! Gives each move the versions of the metadata that concern it. Otherwise every step of one move
+//! would wake all others.
 
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
@@ -12,7 +13,8 @@ use tokio::sync::watch::{Receiver, Sender, channel};
 pub(super) struct MoveMetadataWatchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
 
 impl MoveMetadataWatchers {
-    /// Subscribes a move to metadata changes. `now` counts as the first, since the move began from an older version.
+    /// Subscribes a move to metadata changes. `now` counts as the first, since the move began from
+    /// an older version.
     pub(super) fn watch_partition(
         &self,
         key: PartitionKey,
@@ -28,7 +30,8 @@ impl MoveMetadataWatchers {
         self.0.borrow_mut().remove(&key);
     }
 
-    /// Forwards metadata changes to the moves that they concern, until shutdown, and then closes the channels.
+    /// Forwards metadata changes to the moves that they concern, until shutdown, and then closes
+    /// the channels.
     pub(super) async fn forward_relevant_changes(&self, mut meta: Receiver<Arc<MetaState>>) {
         while meta.changed().await.is_ok() {
             let now = meta.borrow_and_update().clone();
@@ -43,7 +46,8 @@ impl MoveMetadataWatchers {
     }
 }
 
-/// Whether the metadata that a move reads has changed: the partition's assignment or its owner's liveness.
+/// Whether the metadata that a move reads has changed: the partition's assignment or its owner's
+/// liveness.
 fn differs(key: PartitionKey, seen: &MetaState, now: &MetaState) -> bool {
     let assignment = now.assignment(key);
     let liveness = |state: &MetaState| {

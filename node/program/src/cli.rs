@@ -1,7 +1,8 @@
 //! The command line: picks the command and turns its result into an exit code.
 //!
-//! Invariants: the exit code is 0 for success, 1 for failure and 2 for wrong usage; results on standard output,
-//! everything else on standard error; client commands see a cluster as any client does.
+//! Invariants: the exit code is 0 for success, 1 for failure and 2 for wrong usage; results on
+//! standard output, everything else on standard error; client commands see a cluster as any client
+//! does.
 
 pub mod args;
 mod completions;
@@ -78,7 +79,8 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Treats empty environment variables as unset, since container configurations often leave them empty.
+/// Treats empty environment variables as unset, since container configurations often leave them
+/// empty.
 fn without_blank_variables(command: clap::Command) -> clap::Command {
     let unset = |arg: clap::Arg| match arg.get_env().map(std::env::var) {
         Some(Ok(value)) if value.trim().is_empty() => arg.env(None),

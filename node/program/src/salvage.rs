@@ -1,9 +1,10 @@
 //! Salvage: sends the records left on a removed node's disk back to its cluster.
 //!
-//! Invariants: records are produced like any client's, to their original partition; a record is marked as salvaged
-//! only after the cluster has confirmed it durable, and as unwanted only after a leader has confirmed that its topic
-//! is deleted; a cluster that neither removed this node nor lost it in a quorum recovery gets nothing, because it may
-//! be the wrong cluster; an interrupted salvage resumes from the disk, and may send some records twice.
+//! Invariants: records are produced like any client's, to their original partition; a record is
+//! marked as salvaged only after the cluster has confirmed it durable, and as unwanted only after a
+//! leader has confirmed that its topic is deleted; a cluster that neither removed this node nor
+//! lost it in a quorum recovery gets nothing, because it may be the wrong cluster; an interrupted
+//! salvage resumes from the disk, and may send some records twice.
 
 pub use narad_base::context::SalvageScope;
 use narad_base::data_dir::DataDir;
@@ -96,8 +97,8 @@ impl From<WireError> for SalvageError {
     }
 }
 
-/// Salvages the records on a stopped node's disk, on a new executor. `dir` is locked against other writers. Blocks
-/// until the salvage has finished or failed.
+/// Salvages the records on a stopped node's disk, on a new executor. `dir` is locked against other
+/// writers. Blocks until the salvage has finished or failed.
 ///
 /// # Errors
 /// [`SalvageError`]; what was not handed over stays on the disk.
@@ -170,12 +171,13 @@ struct Salvage {
     node: NodeId,
     /// The cluster id stored on the salvaged disk.
     cluster: Option<ClusterId>,
-    /// Whether the disk's cluster was restored from another cluster, which has the same node and topic ids.
+    /// Whether the disk's cluster was restored from another cluster, which has the same node and
+    /// topic ids.
     renamed: bool,
     /// The node's data directory.
     root: PathBuf,
-    /// The existing topics, as a leader confirmed them after this node had left. Any other topic on this disk has been
-    /// deleted. `None` until they are fetched.
+    /// The existing topics, as a leader confirmed them after this node had left. Any other topic on
+    /// this disk has been deleted. `None` until they are fetched.
     topics: Option<BTreeMap<TopicId, Rc<TopicView>>>,
 }
 
@@ -219,7 +221,8 @@ impl Salvage {
             }
             for ((topic, partition, pinned), group) in groups {
                 let (seqs, records): (Vec<WalSeq>, Vec<Record>) = group.into_iter().unzip();
-                // Unless the WAL entry is pinned to its partition, the cluster may choose another one.
+                // Unless the WAL entry is pinned to its partition, the cluster may choose another
+                // one.
                 let named = pinned.then_some(partition);
                 *handed += self.hand_over(topic, named, records).await?;
                 wal.done(&seqs);
@@ -332,7 +335,8 @@ impl Salvage {
             };
             if let Some(fault) = error.fault() {
                 match fault.code {
-                    // The responding node may have stale metadata, so ask a leader whether the topic is deleted.
+                    // The responding node may have stale metadata, so ask a leader whether the
+                    // topic is deleted.
                     ErrorCode::UnknownTopic => {
                         self.topics = None;
                         if self.topic(topic, until).await?.is_none() {
@@ -374,7 +378,8 @@ impl Salvage {
         }
     }
 
-    /// Asks the cluster whether it has removed this node. If not, asks again with the disk's cluster and recovery ids.
+    /// Asks the cluster whether it has removed this node. If not, asks again with the disk's
+    /// cluster and recovery ids.
     async fn farewell(&self) -> Result<FarewellView, WireError> {
         let node = self.node.as_str();
         let view = self.client.node_removal_status(node, None).await?;
@@ -397,7 +402,8 @@ impl Salvage {
     }
 }
 
-/// Returns the cluster's topics, if it confirms that it removed this node or lost it in a quorum recovery.
+/// Returns the cluster's topics, if it confirms that it removed this node or lost it in a quorum
+/// recovery.
 fn confirmed(
     node: &NodeId,
     view: FarewellView,
@@ -421,8 +427,8 @@ async fn pause(until: Instant, error: WireError) -> Result<(), SalvageError> {
     Ok(())
 }
 
-/// Keeps the records that were not stored, and returns the first error. A record refused for its timestamp is retried
-/// without one.
+/// Keeps the records that were not stored, and returns the first error. A record refused for its
+/// timestamp is retried without one.
 fn keep_untaken<T>(
     records: &mut Vec<Record>,
     outcomes: Vec<Result<T, WireFault>>,
@@ -432,8 +438,8 @@ fn keep_untaken<T>(
     records.retain_mut(|record| match outcomes.next() {
         Some(Ok(_)) => false,
         Some(Err(fault)) if fault.code == ErrorCode::Invalid && record.time.0 != 0 => {
-            // The timestamp is older than the topic's retention, or from a wrong clock. The record was confirmed to
-            // its producer, so it is kept and gets a new timestamp on arrival.
+            // The timestamp is older than the topic's retention, or from a wrong clock. The record
+            // was confirmed to its producer, so it is kept and gets a new timestamp on arrival.
             record.time = WallMs(0);
             anew.get_or_insert(WireFault {
                 code: ErrorCode::Unavailable,

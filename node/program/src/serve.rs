@@ -1,7 +1,9 @@
-//! `narad serve`: starts a node, waits for a stop signal or a fatal error, and shuts the node down cleanly.
+//! `narad serve`: starts a node, waits for a stop signal or a fatal error, and shuts the node down
+//! cleanly.
 //!
-//! Invariants: a refused start changes nothing; the control core starts first and stops last (leadership is
-//! transferred, shards close, then Raft stops); the process exits if any executor ends.
+//! Invariants: a refused start changes nothing; the control core starts first and stops last
+//! (leadership is transferred, shards close, then Raft stops); the process exits if any executor
+//! ends.
 
 mod parts;
 
@@ -48,8 +50,8 @@ pub enum ServeError {
         /// The executor's error.
         message: String,
     },
-    /// The node was removed from the cluster, and the records left on its disk could not be sent to the remaining
-    /// nodes.
+    /// The node was removed from the cluster, and the records left on its disk could not be sent to
+    /// the remaining nodes.
     #[error("{0}")]
     Salvage(SalvageError),
     /// Shutdown timed out.
@@ -79,10 +81,12 @@ impl ServeError {
     }
 }
 
-/// Validates the settings, and that the machine can run their executors, before anything is changed.
+/// Validates the settings, and that the machine can run their executors, before anything is
+/// changed.
 fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
     let mut config = Config::from_args_and_file(args)?;
-    // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for partition moves.
+    // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for
+    // partition moves.
     let memory =
         MemlockBudget::for_executors(config.shards + 2)?.with_movers_that_fit(config.movers);
     if memory.is_insufficient() {
@@ -102,7 +106,8 @@ fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget),
     Ok((config, security, memory))
 }
 
-/// `narad serve --check`: everything that can be checked beside a running node. Binds and changes nothing.
+/// `narad serve --check`: everything that can be checked beside a running node. Binds and changes
+/// nothing.
 ///
 /// # Errors
 /// The [`ServeError`] that a start would end with.
@@ -163,7 +168,8 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         }
         Ok(MainThreadEvent::Ended { part, error }) => {
             parts.mark_executor_ended(part);
-            // The control core ends without an error when the node has left its cluster. A supervisor must not start it again.
+            // The control core ends without an error when the node has left its cluster. A
+            // supervisor must not start it again.
             let left = part == ExecutorRole::Control && error.is_none();
             let message =
                 error.unwrap_or_else(|| "it returned although nobody had asked it to".into());
@@ -196,8 +202,8 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
     }
 }
 
-/// Salvages the records left on a removed node's disk. Returns `true` if the node had been removed by force, so that
-/// the salvage was the purpose of this run.
+/// Salvages the records left on a removed node's disk. Returns `true` if the node had been removed
+/// by force, so that the salvage was the purpose of this run.
 fn take_leave(
     dir: &DataDir,
     farewell: PendingSalvage,

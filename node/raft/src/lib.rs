@@ -1,7 +1,8 @@
 //! Raft for the control core: openraft on glommio, durable on disk, carrying opaque bytes.
 //!
-//! Keeps true: what a proposal means is known to the [`machine::Machine`] behind it alone; how peers are reached, to
-//! the [`network::RaftTransport`] alone. Everything here runs on one executor.
+//! Keeps true: what a proposal means is known to the [`machine::Machine`] behind it alone; how
+//! peers are reached, to the [`network::RaftTransport`] alone. Everything here runs on one
+//! executor.
 
 #[cfg(test)]
 narad_hooks::runtime_hooks!();

@@ -1,7 +1,8 @@
 //! The state machine that Raft feeds, and its adaptor to openraft.
 //!
-//! Keeps true: after start-up the state is the snapshot on disk plus the log behind it; entries are applied once, in
-//! order; [`Machine::applied`] runs after every batch and before anyone is told that its proposal is applied.
+//! Keeps true: after start-up the state is the snapshot on disk plus the log behind it; entries are
+//! applied once, in order; [`Machine::applied`] runs after every batch and before anyone is told
+//! that its proposal is applied.
 
 use super::store::SnapshotFile;
 use super::types::{
@@ -16,10 +17,12 @@ use std::io;
 use std::rc::Rc;
 use tokio::sync::watch;
 
-/// What the shell puts behind Raft. Called on the executor of Raft only, never re-entrantly; nothing here may await.
+/// What the shell puts behind Raft. Called on the executor of Raft only, never re-entrantly;
+/// nothing here may await.
 pub trait Machine: 'static {
-    /// Applies one committed proposal and answers it. Must be deterministic: every node applies the same, or none at
-    /// all: on an error nothing has changed, nothing is applied after it, and Raft stops here with that error.
+    /// Applies one committed proposal and answers it. Must be deterministic: every node applies the
+    /// same, or none at all: on an error nothing has changed, nothing is applied after it, and Raft
+    /// stops here with that error.
     fn apply(&mut self, index: u64, term: u64, proposal: &[u8]) -> Result<Vec<u8>, String>;
     /// A committed entry, or a snapshot, set the members of the cluster.
     fn membership_changed(&mut self, membership: &MembershipView);
@@ -28,10 +31,12 @@ pub trait Machine: 'static {
     /// The whole state, as bytes that [`Machine::restore`] reads on any node. At most
     /// [`super::limits::MAX_SNAPSHOT_BYTES`].
     fn snapshot(&self) -> Vec<u8>;
-    /// Replaces the whole state. On an error the state must be as before; Raft then stops with that error.
+    /// Replaces the whole state. On an error the state must be as before; Raft then stops with that
+    /// error.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
-    /// Whether a snapshot of the leader may replace the state, on a node that has applied its own log up to this term
-    /// and index. Asked before anything is kept of it; on an error Raft stops here.
+    /// Whether a snapshot of the leader may replace the state, on a node that has applied its own
+    /// log up to this term and index. Asked before anything is kept of it; on an error Raft stops
+    /// here.
     fn check_snapshot(&self, snapshot: &[u8], applied: (u64, u64)) -> Result<(), Unfit> {
         let _ = (snapshot, applied);
         Ok(())

@@ -1,7 +1,8 @@
 //! Changing who is a member, and handing leadership over.
 //!
-//! Keeps true: a change whose end was not seen is unknown, not failed: the same call may be made again and ends in the
-//! same membership; leadership is only handed to a voter whose log is current.
+//! Keeps true: a change whose end was not seen is unknown, not failed: the same call may be made
+//! again and ends in the same membership; leadership is only handed to a voter whose log is
+//! current.
 
 use super::limits::{MAX_ADDR_BYTES, MAX_NODE_ID_BYTES};
 use super::node::{LeaderAt, RaftNode, leader_at};
@@ -29,10 +30,12 @@ pub enum MembershipError {
     /// The change makes no sense for the members there are; nothing was changed.
     #[error("{0}")]
     Invalid(String),
-    /// The change may have been made, or may yet be. Look at the members behind a barrier, or make it again.
+    /// The change may have been made, or may yet be. Look at the members behind a barrier, or make
+    /// it again.
     #[error("it is not known whether the members were changed: {0}")]
     Unknown(String),
-    /// Raft has stopped on this node, which must be restarted. Whether the change was made is unknown.
+    /// Raft has stopped on this node, which must be restarted. Whether the change was made is
+    /// unknown.
     #[error("Raft has stopped on this node, restart it: {0}")]
     Fatal(String),
 }
@@ -92,7 +95,8 @@ fn explain(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Member
             leader: leader_at(forward),
         },
         ClientWriteError::LogEntryDiscarded(_) => MembershipError::Unknown(error.to_string()),
-        // Raft refuses the second half of a change when another one came between: the first half stands.
+        // Raft refuses the second half of a change when another one came between: the first half
+        // stands.
         ClientWriteError::PreconditionFailed(_) => MembershipError::Unknown(error.to_string()),
         ClientWriteError::ChangeMembershipError(error) => match error {
             ChangeMembershipError::InProgress(_)
@@ -145,7 +149,8 @@ impl RaftNode {
             .await
     }
 
-    /// Adds a node that receives the log and does not vote. A member keeps its place and its address.
+    /// Adds a node that receives the log and does not vote. A member keeps its place and its
+    /// address.
     pub async fn add_learner(&self, id: &str, peer: RaftPeer) -> Result<(), MembershipError> {
         check_member(id, &peer)?;
         if self.is_leader() && self.membership().contains(id) {
@@ -170,15 +175,16 @@ impl RaftNode {
             .await
     }
 
-    /// Ends a change whose second half nobody makes any more: the leader that had begun it is gone, or stopped
-    /// waiting. Until then both majorities are needed. Former voters stay as learners, because the
-    /// log does not say whether they were to be removed.
+    /// Ends a change whose second half nobody makes any more: the leader that had begun it is gone,
+    /// or stopped waiting. Until then both majorities are needed. Former voters stay as learners,
+    /// because the log does not say whether they were to be removed.
     pub async fn finish_change(&self) -> Result<(), MembershipError> {
         self.change_and_keep_former_voters(Change::AddVoterIds(BTreeSet::new()))
             .await
     }
 
-    /// Removes a voter from the cluster altogether. The last voter cannot be removed; a leader should hand over first.
+    /// Removes a voter from the cluster altogether. The last voter cannot be removed; a leader
+    /// should hand over first.
     pub async fn remove_voter(&self, id: &str) -> Result<(), MembershipError> {
         self.change(Change::RemoveVoters(BTreeSet::from([RaftNodeId::from(id)])))
             .await
@@ -207,7 +213,8 @@ impl RaftNode {
 
     /// Hands leadership to voter `to` and waits until this node sees it lead, at most `limit`.
     ///
-    /// From the moment the target is told until a new leader is elected, proposals are refused here.
+    /// From the moment the target is told until a new leader is elected, proposals are refused
+    /// here.
     pub async fn transfer_leader(&self, to: &str, limit: Duration) -> Result<(), TransferError> {
         if !self.is_leader() {
             return Err(TransferError::NotLeader);

@@ -1,7 +1,7 @@
 //! Sending: openraft's network over a transport of the shell.
 //!
-//! Keeps true: every call has a deadline; no message passes the bound of the wire; an unreachable peer is tried again
-//! with growing pauses, never in a tight loop.
+//! Keeps true: every call has a deadline; no message passes the bound of the wire; an unreachable
+//! peer is tried again with growing pauses, never in a tight loop.
 
 mod answers;
 mod pipeline;
@@ -54,12 +54,14 @@ pub enum TransportError {
     Remote(String),
 }
 
-/// How messages reach a peer; the shell implements it over its RPC. On the other side the shell hands the
-/// message to [`super::node::RaftNode::handle`] and returns its answer, or its error as [`TransportError::Remote`].
+/// How messages reach a peer; the shell implements it over its RPC. On the other side the shell
+/// hands the message to [`super::node::RaftNode::handle`] and returns its answer, or its error as
+/// [`TransportError::Remote`].
 pub trait RaftTransport: 'static {
-    /// Sends `request` to node `target` at `addr` and waits at most `deadline` for its answer. Dropping the
-    /// future gives up; the peer may still act. Implementations must not reorder their own retries behind a caller's back.
-    /// Calls to one peer should arrive in the order of their first polls; an append that overtakes another is sent twice.
+    /// Sends `request` to node `target` at `addr` and waits at most `deadline` for its answer.
+    /// Dropping the future gives up; the peer may still act. Implementations must not reorder their
+    /// own retries behind a caller's back. Calls to one peer should arrive in the order of their
+    /// first polls; an append that overtakes another is sent twice.
     fn call<'a>(
         &'a self,
         target: &'a str,
@@ -69,8 +71,8 @@ pub trait RaftTransport: 'static {
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, TransportError>>;
 }
 
-/// Where the members are now. openraft hands a client the address once, when a replication stream starts; a member
-/// that moves later is found here.
+/// Where the members are now. openraft hands a client the address once, when a replication stream
+/// starts; a member that moves later is found here.
 #[derive(Clone, Default)]
 pub struct AddressBook(Rc<RefCell<BTreeMap<RaftNodeId, String>>>);
 
@@ -93,7 +95,8 @@ struct Shared {
     node_id: RaftNodeId,
     transport: Rc<dyn RaftTransport>,
     book: AddressBook,
-    /// The deadline of every call but a snapshot's. openraft itself stops waiting for heartbeats and votes sooner.
+    /// The deadline of every call but a snapshot's. openraft itself stops waiting for heartbeats
+    /// and votes sooner.
     deadline: Duration,
     answers: Rc<PeerAnswers>,
     slow_links: RefCell<SlowLinks>,
@@ -191,7 +194,8 @@ impl PeerClient {
         })
     }
 
-    /// Starts a call. It runs on when Raft stops waiting for it, because a late answer shows how slow the link is.
+    /// Starts a call. It runs on when Raft stops waiting for it, because a late answer shows how
+    /// slow the link is.
     fn ask<A: DeserializeOwned>(
         &self,
         kind: RaftMessageKind,

@@ -1,7 +1,8 @@
 //! One node of the Raft cluster: starting, proposing, reading behind a barrier, watching.
 //!
-//! Keeps true: an answer that was lost is reported as unknown, never as failed; an index that a barrier returns was
-//! confirmed by a majority after the call began, and is applied here when the call returns.
+//! Keeps true: an answer that was lost is reported as unknown, never as failed; an index that a
+//! barrier returns was confirmed by a majority after the call began, and is applied here when the
+//! call returns.
 
 use super::limits::{
     CORE_CHANNEL, MAX_APPEND_ENTRIES, MAX_NODE_ID_BYTES, MAX_PROPOSAL_BYTES, SNAPSHOT_CHUNK_BYTES,
@@ -47,7 +48,8 @@ pub struct RaftOptions {
     pub snapshot_every: u64,
     /// This many entries that are in the snapshot already stay in the log for peers that lag.
     pub keep_entries: u64,
-    /// How long a proposal or a change of members is waited for before its outcome is called unknown.
+    /// How long a proposal or a change of members is waited for before its outcome is called
+    /// unknown.
     pub propose_timeout_ms: u64,
     /// How long a read barrier is waited for.
     pub barrier_timeout_ms: u64,
@@ -93,7 +95,8 @@ impl RaftOptions {
             api_channel_size: Some(CORE_CHANNEL),
             enable_pre_vote: Some(true),
             enable_elect: self.stands,
-            // A restarted leader asks for votes like anyone else: what it had applied is not known to be current.
+            // A restarted leader asks for votes like anyone else: what it had applied is not known
+            // to be current.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
@@ -154,7 +157,8 @@ pub enum ProposeError {
     /// The log has no room; nothing was proposed.
     #[error("the leader's disk has no room for metadata, free some space there: {0}")]
     NoRoom(String),
-    /// Raft has stopped on this node, which must be restarted. Whether the proposal was applied is unknown.
+    /// Raft has stopped on this node, which must be restarted. Whether the proposal was applied is
+    /// unknown.
     #[error("Raft has stopped on this node, restart it: {0}")]
     Fatal(String),
 }
@@ -206,7 +210,8 @@ pub(super) struct Inner {
     pub(super) unfit: RefCell<Option<Unfit>>,
 }
 
-/// A running node. A clone is another handle to the same node; all stay on the executor that started it.
+/// A running node. A clone is another handle to the same node; all stay on the executor that
+/// started it.
 #[derive(Clone)]
 pub struct RaftNode {
     pub(super) inner: Rc<Inner>,
@@ -219,9 +224,11 @@ pub(super) fn leader_at(forward: ForwardToLeader<TypeConfig>) -> Option<LeaderAt
 impl RaftNode {
     /// Recovers the directory, restores the machine from snapshot and log, and begins to take part.
     ///
-    /// `machine` must be empty. A node that finds an empty directory waits until it is initialised or added.
+    /// `machine` must be empty. A node that finds an empty directory waits until it is initialised
+    /// or added.
     ///
-    /// The future is boxed so that openraft is compiled in this crate, and not again with every change of its caller.
+    /// The future is boxed so that openraft is compiled in this crate, and not again with every
+    /// change of its caller.
     pub fn start(
         options: RaftOptions,
         machine: Rc<RefCell<dyn Machine>>,
@@ -323,8 +330,9 @@ impl RaftNode {
         self.inner.arriving.borrow_mut()
     }
 
-    /// Founds the cluster with these members, this node among them. Every founding node may call it with the same
-    /// members. A node that has a log already does nothing. Afterwards the status shows the members.
+    /// Founds the cluster with these members, this node among them. Every founding node may call it
+    /// with the same members. A node that has a log already does nothing. Afterwards the status
+    /// shows the members.
     pub async fn initialize(&self, members: BTreeMap<String, RaftPeer>) -> Result<(), InitError> {
         if let Some(id) = members
             .keys()
@@ -351,8 +359,8 @@ impl RaftNode {
         }
     }
 
-    /// Raft answers `initialize`, then syncs its first vote, and only then publishes its status. Callers judge the
-    /// senders of messages by that status.
+    /// Raft answers `initialize`, then syncs its first vote, and only then publishes its status.
+    /// Callers judge the senders of messages by that status.
     async fn wait_for_first_members(&self) -> Result<(), InitError> {
         let mut watch = self.watch();
         loop {
@@ -378,7 +386,8 @@ impl RaftNode {
         .await
     }
 
-    /// Proposes a command and waits until it is applied here; returns its index and the machine's answer.
+    /// Proposes a command and waits until it is applied here; returns its index and the machine's
+    /// answer.
     ///
     /// Only the leader can. Dropping the future does not withdraw the proposal.
     pub async fn propose_within(
@@ -410,13 +419,14 @@ impl RaftNode {
         }
     }
 
-    /// A majority round that starts after this call confirms that this node leads. Returns the term it leads in.
+    /// A majority round that starts after this call confirms that this node leads. Returns the term
+    /// it leads in.
     pub async fn confirm_leadership(&self) -> Result<u64, BarrierError> {
         self.read_log_id().await.map(|(term, _)| term)
     }
 
-    /// Like [`RaftNode::confirm_leadership`], and returns an index at or above everything that was committed when
-    /// the call began. It may not be applied here yet.
+    /// Like [`RaftNode::confirm_leadership`], and returns an index at or above everything that was
+    /// committed when the call began. It may not be applied here yet.
     pub async fn leader_read_index(&self) -> Result<u64, BarrierError> {
         self.read_log_id().await.map(|(_, index)| index)
     }
@@ -439,8 +449,8 @@ impl RaftNode {
             })
     }
 
-    /// Waits until a majority has answered requests sent after number `began`. With several appends in flight, openraft
-    /// may report that too early; see [`PeerAnswers`].
+    /// Waits until a majority has answered requests sent after number `began`. With several appends
+    /// in flight, openraft may report that too early; see [`PeerAnswers`].
     async fn wait_for_majority(&self, began: RequestNumber, term: u64) -> Result<(), BarrierError> {
         let Inner {
             answers,
@@ -480,8 +490,8 @@ impl RaftNode {
         }
     }
 
-    /// On the leader: confirms leadership and waits until everything committed before the call is applied here.
-    /// Returns the index up to which that is so.
+    /// On the leader: confirms leadership and waits until everything committed before the call is
+    /// applied here. Returns the index up to which that is so.
     pub async fn read_barrier(&self) -> Result<u64, BarrierError> {
         let index = self.leader_read_index().await?;
         self.wait_applied(
@@ -522,8 +532,8 @@ impl RaftNode {
         self.inner.raft.runtime_config().elect(true);
     }
 
-    /// Leaves Raft: waits for what is being written, then closes the log. Peers notice by silence; transfer
-    /// leadership first to spare them the wait.
+    /// Leaves Raft: waits for what is being written, then closes the log. Peers notice by silence;
+    /// transfer leadership first to spare them the wait.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not end cleanly");

@@ -1,10 +1,10 @@
 //! Receiving: what a peer sent, handed to Raft, and the answer as bytes.
 //!
-//! Keeps true: a peer's bytes are checked before Raft sees them; appends reach Raft in the order of their arrival;
-//! one snapshot at a time is collected, within its bound, and installed only when it is complete and its checksum is
-//! right; nothing is taken from a leader whose log contradicts what is committed here. Raft takes that for impossible,
-//! and would answer that it has the leader's entries; it happens when a lost quorum was replaced by a survivor that had
-//! less.
+//! Keeps true: a peer's bytes are checked before Raft sees them; appends reach Raft in the order of
+//! their arrival; one snapshot at a time is collected, within its bound, and installed only when it
+//! is complete and its checksum is right; nothing is taken from a leader whose log contradicts what
+//! is committed here. Raft takes that for impossible, and would answer that it has the leader's
+//! entries; it happens when a lost quorum was replaced by a survivor that had less.
 
 use super::machine::Unfit;
 use super::node::{BarrierError, RaftNode};
@@ -49,8 +49,8 @@ fn stopped(error: impl std::fmt::Display) -> RaftHandleError {
 }
 
 impl RaftNode {
-    /// Handles one message of a peer and returns the bytes of the answer. Dropping the future drops the answer
-    /// only: what Raft was told, it was told.
+    /// Handles one message of a peer and returns the bytes of the answer. Dropping the future drops
+    /// the answer only: what Raft was told, it was told.
     pub async fn handle(&self, message: RaftMessage) -> Result<Vec<u8>, RaftHandleError> {
         let RaftMessage { kind, body } = message;
         let raft = self.raft();
@@ -70,7 +70,8 @@ impl RaftNode {
                 let _room = room
                     .transpose()
                     .map_err(|error| RaftHandleError::NoRoom(error.to_string()))?;
-                // The next append runs only after this one has entered Raft's queue: nothing waits in between.
+                // The next append runs only after this one has entered Raft's queue: nothing waits
+                // in between.
                 drop(turn);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
@@ -102,8 +103,8 @@ impl RaftNode {
         }
     }
 
-    /// Refuses positions of a leader's log that contradict what is committed here. Once one was seen, nothing is taken
-    /// any more: what could be answered would be wrong.
+    /// Refuses positions of a leader's log that contradict what is committed here. Once one was
+    /// seen, nothing is taken any more: what could be answered would be wrong.
     fn check_committed(
         &self,
         vote: &Vote,

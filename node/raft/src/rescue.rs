@@ -1,9 +1,10 @@
-//! The last resort after a lost quorum: one surviving voter is made the only one, while it does not run.
+//! The last resort after a lost quorum: one surviving voter is made the only one, while it does not
+//! run.
 //!
-//! Keeps true: nothing that this node's log holds is dropped; what is added is two more entries, in a term above every
-//! one that this node has seen, so that whoever holds an older log follows; they say where the log was cut, so that
-//! whoever holds more of it can tell. That no other node is rescued as well
-//! nobody here can see: the operator must.
+//! Keeps true: nothing that this node's log holds is dropped; what is added is two more entries, in
+//! a term above every one that this node has seen, so that whoever holds an older log follows; they
+//! say where the log was cut, so that whoever holds more of it can tell. That no other node is
+//! rescued as well nobody here can see: the operator must.
 
 use super::store::{self, StoreError};
 use super::types::{
@@ -21,7 +22,8 @@ use std::path::Path;
 pub struct Standing {
     /// Term of the last entry.
     pub last_term: u64,
-    /// Index of the last entry: of several survivors the one with the highest (term, index) is to be rescued.
+    /// Index of the last entry: of several survivors the one with the highest (term, index) is to
+    /// be rescued.
     pub last_index: u64,
     /// Term of the latest vote.
     pub vote_term: u64,
@@ -65,7 +67,8 @@ pub async fn look(dir: &Path, node_id: &str) -> Result<Standing, RescueError> {
     standing
 }
 
-/// What a Raft directory holds for the machine: its snapshot, and the proposals in the log, committed or not.
+/// What a Raft directory holds for the machine: its snapshot, and the proposals in the log,
+/// committed or not.
 #[derive(Debug, Default)]
 pub struct Contents {
     /// The snapshot, if there is one.
@@ -121,9 +124,9 @@ async fn read(opened: &mut store::Opened) -> Result<Standing, RescueError> {
     })
 }
 
-/// Makes the node that this directory belongs to, and that does not run, the only voter of its cluster.
-/// Everybody else is admitted again by it once it leads. `note` makes the proposal that follows: for those who had
-/// more than this node it says where the log that goes on was cut.
+/// Makes the node that this directory belongs to, and that does not run, the only voter of its
+/// cluster. Everybody else is admitted again by it once it leads. `note` makes the proposal that
+/// follows: for those who had more than this node it says where the log that goes on was cut.
 ///
 /// # Errors
 /// [`RescueError`]; then the directory says what it said before.
@@ -145,8 +148,9 @@ pub async fn make_only_voter(
     done
 }
 
-/// Makes the node of a restored copy the only voter, and replaces its whole log by the snapshot that `rewrite` makes
-/// for the next index. Nodes that join later therefore never see what `rewrite` has removed.
+/// Makes the node of a restored copy the only voter, and replaces its whole log by the snapshot
+/// that `rewrite` makes for the next index. Nodes that join later therefore never see what
+/// `rewrite` has removed.
 ///
 /// # Errors
 /// As [`make_only_voter`].
@@ -163,8 +167,8 @@ pub async fn replace_by_snapshot(
         }
         let contents = read_contents(&mut opened).await?;
         let snapshot = rewrite(&before, &contents).map_err(RescueError::Unreadable)?;
-        // The original has used the next terms, and another restore of this copy may have: equal ones would hide from
-        // a learner that its entries are others.
+        // The original has used the next terms, and another restore of this copy may have: equal
+        // ones would hide from a learner that its entries are others.
         let terms_ahead = rand::random_range(1 << 16..1 << 30);
         let term = vote_for_self(&mut opened, node_id, &before, terms_ahead).await?;
         let last = LogId::new_term_index(term, before.last_index + 1);
@@ -189,7 +193,8 @@ fn alone(node_id: &str, peer: RaftPeer) -> Membership<RaftNodeId, RaftPeer> {
         .expect("one voter with its address is a membership")
 }
 
-/// Begins a new term, which is returned. The vote is saved first because a log may not be ahead of it.
+/// Begins a new term, which is returned. The vote is saved first because a log may not be ahead of
+/// it.
 async fn vote_for_self(
     opened: &mut store::Opened,
     node_id: &str,
@@ -229,7 +234,8 @@ async fn add_entries(
     Ok(before)
 }
 
-/// Makes a directory with an empty log whose node has voted for `leader` in `term`, so that it follows no earlier one.
+/// Makes a directory with an empty log whose node has voted for `leader` in `term`, so that it
+/// follows no earlier one.
 ///
 /// # Errors
 /// [`RescueError`] of the disk.

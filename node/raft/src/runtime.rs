@@ -1,7 +1,8 @@
 //! openraft's runtime on glommio: tasks, timers and randomness of the executor that calls it.
 //!
-//! Keeps true: a panic in a task that Raft spawned becomes the [`JoinError`] of its handle and never reaches the
-//! executor, which serves everything else on this core. Channels are in [`channels`].
+//! Keeps true: a panic in a task that Raft spawned becomes the [`JoinError`] of its handle and
+//! never reaches the executor, which serves everything else on this core. Channels are in
+//! [`channels`].
 
 pub mod channels;
 
@@ -18,8 +19,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// io_uring memory registered by an executor that is created here, in bytes: enough, and small enough for the
-/// locked-memory limit of an ordinary user.
+/// io_uring memory registered by an executor that is created here, in bytes: enough, and small
+/// enough for the locked-memory limit of an ordinary user.
 const IO_MEMORY_BYTES: usize = 256 << 10;
 
 /// Why a task did not return a value.
@@ -88,7 +89,8 @@ impl Future for Sleep {
 #[error("timed out")]
 pub struct TimedOut;
 
-/// A future with a deadline. The future is polled first: one that is ready wins even at the deadline.
+/// A future with a deadline. The future is polled first: one that is ready wins even at the
+/// deadline.
 pub struct Timeout<F> {
     sleep: Sleep,
     future: Pin<Box<F>>,
@@ -107,8 +109,8 @@ impl<F: Future> Future for Timeout<F> {
 
 impl<F> Unpin for Timeout<F> {}
 
-/// openraft's runtime. As a value it owns an executor of its own (for tests); as a type it stands for the
-/// executor that the caller runs on.
+/// openraft's runtime. As a value it owns an executor of its own (for tests); as a type it stands
+/// for the executor that the caller runs on.
 pub struct GlommioRuntime {
     executor: LocalExecutor,
 }

@@ -1,7 +1,8 @@
-//! Looking at Raft: who leads, who is a member, how far the log is; waiting for a change; barriers through the leader.
+//! Looking at Raft: who leads, who is a member, how far the log is; waiting for a change; barriers
+//! through the leader.
 //!
-//! Keeps true: what is read here is this node's local view, good for showing and for choosing whom to ask, never for
-//! deciding. Decisions go through a barrier.
+//! Keeps true: what is read here is this node's local view, good for showing and for choosing whom
+//! to ask, never for deciding. Decisions go through a barrier.
 
 use super::network::TransportError;
 use super::node::{BarrierError, LeaderAt, RaftNode};
@@ -63,8 +64,8 @@ pub struct RaftStatus {
 }
 
 impl RaftStatus {
-    /// Whether this node leads and a majority has answered it within the last `within_ms` ms. A voter that is alone
-    /// asks nobody.
+    /// Whether this node leads and a majority has answered it within the last `within_ms` ms. A
+    /// voter that is alone asks nobody.
     pub fn majority_answers(&self, within_ms: u64) -> bool {
         let alone = self.membership.voters.len() == 1;
         self.role == RaftRole::Leader
@@ -119,7 +120,8 @@ pub struct RaftWatch {
 }
 
 impl RaftWatch {
-    /// Waits for the next change. `false`: Raft has gone, there will be none. Changes in between are merged.
+    /// Waits for the next change. `false`: Raft has gone, there will be none. Changes in between
+    /// are merged.
     pub async fn changed(&mut self) -> bool {
         self.metrics.changed().await.is_ok()
     }
@@ -168,7 +170,8 @@ impl RaftNode {
         self.status().fatal
     }
 
-    /// Waits until the leader that this node knows is another one than `known`. `None` if Raft stops first.
+    /// Waits until the leader that this node knows is another one than `known`. `None` if Raft
+    /// stops first.
     pub async fn wait_leader_change(&self, known: Option<&str>) -> Option<LeaderAt> {
         let mut watch = self.watch();
         loop {
@@ -204,8 +207,8 @@ impl RaftNode {
         answered.is_some_and(|at| at.elapsed() <= limit)
     }
 
-    /// A read barrier on any node: the leader confirms itself after this call began, and what was committed then is
-    /// applied here on return. Looks for the leader again until `limit` is over.
+    /// A read barrier on any node: the leader confirms itself after this call began, and what was
+    /// committed then is applied here on return. Looks for the leader again until `limit` is over.
     pub async fn barrier(&self, limit: Duration) -> Result<u64, BarrierError> {
         let until = Instant::now() + limit;
         let mut hint = None;

@@ -1,8 +1,8 @@
 //! The durable half of Raft, in one directory: log, vote, commit mark, purge mark and snapshot.
 //!
-//! Keeps true: what Raft was told is durable survives power loss; what was never durable may vanish at
-//! start-up; and bytes that were durable and cannot be read are an error that stops the node, never a silent cut.
-//! The formats are described in `node/docs/internals/raft-log.md`.
+//! Keeps true: what Raft was told is durable survives power loss; what was never durable may vanish
+//! at start-up; and bytes that were durable and cannot be read are an error that stops the node,
+//! never a silent cut. The formats are described in `node/docs/internals/raft-log.md`.
 
 mod adaptor;
 pub mod error;
@@ -41,7 +41,8 @@ pub struct Opened {
 
 /// Opens (creating it where needed) the Raft directory of node `node_id`.
 ///
-/// Recovery runs on the executor's blocking thread. Errors say what is wrong with which file and what to do.
+/// Recovery runs on the executor's blocking thread. Errors say what is wrong with which file and
+/// what to do.
 pub fn open<'a>(dir: &'a Path, node_id: &'a str) -> LocalBoxFuture<'a, Result<Opened, StoreError>> {
     Box::pin(async move {
         if node_id.is_empty() || node_id.len() > MAX_NODE_ID_BYTES {

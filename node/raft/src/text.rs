@@ -1,7 +1,9 @@
-//! Opaque bytes as a JSON string: plain text stays readable in the log, everything else is hexadecimal.
+//! Opaque bytes as a JSON string: plain text stays readable in the log, everything else is
+//! hexadecimal.
 //!
-//! Keeps true: decoding gives back the same bytes, and the JSON is at most about twice as long as they are
-//! (text that JSON would blow up further, such as control characters, goes as hexadecimal).
+//! Keeps true: decoding gives back the same bytes, and the JSON is at most about twice as long as
+//! they are (text that JSON would blow up further, such as control characters, goes as
+//! hexadecimal).
 
 use serde::de::{Error, Visitor};
 use serde::{Deserializer, Serializer};

@@ -1,6 +1,7 @@
 //! What openraft is told about this cluster: the types of node ids, peers, proposals and answers.
 //!
-//! Keeps true: Raft carries opaque bytes. What they mean is known to the [`super::machine::Machine`] alone.
+//! Keeps true: Raft carries opaque bytes. What they mean is known to the
+//! [`super::machine::Machine`] alone.
 
 use super::runtime::GlommioRuntime;
 use super::text;
@@ -75,7 +76,8 @@ impl fmt::Debug for Applied {
 }
 
 openraft::declare_raft_types!(
-    /// The types of this Raft cluster. One leader a term, as in the Raft paper, so that a term names its leader.
+    /// The types of this Raft cluster. One leader a term, as in the Raft paper, so that a term
+    /// names its leader.
     pub TypeConfig:
         D = Proposal,
         R = Applied,

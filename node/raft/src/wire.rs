@@ -1,6 +1,7 @@
 //! The messages between the Raft parts of two nodes, as bytes that the shell carries.
 //!
-//! Keeps true: no message is longer than [`MAX_MESSAGE_BYTES`]; bytes of a peer never panic, they are refused.
+//! Keeps true: no message is longer than [`MAX_MESSAGE_BYTES`]; bytes of a peer never panic, they
+//! are refused.
 
 use super::limits::{MAX_MESSAGE_BYTES, MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES};
 use super::types::{SnapshotMeta, TypeConfig, Vote};
@@ -27,7 +28,8 @@ pub enum RaftMessageKind {
 }
 
 impl RaftMessageKind {
-    /// The node that a message of this kind claims to be from: empty if it cannot be read, `None` if the kind names none.
+    /// The node that a message of this kind claims to be from: empty if it cannot be read, `None`
+    /// if the kind names none.
     pub fn sender(self, body: &[u8]) -> Option<String> {
         #[derive(Deserialize)]
         struct Voted {

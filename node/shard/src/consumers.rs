@@ -1,7 +1,8 @@
-//! Routes consumers to records: first this node's shards (`local`), then other owners (`remote`), then a long poll of
-//! both. While this node has a backlog, the other owners get turns to go first.
+//! Routes consumers to records: first this node's shards (`local`), then other owners (`remote`),
+//! then a long poll of both. While this node has a backlog, the other owners get turns to go first.
 //!
-//! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it back on drop.
+//! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it
+//! back on drop.
 
 pub mod guard;
 mod hedge;
@@ -32,7 +33,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Routes one shard's consume requests. Holds the polls of other nodes, which all of the shard's connections share.
+/// Routes one shard's consume requests. Holds the polls of other nodes, which all of the shard's
+/// connections share.
 #[derive(Clone)]
 pub struct ConsumeRouter {
     pub shard: Rc<Shard>,
@@ -49,7 +51,8 @@ impl ConsumeRouter {
         }
     }
 
-    /// Waits for the first records from this node's shards and, unless `local_only`, from the other owners.
+    /// Waits for the first records from this node's shards and, unless `local_only`, from the other
+    /// owners.
     pub async fn long_poll(
         &self,
         spec: &LeaseRequest,
@@ -67,12 +70,14 @@ impl ConsumeRouter {
     }
 }
 
-/// Whether a consume is to look further. Unreadable records cause an error only if no others can be delivered.
+/// Whether a consume is to look further. Unreadable records cause an error only if no others can be
+/// delivered.
 pub fn found_nothing(leased: &Result<LeasedRecords, WireFault>) -> bool {
     (leased.as_ref()).map_or_else(is_unreadable_partition_error, |got| got.records.is_empty())
 }
 
-/// Leased records, their topic's id, and the guard that releases the leases if the records are not delivered.
+/// Leased records, their topic's id, and the guard that releases the leases if the records are not
+/// delivered.
 pub struct LeasedRecords {
     pub topic: TopicId,
     pub records: Vec<DeliveredRecord>,
@@ -95,8 +100,9 @@ impl LeasedRecords {
         Self::guarded(shard, topic, Vec::new())
     }
 
-    /// Makes the leases last `visibility_ms` from the call that `began`. A remote poll started by an earlier call may
-    /// return leases that have nearly expired, or have gone to another consumer.
+    /// Makes the leases last `visibility_ms` from the call that `began`. A remote poll started by
+    /// an earlier call may return leases that have nearly expired, or have gone to another
+    /// consumer.
     pub async fn renew_if_stale(
         self,
         shard: &Rc<Shard>,

@@ -4,17 +4,17 @@
 //! `produce` takes records in, `deliver` hands them to consumers and child topics, `moves` hands
 //! partitions to other nodes, and `upkeep` runs the background work and reports on the partitions.
 //!
-//! Each of the four has its own state and its own type of request. The files at this level are shared by
-//! all of them. `lifecycle` starts and stops the shard, `open` opens and closes
-//! logs, `requests` serves the other executors, and `peers` calls other nodes. `limits` holds the bounds.
+//! Each of the four has its own state and its own type of request. The files at this level are
+//! shared by all of them. `lifecycle` starts and stops the shard, `open` opens and closes logs,
+//! `requests` serves the other executors, and `peers` calls other nodes. `limits` holds the bounds.
 //!
 //! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
 //! other without locks; every acknowledged record is durable; a copy that this node does not own
 //! any more is salvaged before it is deleted. A log is reached only through its slot, whose mutex
 //! serialises opening, retiring and deleting the partition's copies.
 //!
-//! This crate may touch partition logs, ingress WALs and other nodes' shards. It reaches the control core and the movers
-//! only by messages.
+//! This crate may touch partition logs, ingress WALs and other nodes' shards. It reaches the
+//! control core and the movers only by messages.
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 
@@ -66,7 +66,8 @@ pub(crate) enum PartitionOpenState {
     #[default]
     Idle,
     Open(Rc<Partition>),
-    /// The last attempt to open the partition's log failed. It is retried after a pause, unless the log is missing.
+    /// The last attempt to open the partition's log failed. It is retried after a pause, unless the
+    /// log is missing.
     Failed {
         fault: WireFault,
         /// Makes the consumers of other shards ask, so that they get the error.
@@ -82,7 +83,8 @@ pub(crate) struct PartitionSlot {
     state: RefCell<PartitionOpenState>,
     /// When the last attempt to open the partition's log failed.
     failed_at: Cell<MonoMs>,
-    /// Whether a background task is opening the partition's log; see [`Shard::get_or_open_partition`].
+    /// Whether a background task is opening the partition's log; see
+    /// [`Shard::get_or_open_partition`].
     opening: Cell<bool>,
     /// The error of the last task that tried to open the log.
     open_error: RefCell<Option<WireFault>>,
@@ -106,8 +108,8 @@ impl PartitionSlot {
             .filter(|partition| partition.appends.is_marked_opened())
     }
 
-    /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for its log, so that
-    /// calls keep their order.
+    /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for
+    /// its log, so that calls keep their order.
     pub(crate) fn partition_if_no_waiters(&self) -> Option<Rc<Partition>> {
         self.partition_if_ready()
             .filter(|_| self.turn.try_lock().is_ok())
@@ -124,8 +126,8 @@ impl PartitionSlot {
 
 /// Tracks the partition directories on this shard's disk, and the work running on them.
 struct Logs {
-    /// This shard's partition copies on disk, without those still being received: scanned at startup and updated
-    /// since.
+    /// This shard's partition copies on disk, without those still being received: scanned at
+    /// startup and updated since.
     copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
     /// Partition copies that a move has put in place on this node, and that are not opened yet.
     installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
@@ -401,8 +403,9 @@ impl Shard {
         .await;
     }
 
-    /// A rotating start index below `count`. Callers share the counter, so it steps by the golden ratio: with steps of
-    /// one, a caller that gets every second value would always begin at the same of two.
+    /// A rotating start index below `count`. Callers share the counter, so it steps by the golden
+    /// ratio: with steps of one, a caller that gets every second value would always begin at the
+    /// same of two.
     pub(crate) fn next_rotating_index(&self, count: usize) -> usize {
         let fraction = self.rotation.get().wrapping_add(0x9e37_79b9);
         self.rotation.set(fraction);

@@ -62,8 +62,8 @@ pub fn run_shard(
 }
 
 async fn run_until_stopped(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
-    // Cancelling a lease table's save would lose the changes being written, so the saving task runs until the
-    // executor ends.
+    // Cancelling a lease table's save would lose the changes being written, so the saving task runs
+    // until the executor ends.
     cold::spawn(saving::run_lease_save_loop(shard.clone())).detach();
     let background = [
         cold::spawn(reconcile::run_partition_reconcile_loop(shard.clone())),

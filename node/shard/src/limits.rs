@@ -8,7 +8,8 @@ use narad_core::dispatch;
 use narad_storage::limits::{GROUP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES};
 
-/// Requests that one shard runs at once; further ones wait in its channel. Long-polling consumers are not counted.
+/// Requests that one shard runs at once; further ones wait in its channel. Long-polling consumers
+/// are not counted.
 pub(crate) const SHARD_CONCURRENT_REQUESTS_MAX: usize = 4_096;
 /// Calls of one connection that may run at once; further ones wait in arrival order. Enough to fill
 /// group commits, and few enough that one client cannot take a shard's memory (calls x batch
@@ -20,22 +21,25 @@ pub const CALLS_WAITING_PER_CONNECTION: usize = 4_096;
 /// Content bytes at which a batch is split before it goes into a log. A part and its overhead fit
 /// one frame and one group commit.
 pub(crate) const APPEND_SPLIT_BYTES: usize = 2 << 20;
-/// Content size at which no more produce calls are merged into a log frame. Such a frame is written without a copy.
+/// Content size at which no more produce calls are merged into a log frame. Such a frame is written
+/// without a copy.
 pub(crate) const FRAME_MERGE_LIMIT_BYTES: usize = narad_storage::limits::DIRECT_MIN_BYTES;
-/// The longest that a keyed produce call waits for the previous batch of writes: a few syncs of a slow disk. A
-/// partition that is being opened then delays no other.
+/// The longest that a keyed produce call waits for the previous batch of writes: a few syncs of a
+/// slow disk. A partition that is being opened then delays no other.
 pub(crate) const PRODUCE_BATCHING_WAIT_MS: u64 = 50;
 /// The most that a log or the ingress WAL adds to one record's content in a frame.
 pub(crate) const RECORD_FRAMING_MAX_BYTES: usize = 64;
-/// Most peers to which a node being decommissioned tries to forward a produced batch, before it refuses the batch.
+/// Most peers to which a node being decommissioned tries to forward a produced batch, before it
+/// refuses the batch.
 pub(crate) const PRODUCE_FORWARD_ATTEMPTS_MAX: usize = 3;
-/// Most times that produced records are forwarded between nodes: enough for two nodes that leave at the same time.
+/// Most times that produced records are forwarded between nodes: enough for two nodes that leave at
+/// the same time.
 pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 
 /// Most topic settings that one request may name; more than exist.
 pub const SETTINGS_PER_REQUEST_MAX: u32 = 64;
-/// The memory reserved per lease for the response to an ack or nack: enough to build and encode an error with its
-/// texts.
+/// The memory reserved per lease for the response to an ack or nack: enough to build and encode an
+/// error with its texts.
 pub const SETTLE_RESULT_MEMORY_BYTES: u64 = 512;
 /// The memory reserved for a list response, independent of the number of topics.
 pub const LIST_RESPONSE_BASE_BYTES: u64 = 128 << 10;
@@ -43,11 +47,11 @@ pub const LIST_RESPONSE_BASE_BYTES: u64 = 128 << 10;
 pub const LIST_RESPONSE_ITEM_BYTES: u64 = 1 << 10;
 /// Once a connection has this many unsent response bytes, its calls with large responses wait.
 pub const CONNECTION_UNSENT_MAX_BYTES: u64 = 32 << 20;
-/// Most bytes of large responses of one kind that are being built for one connection: eight of the largest, which
-/// keeps a disk busy.
+/// Most bytes of large responses of one kind that are being built for one connection: eight of the
+/// largest, which keeps a disk busy.
 pub const RESPONSES_IN_PROGRESS_MAX_BYTES: usize = 8 * READ_MAX_BYTES;
-/// Once a connection has this many unsent response bytes, no more records are leased to it. The other limits on
-/// responses apply only when a call begins, so they do not cover long polls.
+/// Once a connection has this many unsent response bytes, no more records are leased to it. The
+/// other limits on responses apply only when a call begins, so they do not cover long polls.
 pub const STOP_LEASING_AT_UNSENT_BYTES: u64 =
     CONNECTION_UNSENT_MAX_BYTES + RESPONSES_IN_PROGRESS_MAX_BYTES as u64;
 /// The memory that a pending record costs on top of its content.
@@ -65,8 +69,8 @@ pub const LONG_POLLS_PER_CONNECTION: usize = 1_024;
 /// How long a first append waits for its log to be created and recorded in Raft. After that the
 /// records go through the ingress WAL.
 pub const PARTITION_OPEN_WAIT_MS: u64 = 2_000;
-/// How long a move's target waits for the ownership change to reach its metadata, when asked to open the copied
-/// partition.
+/// How long a move's target waits for the ownership change to reach its metadata, when asked to
+/// open the copied partition.
 pub(crate) const OWNER_CHANGE_WAIT_MS: u64 = 5_000;
 /// Logs opened at once when a shard starts.
 pub(crate) const CONCURRENT_LOG_OPENS_MAX: usize = 8;
@@ -84,8 +88,8 @@ pub(crate) const READ_FAILURE_OFFSETS_MAX: usize = 64;
 /// loop anyway.
 pub(crate) const RECONCILE_TICK_MS: u64 = 2_000;
 
-/// Pause before each round of lease table saves, so that many changes share a sync. A change is durable after the
-/// running round, this pause and its own round.
+/// Pause before each round of lease table saves, so that many changes share a sync. A change is
+/// durable after the running round, this pause and its own round.
 pub(crate) const LEASE_SAVE_INTERVAL_MS: u64 = 50;
 /// Updates of one lease table that a round of saves writes: enough for a shard's changes, and few
 /// enough that a large table does not delay the next round.
@@ -95,45 +99,48 @@ pub(crate) const LEASE_SAVES_PER_ROUND: usize = 4;
 pub(crate) const SETTLE_PARTITION_WAIT_MS: u64 = PEER_CALL_TIMEOUT_MS - 1_000;
 /// How often an ack follows its partition to another owner before its caller is told to ask again.
 pub(crate) const SETTLE_HOPS_MAX: usize = 4;
-/// Pause before a partition's new owner asks the previous one for its leases again, or rechecks whether they are
-/// saved.
+/// Pause before a partition's new owner asks the previous one for its leases again, or rechecks
+/// whether they are saved.
 pub const LEASE_HANDOVER_RETRY_MS: u64 = 10;
-/// Most updates that a move's target fetches in one sync of the source's lease table: twice those of the largest
-/// table.
+/// Most updates that a move's target fetches in one sync of the source's lease table: twice those
+/// of the largest table.
 pub(crate) const LEASE_SYNC_UPDATES_MAX: usize =
     2 * narad_core::defaults::WAITING_RECORDS_MAX / narad_core::defaults::LEASE_UPDATE_CHANGES_MAX;
 /// Most partitions whose ack positions are written to disk concurrently.
 pub(crate) const CONCURRENT_LEASE_SAVES_MAX: usize = 16;
-/// Interval at which a move's source checks its write freeze for expiry and retries Raft proposals. Far below the
-/// freeze's time-to-live.
+/// Interval at which a move's source checks its write freeze for expiry and retries Raft proposals.
+/// Far below the freeze's time-to-live.
 pub(crate) const MOVE_SOURCE_TICK_MS: u64 = 250;
-/// How long a receive or a reject waits for its records to reach the dead-letter topic, whose log may have to be
-/// opened first.
+/// How long a receive or a reject waits for its records to reach the dead-letter topic, whose log
+/// may have to be opened first.
 pub(crate) const DEAD_LETTER_WAIT_MS: u64 = 250;
 /// Interval at which retention is applied.
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
-/// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a Raft read
-/// barrier.
+/// How often acked records are deleted, where a topic asks for that. Each round that finds some
+/// costs a Raft read barrier.
 pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
-/// Deletions of acked records that a shard runs at once. Each takes a fifth of the disk's time, and together they must
-/// keep up with any producer.
+/// Deletions of acked records that a shard runs at once. Each takes a fifth of the disk's time, and
+/// together they must keep up with any producer.
 pub(crate) const CONCURRENT_LOG_TRIMS_MAX: usize = 5;
-/// Most lease table updates that are saved before a compaction. With more pending, the compaction waits a round.
+/// Most lease table updates that are saved before a compaction. With more pending, the compaction
+/// waits a round.
 pub(crate) const LEASE_SAVES_BEFORE_COMPACTION_MAX: usize = 64;
 /// The pause after a failed compaction, which keeps a damaged segment from filling the node's log.
 pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
 /// How long an operator's command waits for its metadata to be applied.
 pub(crate) const COMMAND_METADATA_WAIT_MS: u64 = 2_000;
-/// How long after a record was produced a cancel or an SQS short poll waits for it to leave the ingress WAL: enough
-/// to open a log at its owner.
+/// How long after a record was produced a cancel or an SQS short poll waits for it to leave the
+/// ingress WAL: enough to open a log at its owner.
 pub const WAL_DISPATCH_WAIT_MS: u64 = 500;
-/// How long a purge waits for its topic's records to leave an ingress WAL, and how often it checks. The wait far
-/// exceeds a move's write freeze.
+/// How long a purge waits for its topic's records to leave an ingress WAL, and how often it checks.
+/// The wait far exceeds a move's write freeze.
 pub(crate) const WAL_DRAIN_TIMEOUT_MS: u64 = 3_000;
 pub(crate) const WAL_DRAIN_POLL_MS: u64 = 10;
-/// Timeout of an operator's command at another node. A purge sends two in sequence, within a client's timeout.
+/// Timeout of an operator's command at another node. A purge sends two in sequence, within a
+/// client's timeout.
 pub const COMMAND_CALL_TIMEOUT_MS: u64 = WAL_DRAIN_TIMEOUT_MS + COMMAND_METADATA_WAIT_MS;
-/// How long a dead letter stays claimed for a call that is not heard of again: longer than a produce and an ack take.
+/// How long a dead letter stays claimed for a call that is not heard of again: longer than a
+/// produce and an ack take.
 pub(crate) const REDRIVE_CLAIM_MS: u64 = 6 * PEER_APPEND_TIMEOUT_MS;
 /// Interval of the search for idle logs. A log without activity for a whole interval is trimmed.
 pub(crate) const IDLE_LOG_CHECK_MS: u64 = 10_000;
@@ -166,16 +173,19 @@ pub const LOG_SCAN_BATCH_BYTES: usize = 1 << 20;
 
 /// Longest sleep of an idle dispatcher, which new records end sooner.
 pub(crate) const WAL_DISPATCH_IDLE_MS: u64 = 10_000;
-/// A long poll pauses after this many turns that brought nothing, so that a record which is ready but undeliverable does
-/// not make it spin.
+/// A long poll pauses after this many turns that brought nothing, so that a record which is ready
+/// but undeliverable does not make it spin.
 pub(crate) const LONG_POLL_TRIES_PER_PAUSE: u32 = 8;
 /// The length of that pause.
 pub(crate) const LONG_POLL_PAUSE_MS: u64 = 10;
-/// Interval at which a waiting redrive looks for records that `max_leases` holds back from other consumers.
+/// Interval at which a waiting redrive looks for records that `max_leases` holds back from other
+/// consumers.
 pub(crate) const REDRIVE_POLL_MS: u64 = 50;
-/// Interval at which an owner lets a waiting consumer try records that are held back without an event to end that.
+/// Interval at which an owner lets a waiting consumer try records that are held back without an
+/// event to end that.
 pub(crate) const WAITER_SWEEP_MS: u64 = 1_000;
-/// Interval at which a shard measures its load, to take connections or send them back. It spans many scheduler slices.
+/// Interval at which a shard measures its load, to take connections or send them back. It spans
+/// many scheduler slices.
 pub const SHARD_LOAD_TICK_MS: u64 = 250;
 /// Duration of one long poll of another node.
 pub(crate) const REMOTE_LONG_POLL_MS: u32 = 500;
@@ -189,14 +199,14 @@ pub const WATCH_CALL_MS: u32 = 2_000;
 pub(crate) const WATCH_RETRY_MS: u64 = REMOTE_LONG_POLL_MS as u64 / 2;
 /// How long an owner that refuses a watch is polled. It may have been upgraded by then.
 pub(crate) const WATCH_REFUSED_PAUSE_MS: u64 = 10_000;
-/// How long the unclaimed result of polling another node is cached for the next consumer: a few times the gap between
-/// a consumer's calls.
+/// How long the unclaimed result of polling another node is cached for the next consumer: a few
+/// times the gap between a consumer's calls.
 pub(crate) const POLL_RESULT_TTL_MS: u64 = 10;
-/// If a consumer gets records from a poll that began more than this long before its call, their leases are renewed
-/// first. A busy consumer calls sooner, so it pays no further round trip.
+/// If a consumer gets records from a poll that began more than this long before its call, their
+/// leases are renewed first. A busy consumer calls sooner, so it pays no further round trip.
 pub(crate) const RENEW_PREFETCHED_LEASES_AFTER_MS: u64 = 25;
-/// Most polls of other nodes that a shard keeps running for a later consumer, and most cached results: one for each
-/// consumer that calls again at once.
+/// Most polls of other nodes that a shard keeps running for a later consumer, and most cached
+/// results: one for each consumer that calls again at once.
 pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 /// How long a non-waiting poll of one node may take before the next node is polled too: far longer
 /// than an answer from memory takes.
@@ -206,7 +216,8 @@ pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
 /// How long another node's read error stays cached: until its next long poll must have returned.
 pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 =
     2 * REMOTE_LONG_POLL_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;
-/// Most other nodes that a consumer asks one after another before its long poll, which reaches all at once.
+/// Most other nodes that a consumer asks one after another before its long poll, which reaches all
+/// at once.
 pub(crate) const REMOTE_SHORT_POLLS_MAX: usize = 16;
 
 /// Deadline of a call that the other node answers from memory.
@@ -225,42 +236,48 @@ pub(crate) const WAL_DISPATCH_CACHE_BYTES: usize = 16 << 20;
 /// Appends to an ingress WAL whose time is remembered, for the dispatch lag.
 pub(crate) const WAL_APPEND_TIMESTAMPS_KEPT: usize = 16_384;
 
-/// How long a delayed record waits for a starting node to verify its clock, in ms: one round of queries to its peers.
+/// How long a delayed record waits for a starting node to verify its clock, in ms: one round of
+/// queries to its peers.
 pub(crate) const CLOCK_VERIFICATION_WAIT_MS: u64 = HEARTBEAT_MS;
 
-/// Records that are read at a time in the search for a ready one behind delayed ones, after their due times were lost.
+/// Records that are read at a time in the search for a ready one behind delayed ones, after their
+/// due times were lost.
 pub(crate) const DUE_SCAN_RECORDS: usize = 4_096;
-/// How long one consume call searches one partition for a record that is due, in ms. The next call goes on from
-/// there.
+/// How long one consume call searches one partition for a record that is due, in ms. The next call
+/// goes on from there.
 pub(crate) const DUE_SCAN_BUDGET_MS: u64 = 100;
 
-/// How much earlier a message's timestamp may be than the start of its queue delay, in ms. Widens the search for
-/// messages that are still delayed.
+/// How much earlier a message's timestamp may be than the start of its queue delay, in ms. Widens
+/// the search for messages that are still delayed.
 pub(crate) const SENT_TIMESTAMP_TOLERANCE_MS: u64 = 5_000;
 
-/// New delayed records and dedup ids are refused once this percentage of the memory budget for delivery state is used.
-/// The rest is kept for deliveries.
+/// New delayed records and dedup ids are refused once this percentage of the memory budget for
+/// delivery state is used. The rest is kept for deliveries.
 pub(crate) const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
 /// Records that are read at a time to learn their keys, in an ordered topic.
 pub(crate) const KEY_INDEXING_BATCH_RECORDS: usize = 1_024;
-/// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to the ingress WAL.
+/// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to
+/// the ingress WAL.
 pub(crate) const DEDUP_LOAD_WAIT_MS: u64 = 200;
-/// The dedup ids of unfinished records are read up to this percentage of the memory budget for delivery state: more
-/// than producers can have filled, and less than what stops deliveries.
+/// The dedup ids of unfinished records are read up to this percentage of the memory budget for
+/// delivery state: more than producers can have filled, and less than what stops deliveries.
 pub(crate) const DEDUP_LOAD_MEMORY_PERCENT: u64 = 90;
-/// Pause before dedup ids that did not fit into memory are read again, in ms. Each attempt reads much of a backlog.
+/// Pause before dedup ids that did not fit into memory are read again, in ms. Each attempt reads
+/// much of a backlog.
 pub(crate) const DEDUP_LOAD_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
-/// How long a record with a dedup id waits for its owner on another node, in ms, before it falls back to the ingress
-/// WAL: far beyond a sync, and beyond [`DEDUP_LOAD_WAIT_MS`].
+/// How long a record with a dedup id waits for its owner on another node, in ms, before it falls
+/// back to the ingress WAL: far beyond a sync, and beyond [`DEDUP_LOAD_WAIT_MS`].
 pub(crate) const RELAY_TO_OWNER_TIMEOUT_MS: u64 = 500;
-/// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms: several dispatches.
+/// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms:
+/// several dispatches.
 pub(crate) const WAL_DRAIN_BEFORE_RELAY_MS: u64 = 100;
 /// Dedup ids expired in one batch: about a millisecond of a shard's time.
 pub(crate) const DEDUP_EXPIRY_BATCH: usize = 4_096;
-/// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far beyond a freeze, and
-/// within the deadline of a node that has forwarded it.
+/// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far
+/// beyond a freeze, and within the deadline of a node that has forwarded it.
 pub(crate) const ORDERED_PRODUCE_TIMEOUT_MS: u64 = PEER_APPEND_TIMEOUT_MS / 4;
-/// Pause between attempts of a produce to an ordered topic, in ms, unless the metadata changes first.
+/// Pause between attempts of a produce to an ordered topic, in ms, unless the metadata changes
+/// first.
 pub(crate) const ORDERED_PRODUCE_RETRY_MS: u64 = 10;
 
 /// The size of the largest record, including its headers, due time and dedup id.
@@ -306,40 +323,45 @@ const _: () = {
     );
 };
 
-/// Most bytes in a batch copied to a child topic: as much as a log writes in one request without copying.
+/// Most bytes in a batch copied to a child topic: as much as a log writes in one request without
+/// copying.
 pub(crate) const FANOUT_BATCH_BYTES: usize = narad_storage::limits::IO_CHUNK_BYTES;
 /// Most records in a batch copied to a child topic, well within a peer's limit for one call.
 pub(crate) const FANOUT_BATCH_RECORDS_MAX: usize = 4_096;
-/// The reduced batch size for copying to a child topic, used while the child does not respond or few records are due.
+/// The reduced batch size for copying to a child topic, used while the child does not respond or
+/// few records are due.
 pub(crate) const FANOUT_BATCH_RECORDS_MIN: usize = 64;
-/// Pause between batches once a child topic has caught up, so that it costs fewer disk syncs than its parent.
+/// Pause between batches once a child topic has caught up, so that it costs fewer disk syncs than
+/// its parent.
 pub(crate) const FANOUT_LINGER_MS: u64 = 25;
 /// Batches that a shard has in flight to child topics; bounds their memory.
 pub(crate) const FANOUT_BATCHES_PER_SHARD: usize = 64;
-/// Batches in flight to one child topic, so that a child whose owner hangs leaves permits for the others.
+/// Batches in flight to one child topic, so that a child whose owner hangs leaves permits for the
+/// others.
 pub(crate) const FANOUT_BATCHES_PER_CHILD: usize = 8;
-/// Most partitions of a child topic that one batch is sent to concurrently, so that all its batches fit one
-/// connection's call limit.
+/// Most partitions of a child topic that one batch is sent to concurrently, so that all its batches
+/// fit one connection's call limit.
 pub(crate) const FANOUT_CONCURRENT_SENDS_MAX: usize =
     CALLS_PER_CONNECTION / FANOUT_BATCHES_PER_CHILD;
-/// How long a record that is due for a delayed child topic waits for others to share its batch; well within the one
-/// second by which it may be late.
+/// How long a record that is due for a delayed child topic waits for others to share its batch;
+/// well within the one second by which it may be late.
 pub(crate) const DELAYED_FANOUT_LINGER_MS: u64 = 200;
-/// Interval at which a task that waits to copy records to a delayed child topic checks the wall clock, which may have
-/// been set.
+/// Interval at which a task that waits to copy records to a delayed child topic checks the wall
+/// clock, which may have been set.
 pub(crate) const DELAYED_FANOUT_CLOCK_CHECK_MS: u64 = 60_000;
-/// How many times attaching a child topic queries the parent's owners. A node that is taking a partition over can
-/// answer a moment later.
+/// How many times attaching a child topic queries the parent's owners. A node that is taking a
+/// partition over can answer a moment later.
 pub const ATTACH_CHILD_ATTEMPTS_MAX: u32 = 4;
-/// Pause between queries to the parent's owners when attaching a child topic; longer than an ownership change takes.
+/// Pause between queries to the parent's owners when attaching a child topic; longer than an
+/// ownership change takes.
 pub const ATTACH_CHILD_RETRY_MS: u64 = 100;
 
-/// How long a move's source, asked to open a copy session, waits for the move to appear in its metadata. Equals the
-/// target's first backoff after a refusal.
+/// How long a move's source, asked to open a copy session, waits for the move to appear in its
+/// metadata. Equals the target's first backoff after a refusal.
 pub(crate) const MOVE_METADATA_WAIT_MS: u64 = 50;
 /// Full reconcile passes are this many times their own duration apart, which limits their cost on a
 /// shard with very many partitions.
 pub(crate) const RECONCILE_PAUSE_FACTOR: u32 = 200;
-/// Interval at which newly opened logs and deleted partition copies are reported to Raft together. Moving a partition
-/// back waits for two such intervals.
+/// Interval at which newly opened logs and deleted partition copies are reported to Raft together.
+/// Moving a partition back waits for two such intervals.
 pub(crate) const RAFT_PROPOSAL_BATCHING_MS: u64 = 100;

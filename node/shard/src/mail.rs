@@ -1,7 +1,8 @@
-//! Batches requests to other shards: one message per shard and event loop turn, so its thread is woken only once.
+//! Batches requests to other shards: one message per shard and event loop turn, so its thread is
+//! woken only once.
 //!
-//! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait. That queue counts
-//! messages, so permits bound the requests in them.
+//! Invariants: requests to one shard keep their order, and a full queue there makes their senders
+//! wait. That queue counts messages, so permits bound the requests in them.
 
 use narad_base::context::{ExecutorRequestSender, NodeContext};
 use narad_base::limits::SHARD_CHANNEL_CAPACITY;

@@ -1,7 +1,9 @@
-//! A shard's own pointer to the applied metadata. Reading it takes no lock and writes nothing that other threads read.
+//! A shard's own pointer to the applied metadata. Reading it takes no lock and writes nothing that
+//! other threads read.
 //!
-//! Invariants: it is as new as [`NodeContext::applied_metadata`](narad_base::context::NodeContext::applied_metadata), which
-//! the checks before an append and before its ack need (R10).
+//! Invariants: it is as new as
+//! [`NodeContext::applied_metadata`](narad_base::context::NodeContext::applied_metadata), which the
+//! checks before an append and before its ack need (R10).
 
 use narad_core::meta::MetaState;
 use std::cell::RefCell;
@@ -9,7 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The applied metadata. The outer `Rc` lets a shard clone it without touching the shared atomic count.
+/// The applied metadata. The outer `Rc` lets a shard clone it without touching the shared atomic
+/// count.
 pub(crate) type AppliedMetadata = Rc<Arc<MetaState>>;
 
 pub(crate) struct ShardMetadataCache(RefCell<(watch::Receiver<Arc<MetaState>>, AppliedMetadata)>);

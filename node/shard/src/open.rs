@@ -1,8 +1,8 @@
 //! Opens and closes the logs of owned partitions, and records in Raft that a log exists.
 //!
-//! Invariants: no log is opened before a read barrier has confirmed this start of the node; an empty log is created
-//! only for an epoch that Raft says never had one, or after a restore; no append to a new log is acknowledged before
-//! Raft knows that the log exists.
+//! Invariants: no log is opened before a read barrier has confirmed this start of the node; an
+//! empty log is created only for an epoch that Raft says never had one, or after a restore; no
+//! append to a new log is acknowledged before Raft knows that the log exists.
 
 use crate::limits::{PARTITION_OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::partition::Partition;
@@ -105,7 +105,8 @@ impl Shard {
             if partition.copy == copy {
                 return Ok(partition);
             }
-            // The partition's log from an earlier ownership epoch is still open, and must be retired first.
+            // The partition's log from an earlier ownership epoch is still open, and must be
+            // retired first.
             self.upkeep.reconcile_queue.add(slot.key);
             return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
@@ -125,8 +126,8 @@ impl Shard {
                 slot.state
                     .replace(PartitionOpenState::Open(partition.clone()));
                 self.logs.copies.borrow_mut().insert(copy, None);
-                // The mover's description of the copied log may have arrived during the open, and is stale from now
-                // on.
+                // The mover's description of the copied log may have arrived during the open, and
+                // is stale from now on.
                 self.logs.installed.borrow_mut().remove(&copy);
                 self.ctx.metrics.open_partitions.inc();
                 partition.publish_readiness();
@@ -175,9 +176,9 @@ impl Shard {
         Ok(owner_may_open_copy(assignment, mark))
     }
 
-    /// Undoes a move's installation of a partition copy, making it a staging directory again. Takes the slot's mutex,
-    /// because this node may inherit and open the copy at any moment. An inherited whole copy stays, since it may be
-    /// the last one (P9).
+    /// Undoes a move's installation of a partition copy, making it a staging directory again. Takes
+    /// the slot's mutex, because this node may inherit and open the copy at any moment. An
+    /// inherited whole copy stays, since it may be the last one (P9).
     pub(super) async fn roll_back_installed_copy(
         &self,
         copy: CopyId,
@@ -252,7 +253,8 @@ impl Shard {
             leases,
             self.shared_handles_for_partition(copy.key.topic),
             self.new_readiness_mark(copy.key),
-            // Only a newly created log must be recorded in Raft before its appends are acknowledged.
+            // Only a newly created log must be recorded in Raft before its appends are
+            // acknowledged.
             partition_log_was_created(assignment),
         );
         partition.on_lease_table_changed();
@@ -272,8 +274,9 @@ impl Shard {
             && narad_core::restore::missing_partition_starts_empty(assignment)
     }
 
-    /// Clears the mark that a move installed this copy, which is needless once the ownership change is known (R3).
-    /// The write is not awaited: after a crash the applied metadata shows again that the copy is ours.
+    /// Clears the mark that a move installed this copy, which is needless once the ownership change
+    /// is known (R3). The write is not awaited: after a crash the applied metadata shows again that
+    /// the copy is ours.
     fn clear_install_mark(&self, log: &Log) {
         let log = log.clone();
         cold::spawn(async move {
@@ -317,8 +320,8 @@ impl Shard {
         }
     }
 
-    /// Closes a partition's log once its ownership epoch has ended. The metadata then decides what happens to its
-    /// files.
+    /// Closes a partition's log once its ownership epoch has ended. The metadata then decides what
+    /// happens to its files.
     pub(crate) fn close_if_ownership_ended(self: &Rc<Self>, partition: &Rc<Partition>) {
         if !partition.source.is_stopped() {
             return;
@@ -351,8 +354,8 @@ impl Shard {
                     return;
                 }
             }
-            // The partition's copy from an earlier ownership epoch is retired first, which queues the partition for
-            // reconciling again.
+            // The partition's copy from an earlier ownership epoch is retired first, which queues
+            // the partition for reconciling again.
             Some(_) => return,
             None if partition_log_was_created(assignment)
                 || self.logs.copies.borrow().contains_key(&copy) => {}
@@ -400,7 +403,8 @@ impl Shard {
         self.close_partition_locked(slot, copy).await;
     }
 
-    /// Closes a partition's log like [`Shard::close_partition`], for a caller that already holds the slot's mutex.
+    /// Closes a partition's log like [`Shard::close_partition`], for a caller that already holds
+    /// the slot's mutex.
     pub(crate) async fn close_partition_locked(
         self: &Rc<Self>,
         slot: &Rc<PartitionSlot>,
@@ -434,8 +438,8 @@ impl Shard {
         }
     }
 
-    /// Spawns background work on a partition's local copy, unless the copy has such a task already. The partition is
-    /// reconciled again when the work ends.
+    /// Spawns background work on a partition's local copy, unless the copy has such a task already.
+    /// The partition is reconciled again when the work ends.
     pub(crate) fn spawn_exclusive_partition_task<W>(self: &Rc<Self>, copy: CopyId, work: W)
     where
         W: AsyncFnOnce(Rc<Shard>) + 'static,

@@ -146,7 +146,8 @@ impl Partition {
         self.ctx.label(self.key())
     }
 
-    /// Feeds the applied metadata to the lease table and the source state machine, if it has changed.
+    /// Feeds the applied metadata to the lease table and the source state machine, if it has
+    /// changed.
     pub(crate) fn apply_latest_metadata(self: &Rc<Self>) {
         let state = self.signals.metadata.get();
         if state.applied == self.applied_index.get() {

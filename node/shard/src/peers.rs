@@ -32,7 +32,8 @@ use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_message_bytes, with_message_capacity};
 use std::time::Duration;
 
-/// Sends a request and reads its answer, unless that has an error. A lost connection is dropped from the pool.
+/// Sends a request and reads its answer, unless that has an error. A lost connection is dropped
+/// from the pool.
 macro_rules! ask {
     ($pool:ident, $member:ident, $deadline:ident, $request:ident, |$answer:ident| $read:expr) => {{
         let asked = call($deadline, $request.send(), |$answer| {
@@ -92,8 +93,8 @@ pub(crate) async fn fetch_lease_changes(
     })
 }
 
-/// Appends dispatched records at their owner. Returns the log's end and the number of duplicates, and whether the
-/// partition is full of delayed records.
+/// Appends dispatched records at their owner. Returns the log's end and the number of duplicates,
+/// and whether the partition is full of delayed records.
 pub(crate) async fn append_wal_records(
     pool: &PeerPool,
     member: &Member,
@@ -137,8 +138,8 @@ pub(crate) async fn ping(
     call(deadline, request.send(), |_| Ok(())).await
 }
 
-/// Sends validated records to their partition's owner. Returns each record's offset, and whether the partition is
-/// full of delayed records.
+/// Sends validated records to their partition's owner. Returns each record's offset, and whether
+/// the partition is full of delayed records.
 pub(crate) async fn relay_records_to_owner(
     pool: &PeerPool,
     member: &Member,
@@ -324,8 +325,8 @@ pub async fn send_queue_command(
     })
 }
 
-/// Leases records from the partitions that another node owns. If the connection ends before the returned receipt is
-/// dropped, that node releases the leases.
+/// Leases records from the partitions that another node owns. If the connection ends before the
+/// returned receipt is dropped, that node releases the leases.
 pub(crate) async fn forward_consume(
     pool: &PeerPool,
     member: &Member,
@@ -352,8 +353,8 @@ pub(crate) async fn forward_consume(
     ask!(pool, member, deadline, request, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
-        // Nodes of earlier releases send no receipt, the capability whose release confirms that the leased records
-        // arrived.
+        // Nodes of earlier releases send no receipt, the capability whose release confirms that the
+        // leased records arrived.
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
         Ok((records, receipt.transpose()?))
     })

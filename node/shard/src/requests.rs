@@ -1,7 +1,8 @@
-//! Dispatches requests from other executors to a shard's produce, deliver, move and upkeep handlers.
+//! Dispatches requests from other executors to a shard's produce, deliver, move and upkeep
+//! handlers.
 //!
-//! Invariants: requests begin in the order of their arrival, since a task runs at once up to its first wait. One that
-//! waits delays no other.
+//! Invariants: requests begin in the order of their arrival, since a task runs at once up to its
+//! first wait. One that waits delays no other.
 
 use crate::limits::SHARD_CONCURRENT_REQUESTS_MAX;
 use crate::{Shard, deliver, moves, produce, upkeep};
@@ -21,7 +22,8 @@ pub(crate) async fn run_shard_request_loop(
     requests: mpsc::Receiver<ShardRequest>,
 ) {
     let mut stop = shard.ctx.stop.clone();
-    // Serve in a separate task, so that each request does not poll the stop signal that all shards share.
+    // Serve in a separate task, so that each request does not poll the stop signal that all shards
+    // share.
     let serving = cold::spawn(serve_all(shard, requests));
     select(serving, pin!(stop.wait_for(|stop| *stop))).await;
 }

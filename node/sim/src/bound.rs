@@ -48,7 +48,8 @@ pub enum Bound {
     Adjustments,
     /// The owner doubts its clock, and goes by the setting that it has believed.
     Doubts,
-    /// The owner doubts its clock and knows no other setting, as after a reboot, so its time is far ahead.
+    /// The owner doubts its clock and knows no other setting, as after a reboot, so its time is far
+    /// ahead.
     Leaps,
     /// The same with a time that is far behind.
     Setbacks,

@@ -1,10 +1,10 @@
-//! The bytes of the segment that is being written to when a process dies, and what the storage's own
-//! recovery makes of them.
+//! The bytes of the segment that is being written to when a process dies, and what the storage's
+//! own recovery makes of them.
 //!
-//! Invariants: bytes that were synced are whole; of the group that was on its way any
-//! set of blocks may have reached the disk, and the others read as zeros or as what was in the block
-//! in an earlier life. What survives is decided by the real verifier and the real rule for torn
-//! tails, and by nothing here.
+//! Invariants: bytes that were synced are whole; of the group that was on its way any set of blocks
+//! may have reached the disk, and the others read as zeros or as what was in the block in an
+//! earlier life. What survives is decided by the real verifier and the real rule for torn tails,
+//! and by nothing here.
 
 use crate::disk::{Copy, Record};
 use narad_core::ids::{Epoch, Offset, PartitionKey, WallMs};

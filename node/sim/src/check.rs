@@ -49,17 +49,21 @@ pub enum Check {
     J11,
     /// No record waits while a consumer that could take it idles.
     WakeUp,
-    /// An unfinished record is deleted only for a cause that an operator chose, and sparing it stops no producer.
+    /// An unfinished record is deleted only for a cause that an operator chose, and sparing it
+    /// stops no producer.
     J12,
-    /// A topic starts no more deliveries than its rate and burst allow, and holds back no record that they allow.
+    /// A topic starts no more deliveries than its rate and burst allow, and holds back no record
+    /// that they allow.
     J13,
     /// A job that waits has the reason of its last failure, and of no earlier one.
     Reason,
-    /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced after its answer.
+    /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced
+    /// after its answer.
     Purge,
     /// Nothing is delivered once a pause is answered.
     Pause,
-    /// Only records that are acked, and that every child has, are deleted, and only where the topic asks for it.
+    /// Only records that are acked, and that every child has, are deleted, and only where the topic
+    /// asks for it.
     Deletion,
     /// The metadata's own invariants.
     Metadata,

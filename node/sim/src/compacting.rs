@@ -1,7 +1,9 @@
-//! Compaction step by step, with a power cut, a lost journal, a failed read or a move between any two steps.
+//! Compaction step by step, with a power cut, a lost journal, a failed read or a move between any
+//! two steps.
 //!
-//! The model follows `node/shard/src/upkeep/compaction.rs` and `storage/src/store/compact.rs`. The partition's own log keeps
-//! every record; `files` says which of them a disk would still have. Barriers and children are in [`crate::deleting`].
+//! The model follows `node/shard/src/upkeep/compaction.rs` and `storage/src/store/compact.rs`. The
+//! partition's own log keeps every record; `files` says which of them a disk would still have.
+//! Barriers and children are in [`crate::deleting`].
 
 use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};

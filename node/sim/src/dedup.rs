@@ -1,7 +1,9 @@
-//! Records with dedup ids, in every order: one partition over the real table of ids, with J5 checked after every step.
+//! Records with dedup ids, in every order: one partition over the real table of ids, with J5
+//! checked after every step.
 //!
-//! Invariants: it follows `node/shard/src/partition/dedup.rs`; the checks know only what producers were
-//! told and what the logs hold. A WAL has no marks here, so its ids alone have to catch a second dispatch.
+//! Invariants: it follows `node/shard/src/partition/dedup.rs`; the checks know only what producers
+//! were told and what the logs hold. A WAL has no marks here, so its ids alone have to catch a
+//! second dispatch.
 
 use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
@@ -106,7 +108,8 @@ enum Action {
     Freeze,
     /// That move is completed.
     Flip,
-    /// A copy is promoted that was told the first high-watermark, and has the records up to the second.
+    /// A copy is promoted that was told the first high-watermark, and has the records up to the
+    /// second.
     Promote(u64, u64),
     /// The former owner puts what the promotion has left behind into its WAL.
     Salvage,
@@ -299,12 +302,14 @@ impl Feature for Model {
         &self.partition
     }
 
-    /// The actions bring the events about, since each has to say what becomes of the writes in flight.
+    /// The actions bring the events about, since each has to say what becomes of the writes in
+    /// flight.
     fn allows(&self, _: Event) -> bool {
         false
     }
 
-    /// Each of those events opens the log. There are no consumers, so a handover is no step of its own.
+    /// Each of those events opens the log. There are no consumers, so a handover is no step of its
+    /// own.
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
         self.partition.finish_handover();
@@ -330,7 +335,8 @@ impl Feature for Model {
         }
         let writing = self.writing.iter().map(|(call, ..)| call);
         let is_sending = writing.chain(&self.parked).any(|call| call.is_dispatched);
-        // Segments stay for the window and no longer, so J5 does not hold for a repeat that waits through a trim.
+        // Segments stay for the window and no longer, so J5 does not hold for a repeat that waits
+        // through a trim.
         let is_waiting = !self.wal.is_empty() || !self.parked.is_empty();
         offers.free(Dispatch, !self.wal.is_empty() && !is_sending);
         offers.add(Trims, (!is_waiting).then_some(Trim));

@@ -1,8 +1,8 @@
-//! Deleting what is acked, in every order: one partition whose owner learns of children and settings late, or only by
-//! a barrier. Each record has a segment of its own.
+//! Deleting what is acked, in every order: one partition whose owner learns of children and
+//! settings late, or only by a barrier. Each record has a segment of its own.
 //!
-//! Invariants: it follows `node/shard/src/upkeep/trim.rs` and `compaction.rs`; the owner goes by the metadata that it has
-//! applied, and the checks go by what is committed.
+//! Invariants: it follows `node/shard/src/upkeep/trim.rs` and `compaction.rs`; the owner goes by
+//! the metadata that it has applied, and the checks go by what is committed.
 
 use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
@@ -59,7 +59,8 @@ enum Action {
         acks: bool,
     },
     Purge,
-    /// The child begins at the log's end. The metadata has that offset only if the owner has answered.
+    /// The child begins at the log's end. The metadata has that offset only if the owner has
+    /// answered.
     Attach {
         is_answered: bool,
     },

@@ -21,7 +21,8 @@ pub struct Rules {
     pub policy: DeliveryPolicy,
     /// The partition's share of the topic's rate.
     pub rate: Option<RateShare>,
-    /// Only due times depend on the table's reading of the clock. Without them it would tell equal states apart.
+    /// Only due times depend on the table's reading of the clock. Without them it would tell equal
+    /// states apart.
     pub has_due_times: bool,
     /// The rule that is switched off.
     pub off: Option<Mutation>,
@@ -187,7 +188,8 @@ impl Table {
         table
     }
 
-    /// Cuts the journal to the log and applies it. Returns whether it has ever described the whole table.
+    /// Cuts the journal to the log and applies it. Returns whether it has ever described the whole
+    /// table.
     fn restore(&mut self, copy: &mut Copy, now: MonoMs, time: WallMs) -> bool {
         let mut frames = copy.journal.clone();
         frames.retain(|frame| frame.hwm <= copy.hwm || self.is_off(Mutation::JournalNotCut));

@@ -59,8 +59,8 @@ impl Segments {
         self.0.iter().find(|(at, _)| *at == base).map(|(_, r)| r)
     }
 
-    /// As the owner, or the staging, describes them, a record counting as `unit` bytes. Blind: digests
-    /// are left out (R4 off).
+    /// As the owner, or the staging, describes them, a record counting as `unit` bytes. Blind:
+    /// digests are left out (R4 off).
     pub fn states(&self, unit: u64, blind: bool) -> Vec<SegmentState> {
         let last = self.0.len().saturating_sub(1);
         self.0

@@ -1,10 +1,12 @@
-//! Restored copies beside the cluster that they were made from, explored to the end for every way of setting them up.
+//! Restored copies beside the cluster that they were made from, explored to the end for every way
+//! of setting them up.
 //!
-//! The original has three nodes, which stop and start. Node 0 is restored with `--first` and node 1 without it. Each
-//! copy listens at a new address or at its original's, and its settings name copies, originals or no node.
+//! The original has three nodes, which stop and start. Node 0 is restored with `--first` and node 1
+//! without it. Each copy listens at a new address or at its original's, and its settings name
+//! copies, originals or no node.
 //!
-//! Invariants: the metadata of the copy, its identity and its way into Raft come from the code that a
-//! node runs; the network and elections are a model.
+//! Invariants: the metadata of the copy, its identity and its way into Raft come from the code that
+//! a node runs; the network and elections are a model.
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex};
 use narad_core::meta::{Command, MetaState};
@@ -102,7 +104,8 @@ impl World {
         state
     }
 
-    /// What copy `node` hears from the original cluster, which calls the addresses of its own members.
+    /// What copy `node` hears from the original cluster, which calls the addresses of its own
+    /// members.
     fn called(&self, node: usize, off: Option<Mutation>) -> PeerContact {
         if self.copies[node].addr != node || self.identity(off) != ORIGINAL {
             PeerContact::Nothing
@@ -184,7 +187,8 @@ impl World {
         all
     }
 
-    /// Raft, heartbeats, consume, dispatch, fan-out, copies and clients all take their addresses from the metadata.
+    /// Raft, heartbeats, consume, dispatch, fan-out, copies and clients all take their addresses
+    /// from the metadata.
     fn broken(&self, off: Option<Mutation>) -> Option<&'static str> {
         let is_original = |addr: &String| (0..3).any(|n| self.running[n] && *addr == n.to_string());
         let reaches_original = self.copies[0].stage == Stage::InCopy

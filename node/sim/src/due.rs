@@ -1,7 +1,8 @@
-//! Records with a due time, in every order, on two nodes whose clocks differ. J4 is checked at every delivery, and J1
-//! and J3 after every step.
+//! Records with a due time, in every order, on two nodes whose clocks differ. J4 is checked at
+//! every delivery, and J1 and J3 after every step.
 //!
-//! Invariants: the checks know a due time only from the producer, and look ahead only in a copy of the model.
+//! Invariants: the checks know a due time only from the producer, and look ahead only in a copy of
+//! the model.
 
 use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
@@ -86,7 +87,8 @@ enum Action {
     Consume(Option<Settle>),
     Tick,
     Salvage,
-    /// Every record goes to a child on the other node, and the model goes on with the child's partition.
+    /// Every record goes to a child on the other node, and the model goes on with the child's
+    /// partition.
     FeedChild,
     Adjust,
     /// The owner's clock reads so many ms wrong from now on.
@@ -144,7 +146,8 @@ impl Model {
             .filter(|(_, record)| !self.acked.contains(record))
     }
 
-    /// Consumers get the ready records at once, and each of the others by `late_max_ms` after its time.
+    /// Consumers get the ready records at once, and each of the others by `late_max_ms` after its
+    /// time.
     fn check_progress(mut self) -> Result<(), Violation> {
         let late_max_ms = self.late_max_ms;
         self.partition.finish_handover();

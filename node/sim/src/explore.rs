@@ -1,8 +1,9 @@
 //! The breadth-first explorer: every interleaving within a setup's bounds.
 //!
 //! Invariants: each state is checked and expanded once; the first violation found is one of the
-//! shortest, as long as a whole level fits into memory (then the rest goes depth first, over the same
-//! states); a state that cannot go on, and a sample of the others, is continued fairly to its end.
+//! shortest, as long as a whole level fits into memory (then the rest goes depth first, over the
+//! same states); a state that cannot go on, and a sample of the others, is continued fairly to its
+//! end.
 
 use crate::action::Action;
 use crate::check::Violation;

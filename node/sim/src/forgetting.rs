@@ -1,10 +1,10 @@
 //! What a node has confirmed and then no longer has: two small models, each explored to its end.
 //!
-//! The world of the move takes Raft's log as given. Here three voters commit one entry, crash and are restored from a
-//! copy; and one ingress WAL dispatches to one partition across a restore.
+//! The world of the move takes Raft's log as given. Here three voters commit one entry, crash and
+//! are restored from a copy; and one ingress WAL dispatches to one partition across a restore.
 //!
-//! Invariants: a restored node's part and a partition's duplicates are decided by the code that a node
-//! runs; elections are a model of Raft.
+//! Invariants: a restored node's part and a partition's duplicates are decided by the code that a
+//! node runs; elections are a model of Raft.
 
 use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::ids::WalSeq;

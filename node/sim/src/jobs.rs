@@ -1,5 +1,6 @@
-//! Delivery state alone, in every order, with J1 to J3 checked after every step: calls and answers come late or twice,
-//! a former owner goes on serving, and a log may lose a record that it has shown.
+//! Delivery state alone, in every order, with J1 to J3 checked after every step: calls and answers
+//! come late or twice, a former owner goes on serving, and a log may lose a record that it has
+//! shown.
 //!
 //! Invariants: a consumer may settle its lease at any time, and at either owner.
 
@@ -55,7 +56,8 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     search(&[Model::new(2, off)], bounds)
 }
 
-/// Makes so many records wait for a retry through a stop and two moves, and then delivers the one behind them.
+/// Makes so many records wait for a retry through a stop and two moves, and then delivers the one
+/// behind them.
 ///
 /// # Errors
 /// The first promise that is broken.

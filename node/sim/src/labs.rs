@@ -1,4 +1,5 @@
-//! Where each mutation is looked for: in a model of the move, in a model of a feature, or in the scenarios.
+//! Where each mutation is looked for: in a model of the move, in a model of a feature, or in the
+//! scenarios.
 //!
 //! Invariants: the same place without the mutation breaks nothing.
 

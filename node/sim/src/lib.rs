@@ -45,6 +45,7 @@ pub mod waking;
 pub mod walk;
 pub mod world;
 
-// A search copies and drops small collections at every step, which the node's allocator does faster than the system's.
+// A search copies and drops small collections at every step, which the node's allocator does faster
+// than the system's.
 #[global_allocator]
 static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allocator;

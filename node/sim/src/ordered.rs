@@ -1,7 +1,8 @@
-//! An ordered topic with two keys, in every order. J6 is checked at every delivery, and J1 and J3 after every step.
+//! An ordered topic with two keys, in every order. J6 is checked at every delivery, and J1 and J3
+//! after every step.
 //!
-//! Invariants: it follows `node/shard/src/produce/ordered.rs`; the checks know the order only from the
-//! producer, and look ahead only in a copy of the model.
+//! Invariants: it follows `node/shard/src/produce/ordered.rs`; the checks know the order only from
+//! the producer, and look ahead only in a copy of the model.
 
 use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
@@ -70,7 +71,8 @@ pub const SUITE: Suite = Suite {
     ],
 };
 
-/// The models of moves with steps between the freeze and the flip, so that the captured frontier may be old.
+/// The models of moves with steps between the freeze and the flip, so that the captured frontier
+/// may be old.
 #[rustfmt::skip]
 pub const WIDE: Suite = Suite {
     models: &[
@@ -82,8 +84,9 @@ pub const WIDE: Suite = Suite {
     ..SUITE
 };
 
-/// Explores with single records, with batches, with runs of a key and with one lease. A record is a dead letter after
-/// so many `tries`, and the `delayed` one is due after a tick. The records that are not produced are there from the start.
+/// Explores with single records, with batches, with runs of a key and with one lease. A record is a
+/// dead letter after so many `tries`, and the `delayed` one is due after a tick. The records that
+/// are not produced are there from the start.
 fn explore(bounds: Bounds, off: Option<Mutation>, tries: u32, delayed: Option<Record>) -> Found {
     let produces = bounds.iter().find(|(bound, _)| *bound == Produces);
     let stored = KEYS.len() as Record - produces.map_or(0, |(_, times)| Record::from(*times));
@@ -274,7 +277,8 @@ impl Model {
         }
     }
 
-    /// A finished record that a promotion has left behind comes again if an earlier one of its key does.
+    /// A finished record that a promotion has left behind comes again if an earlier one of its key
+    /// does.
     fn check_left_behind(&self) -> Result<(), Violation> {
         let (owner, unsalvaged) = (&self.partition.owner, &self.partition.unsalvaged);
         let stored = || owner.copy.segments.iter();

@@ -1,5 +1,5 @@
-//! Purge and pause, in every order: two nodes with a partition each, and one ingress WAL. The first node's partition
-//! may go to the second.
+//! Purge and pause, in every order: two nodes with a partition each, and one ingress WAL. The first
+//! node's partition may go to the second.
 //!
 //! Invariants: it follows `node/api/src/api/queues.rs`, `node/shard/src/upkeep/commands.rs` and
 //! `shard/produce/flush.rs`; no consumer acks, so only a purge ends a record.
@@ -15,7 +15,8 @@ use narad_core::ids::Offset;
 use narad_core::leases::LeaseTable;
 use std::collections::BTreeSet;
 
-/// The owners, which also stand for their epochs. The first two are numbered as their partitions and nodes are.
+/// The owners, which also stand for their epochs. The first two are numbered as their partitions
+/// and nodes are.
 const SOURCE: usize = 0;
 const SIBLING: usize = 1;
 /// It has the source's partition, on the sibling's node.
@@ -321,7 +322,8 @@ impl Model {
         Ok(())
     }
 
-    /// The answer waits until the owners have applied the pause, and for the reads of those that take orders.
+    /// The answer waits until the owners have applied the pause, and for the reads of those that
+    /// take orders.
     fn may_answer_pause(&self) -> bool {
         [self.owner_of(SOURCE), SIBLING].into_iter().all(|at| {
             let table = &self.owner(at).table;
@@ -453,7 +455,8 @@ impl Feature for Model {
             Action::TimeOut => self.purge = Phase::Failed,
             Action::Pause => {
                 self.pause = Some(false);
-                // A barrier comes before every opening, so only open tables learn of the pause late.
+                // A barrier comes before every opening, so only open tables learn of the pause
+                // late.
                 for partition in &mut self.partitions {
                     partition.settings.rules.policy.paused = true;
                 }

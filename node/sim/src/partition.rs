@@ -1,5 +1,6 @@
-//! The world that the models of single features share: one partition on two nodes, with its log, the real lease table
-//! and its journal. Unlike in the main world, every save and every call is a step of its own.
+//! The world that the models of single features share: one partition on two nodes, with its log,
+//! the real lease table and its journal. Unlike in the main world, every save and every call is a
+//! step of its own.
 //!
 //! Invariants: only this module opens, saves and moves a feature's table, in the order of
 //! `node/shard/src/open.rs`, `deliver/saving.rs` and `moves/handover.rs`.

@@ -1,5 +1,5 @@
-//! A partition with a `max_rate`, through retries, returns, redrives, changes of settings, restarts and moves. It checks
-//! J13, and that a record goes out as soon as the rate allows.
+//! A partition with a `max_rate`, through retries, returns, redrives, changes of settings, restarts
+//! and moves. It checks J13, and that a record goes out as soon as the rate allows.
 //!
 //! Invariants: the checks go by the times of the deliveries alone, on both owners together.
 

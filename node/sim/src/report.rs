@@ -57,7 +57,8 @@ pub fn say(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
-/// Explores the models of a feature and says how each has ended. Returns whether all keep their promises.
+/// Explores the models of a feature and says how each has ended. Returns whether all keep their
+/// promises.
 pub fn suite(suite: &Suite) -> bool {
     let mut is_kept = true;
     for (name, bounds, explore) in suite.models {

@@ -1,7 +1,8 @@
 //! Retention by size, wherever trims, compactions and moves happen to end segments.
 //!
-//! The model follows `storage/src/store/age.rs`. The partition's own log keeps every record; `segments` says which of
-//! them a disk would still have. Barriers and children are in [`crate::deleting`].
+//! The model follows `storage/src/store/age.rs`. The partition's own log keeps every record;
+//! `segments` says which of them a disk would still have. Barriers and children are in
+//! [`crate::deleting`].
 
 use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};

@@ -23,11 +23,13 @@ pub struct Suite {
     pub name: &'static str,
     /// Its models.
     pub models: &'static [Case],
-    /// Its rules, each with a model that needs it, the promise that breaks without it, and words of that verdict.
+    /// Its rules, each with a model that needs it, the promise that breaks without it, and words of
+    /// that verdict.
     pub rules: &'static [(Mutation, &'static str, Check, &'static str)],
 }
 
-/// What a feature adds to a [`Partition`]. Every action uses up a bound, or ends something that a bounded one has begun.
+/// What a feature adds to a [`Partition`]. Every action uses up a bound, or ends something that a
+/// bounded one has begun.
 pub(crate) trait Feature: Clone + Hash {
     type Action: Copy + Debug;
     /// The bounds that are not counted, because the feature's other bounds limit their events.

@@ -1,7 +1,8 @@
-//! Ids that count until their jobs are done, and cancels, over the real tables of ids and leases. It checks J10.
+//! Ids that count until their jobs are done, and cancels, over the real tables of ids and leases.
+//! It checks J10.
 //!
-//! Invariants: it follows `node/shard/src/partition/dedup/until_done.rs` and `produce/relay.rs`; the checks
-//! never look at the table of ids.
+//! Invariants: it follows `node/shard/src/partition/dedup/until_done.rs` and `produce/relay.rs`;
+//! the checks never look at the table of ids.
 
 use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
@@ -87,7 +88,8 @@ enum Action {
     ReadIds,
     /// A worker takes a record and acks it.
     Work(Side),
-    /// A worker takes a record and rejects it. The dead-letter topic is missing, so the record stays.
+    /// A worker takes a record and rejects it. The dead-letter topic is missing, so the record
+    /// stays.
     Reject,
     Cancel(Side, u32),
     /// A copy is promoted whose last record is hidden.

@@ -1,5 +1,5 @@
-//! One record that is nacked, postponed and rejected, also late and twice, through stops and moves. It checks J9,
-//! and the record's reason.
+//! One record that is nacked, postponed and rejected, also late and twice, through stops and moves.
+//! It checks J9, and the record's reason.
 //!
 //! Invariants: it follows `node/shard/src/deliver/settling.rs`; the expected count comes from what
 //! consumers have said about their own leases.

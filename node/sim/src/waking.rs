@@ -1,7 +1,8 @@
-//! Consumers that wait on two shards for the records of two partitions, in every order; and the line in which they poll
-//! other nodes. A lost wake-up is a job that waits while a worker idles.
+//! Consumers that wait on two shards for the records of two partitions, in every order; and the
+//! line in which they poll other nodes. A lost wake-up is a job that waits while a worker idles.
 //!
-//! Invariants: the checks ask the lease tables what is deliverable, and trust nothing that was published.
+//! Invariants: the checks ask the lease tables what is deliverable, and trust nothing that was
+//! published.
 
 mod watch;
 

@@ -192,8 +192,8 @@ pub struct Ghost {
     pub consumed: BTreeSet<Record>,
     /// What was answered last to the Freeze of a handoff.
     pub captures: BTreeMap<HandoffId, Manifest>,
-    /// The frontiers of all the answers: consume is never frozen, so one that is asked for twice is told twice,
-    /// and either may be the one that arrives.
+    /// The frontiers of all the answers: consume is never frozen, so one that is asked for twice is
+    /// told twice, and either may be the one that arrives.
     pub captured_frontiers: BTreeMap<HandoffId, BTreeSet<Vec<u64>>>,
     /// Who acked under an epoch.
     pub appenders: BTreeMap<(usize, Epoch), usize>,
@@ -287,7 +287,8 @@ pub struct World {
     pub ghost: Shared<Ghost>,
     /// What consumers were told, by partition.
     pub ledgers: Arc<Vec<Ledger>>,
-    /// When each record was first stored. Not in the fingerprint: models feed the delay child only at their end.
+    /// When each record was first stored. Not in the fingerprint: models feed the delay child only
+    /// at their end.
     pub stored: Arc<BTreeMap<Record, WallMs>>,
     /// Faults that are left.
     pub faults: u8,

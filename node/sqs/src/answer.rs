@@ -1,6 +1,7 @@
 //! Writes answers and errors, as JSON or XML.
 //!
-//! Invariants: every value is escaped, and names of elements are constants; an empty list or map is left out.
+//! Invariants: every value is escaped, and names of elements are constants; an empty list or map is
+//! left out.
 
 use crate::error::Error;
 use crate::params::Names;
@@ -116,7 +117,8 @@ impl Answer {
     }
 
     fn escaped(&mut self, text: &str) {
-        // Ids, digests and base64 need no escape, and without an early exit the search for one is vectorised.
+        // Ids, digests and base64 need no escape, and without an early exit the search for one is
+        // vectorised.
         let is_plain = |all, byte: u8| all & (byte >= b' ') & (byte != b'"') & (byte != b'\\');
         if self.protocol == Protocol::Json && text.bytes().fold(true, is_plain) {
             return ["\"", text, "\""]
@@ -287,7 +289,8 @@ impl Answer {
     /// Adds the outcomes of a batch. `item` is what XML calls a good one.
     ///
     /// # Errors
-    /// If every entry has failed through the server's fault: SDKs repeat a call, and never an entry.
+    /// If every entry has failed through the server's fault: SDKs repeat a call, and never an
+    /// entry.
     pub fn batch<T>(
         &mut self,
         item: &'static str,

@@ -1,6 +1,7 @@
 //! A queue's attributes and tags, as its topic's settings and [`SqsQueueMetadata`].
 //!
-//! Invariants: an attribute that has a topic setting is read from that setting, so changes by other clients show too.
+//! Invariants: an attribute that has a topic setting is read from that setting, so changes by other
+//! clients show too.
 
 mod policy;
 
@@ -135,7 +136,8 @@ impl Draft {
         Ok(draft)
     }
 
-    /// The partitions of a new queue. A FIFO queue has one, whose owner sees the dedup ids of all groups.
+    /// The partitions of a new queue. A FIFO queue has one, whose owner sees the dedup ids of all
+    /// groups.
     pub const fn partitions(&self) -> u32 {
         if self.settings.ordered {
             1

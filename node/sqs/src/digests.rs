@@ -1,7 +1,7 @@
 //! The MD5 of a batch's bodies, which SQS states in every answer to a send or receive.
 //!
-//! One MD5 is a chain of steps that each wait for the last, and so is the largest cost of a batch. So the bodies go
-//! through the steps side by side, in arrays that the compiler turns into vectors.
+//! One MD5 is a chain of steps that each wait for the last, and so is the largest cost of a batch.
+//! So the bodies go through the steps side by side, in arrays that the compiler turns into vectors.
 
 use crate::text::hex;
 use md5::{Digest, Md5};
@@ -36,7 +36,8 @@ pub fn of_bodies(bodies: &[impl AsRef<str>]) -> Vec<String> {
     digests
 }
 
-/// The blocks of a body with its padding, which is a marker byte, zeros and a length of eight bytes.
+/// The blocks of a body with its padding, which is a marker byte, zeros and a length of eight
+/// bytes.
 const fn blocks(body: &[u8]) -> usize {
     (body.len() + 9).div_ceil(BLOCK_BYTES)
 }
@@ -100,7 +101,8 @@ fn compress(state: &mut [Words; 4], words: &[Words; 16]) {
 }
 
 /// Sixteen steps, which rotate by the four given counts in turn.
-// The compiler vectorises the loop over the lanes only in this shape; `narad-bench produce --only SQS` shows it.
+// The compiler vectorises the loop over the lanes only in this shape;
+// `narad-bench produce --only SQS` shows it.
 #[inline(never)]
 fn round<'a, const A: u32, const D: u32, const C: u32, const B: u32>(
     [a, b, c, d]: &mut [Words; 4],

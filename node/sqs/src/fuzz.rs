@@ -1,4 +1,5 @@
-//! What must hold for any bytes. `scripts/fuzz.sh` runs these, and the suite runs them on changes of its corpus.
+//! What must hold for any bytes. `scripts/fuzz.sh` runs these, and the suite runs them on changes
+//! of its corpus.
 
 use crate::answer::Answer;
 use crate::attributes::Draft;

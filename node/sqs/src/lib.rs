@@ -1,7 +1,8 @@
-//! The protocol of Amazon SQS (2012-11-05): its two encodings, its signatures, and its queues and messages in terms of
-//! topics and records.
+//! The protocol of Amazon SQS (2012-11-05): its two encodings, its signatures, and its queues and
+//! messages in terms of topics and records.
 //!
-//! Invariants: nothing here does I/O or reads a clock; no bytes of a request panic, and [`fuzz`] checks that.
+//! Invariants: nothing here does I/O or reads a clock; no bytes of a request panic, and [`fuzz`]
+//! checks that.
 
 pub mod answer;
 pub mod attributes;

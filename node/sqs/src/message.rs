@@ -1,7 +1,7 @@
 //! A message that is sent, and the record that it becomes.
 //!
-//! The body is the value, the group id is the key, and each attribute is a header. What else SQS keeps of a message goes
-//! into the headers of [`header`], whose prefix no attribute may have.
+//! The body is the value, the group id is the key, and each attribute is a header. What else SQS
+//! keeps of a message goes into the headers of [`header`], whose prefix no attribute may have.
 
 use crate::answer::Answer;
 use crate::error::{Error, Kind, Result};
@@ -140,7 +140,8 @@ pub(crate) fn digest(attributes: &[Attribute<'_>]) -> Option<String> {
     (!attributes.is_empty()).then(|| hex(&md5.finalize()))
 }
 
-/// It grows within a group and differs between partitions. With 20 digits, as at AWS, it also sorts as text.
+/// It grows within a group and differs between partitions. With 20 digits, as at AWS, it also sorts
+/// as text.
 pub(crate) fn sequence_number((partition, offset): (PartitionIndex, Offset)) -> String {
     format!("{}{:04}", offset.0.saturating_add(1 << 50), partition.0)
 }
@@ -379,10 +380,12 @@ fn read_trace(params: Params<'_>) -> Result<Option<Attribute<'_>>> {
         .pop())
 }
 
-/// When a message was sent to a FIFO queue. `None` for a record that came another way, so that it keeps its own due time.
+/// When a message was sent to a FIFO queue. `None` for a record that came another way, so that it
+/// keeps its own due time.
 pub fn sent_at(extras: ExtrasRef<'_>) -> Option<WallMs> {
     let Fields { accepted, at, .. } = extras.fields();
-    // Any producer can write the header. The factor allows for the clock of a node that has forwarded the message.
+    // Any producer can write the header. The factor allows for the clock of a node that has
+    // forwarded the message.
     let longest_ms = 2 * 1_000 * u64::from(*DELAY_S.end());
     let may_be_queues =
         |sent: &WallMs| at.is_none_or(|at| at.0.saturating_sub(sent.0) <= longest_ms);

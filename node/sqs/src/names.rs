@@ -1,4 +1,5 @@
-//! Names, URLs and ARNs of queues. A cluster is one account in every region, so only the name counts.
+//! Names, URLs and ARNs of queues. A cluster is one account in every region, so only the name
+//! counts.
 
 use crate::error::{Error, Kind, Result};
 use crate::text::{is_name, shown};

@@ -67,7 +67,8 @@ impl<'a> Params<'a> {
         self.text(name)?.map(read).transpose()
     }
 
-    /// An absent list is empty. A form may give one item without a number, or an empty text for none.
+    /// An absent list is empty. A form may give one item without a number, or an empty text for
+    /// none.
     pub(crate) fn list(self, names: Names) -> &'a [Value<'a>] {
         match self.get(&names) {
             None => &[],

@@ -44,7 +44,8 @@ impl<'a> Wanted<'a> {
             .any(|wanted| *wanted == name || *wanted == "All")
     }
 
-    /// A dead letter's story comes only by name, so that a worker which sends all attributes on is not refused.
+    /// A dead letter's story comes only by name, so that a worker which sends all attributes on is
+    /// not refused.
     fn has(&self, name: &str) -> bool {
         self.attributes.iter().any(|wanted| match *wanted {
             "All" | "*" | ".*" => !name.starts_with(RESERVED_HEADER_PREFIX),
@@ -63,7 +64,8 @@ fn number<T: std::str::FromStr>(record: RecordRef<'_>, name: &str) -> Option<T> 
     text(record, name)?.parse().ok()
 }
 
-/// A record's message id. One that SQS has not sent gets a hash of its place, or of the place where it became a dead letter.
+/// A record's message id. One that SQS has not sent gets a hash of its place, or of the place where
+/// it became a dead letter.
 pub fn message_id<'a>(
     topic: &str,
     place: (PartitionIndex, Offset),
@@ -263,7 +265,8 @@ impl<'a> Received<'a> {
     }
 }
 
-/// Puts a FIFO queue's messages group by group. Groups that come again go last, since a worker may stop at a failure.
+/// Puts a FIFO queue's messages group by group. Groups that come again go last, since a worker may
+/// stop at a failure.
 pub fn sort_groups(messages: &mut [Received<'_>]) {
     let rank = |one: &Received<'_>| {
         let same =

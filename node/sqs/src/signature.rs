@@ -1,7 +1,7 @@
 //! Signature Version 4, in the `Authorization` header or in the query.
 //!
-//! Invariants: a signature counts only if it covers the host, the time, the action and the body; it is compared in
-//! constant time.
+//! Invariants: a signature counts only if it covers the host, the time, the action and the body; it
+//! is compared in constant time.
 
 use crate::error::{Kind, Result};
 use crate::text::{hex, is_name, unhex};
@@ -114,7 +114,8 @@ impl<'a> Head<'a> {
     }
 }
 
-/// The key that a secret gives for one day and region. Making it takes four HMACs, so a connection keeps it.
+/// The key that a secret gives for one day and region. Making it takes four HMACs, so a connection
+/// keeps it.
 pub struct DayKey {
     scope: String,
     key: hmac::Key,
@@ -148,7 +149,8 @@ impl DayKey {
         .join("\n")
     }
 
-    /// The `Authorization` header that signs all headers of a request. They are in the order of their names, and have `x-amz-date`.
+    /// The `Authorization` header that signs all headers of a request. They are in the order of
+    /// their names, and have `x-amz-date`.
     pub fn authorization(&self, key_id: &str, head: &Head<'_>, body: &[u8]) -> String {
         let names = head
             .headers

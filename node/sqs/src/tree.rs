@@ -1,6 +1,7 @@
 //! Reads both encodings of a request into one tree.
 //!
-//! Invariants: a tree has at most [`VALUES_MAX`] values and [`DEPTH_MAX`] levels; text without escapes is not copied.
+//! Invariants: a tree has at most [`VALUES_MAX`] values and [`DEPTH_MAX`] levels; text without
+//! escapes is not copied.
 
 use crate::error::{Kind, Result};
 use crate::limits::{DEPTH_MAX, VALUES_MAX};

@@ -64,7 +64,8 @@ fn requests_that_are_too_deep_too_many_or_ambiguous_are_refused() {
     }
 }
 
-/// What a node decides about a request that was signed at `NOW`, and then had one header replaced or added.
+/// What a node decides about a request that was signed at `NOW`, and then had one header replaced
+/// or added.
 fn verdict(changed: (&str, &str), body: &[u8], now: WallMs) -> Result<(), Kind> {
     let (key, time) = (DayKey::new("secret", SCOPE), time_text(NOW));
     let mut headers = vec![

@@ -1,4 +1,5 @@
-//! A cluster that requires TLS and logins: its certificates, its users, and a task that keeps changing those users.
+//! A cluster that requires TLS and logins: its certificates, its users, and a task that keeps
+//! changing those users.
 //!
 //! A sandbox is a process with one cluster, so the logins are global.
 
@@ -81,7 +82,8 @@ async fn add(client: &Client, name: &str, grants: &[&str]) -> Result<Secret, Wir
     Ok(client.add_user(name, &grants, &NewSecret::Token).await?.1)
 }
 
-/// A guest comes, gets another secret and goes. Meanwhile the load's user gains and loses a grant that it never uses.
+/// A guest comes, gets another secret and goes. Meanwhile the load's user gains and loses a grant
+/// that it never uses.
 pub(crate) async fn change_users(client: &Client, recorder: &Recorder) -> Result<(), WireError> {
     let spare = ["create:spare".to_owned()];
     let done = |what, ended: Option<Secret>| {

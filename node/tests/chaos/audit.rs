@@ -1,4 +1,5 @@
-//! The state in which a healed cluster must come to rest: one serving owner a partition, nothing left over, every file known.
+//! The state in which a healed cluster must come to rest: one serving owner a partition, nothing
+//! left over, every file known.
 
 use crate::disk::{list, name};
 use crate::load::{FULL, Job, note_frontiers};

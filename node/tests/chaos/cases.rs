@@ -1,4 +1,5 @@
-//! A round of `scripts/chaos.sh`, the suite's selection, and the proof that the harness notices what it looks for.
+//! A round of `scripts/chaos.sh`, the suite's selection, and the proof that the harness notices
+//! what it looks for.
 
 use crate::check::TRIMMED;
 use crate::damage::{self, Part};
@@ -255,7 +256,8 @@ fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
         };
         world.start(&[Job::Produce, Job::Consume, Job::Hold]);
         world.order(Action::Pause).unwrap();
-        // Nobody can consume these, so the purge has something to end, and the next ones have to outlast it.
+        // Nobody can consume these, so the purge has something to end, and the next ones have to
+        // outlast it.
         append_to_all(&mut world);
         world.order(Action::Purge).unwrap();
         append_to_all(&mut world);

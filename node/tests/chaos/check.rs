@@ -84,8 +84,8 @@ pub(crate) fn promoted(history: &History, key: Key, then: Span) -> bool {
         .any(|one| one.reason == PROMOTION && one.key == key && one.acks.overlaps(then))
 }
 
-/// In its topic and in that one's child, every acknowledged record was delivered until a consumer acked it, and is
-/// still in a log.
+/// In its topic and in that one's child, every acknowledged record was delivered until a consumer
+/// acked it, and is still in a log.
 fn losses(history: &History) -> Vec<Finding> {
     let acks = grouped(
         history
@@ -236,7 +236,8 @@ fn places(history: &History) -> Vec<Finding> {
         .collect()
 }
 
-/// Below each of these places, an ack had been sent for each offset that neither retention nor a purge has ended.
+/// Below each of these places, an ack had been sent for each offset that neither retention nor a
+/// purge has ended.
 fn only_past_acks(history: &History, shown: &[(Time, Place)], kind: &str) -> Vec<Finding> {
     // Of the records that have had one place, the oldest counts.
     let records: BTreeMap<_, _> = journeys(history).into_keys().rev().collect();

@@ -1,4 +1,5 @@
-//! Flips one bit of a node's files, and notes which records that may cost: those of its frame, and no others.
+//! Flips one bit of a node's files, and notes which records that may cost: those of its frame, and
+//! no others.
 //!
 //! Frames are found as `storage/FORMAT.md` describes them, not with the code under test.
 

@@ -1,4 +1,5 @@
-//! The checks of dedup ids: a record with one is stored once, and the answer to a repeat says where.
+//! The checks of dedup ids: a record with one is stored once, and the answer to a repeat says
+//! where.
 //!
 //! That it is stored at all is checked with every other acknowledged record.
 
@@ -20,7 +21,8 @@ fn forgotten(history: &History, id: Id, place: Place, journey: Span) -> Option<&
     }
 }
 
-/// Judges a record with an id that is at several places of its topic. Neither a retry nor an outage is a reason.
+/// Judges a record with an id that is at several places of its topic. Neither a retry nor an outage
+/// is a reason.
 pub(crate) fn stored_again(history: &History, id: Id, places: &[(Place, Span)]) -> Finding {
     let sent = &history.sent[id];
     let calls = Span(sent.at, sent.last_call.max(sent.at));
@@ -33,7 +35,8 @@ pub(crate) fn stored_again(history: &History, id: Id, places: &[(Place, Span)]) 
         .ok_or_else(|| format!("stored twice despite its id: {id} at {places:?} {sent:?}"))
 }
 
-/// A `duplicate` answer names a place that holds the record, and no two answers say that they have stored it there.
+/// A `duplicate` answer names a place that holds the record, and no two answers say that they have
+/// stored it there.
 pub(crate) fn duplicates(history: &History) -> Vec<Finding> {
     let (mut found, mut stored) = (Vec::new(), BTreeSet::new());
     for one in &history.answers {

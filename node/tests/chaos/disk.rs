@@ -1,6 +1,8 @@
-//! A drive, usually with a volatile write cache, under a real file system: a file served by FUSE, on a loop device.
+//! A drive, usually with a volatile write cache, under a real file system: a file served by FUSE,
+//! on a loop device.
 //!
-//! Invariants: a write, direct or not, outlasts a power cut for certain only after the kernel has flushed the drive.
+//! Invariants: a write, direct or not, outlasts a power cut for certain only after the kernel has
+//! flushed the drive.
 
 use crate::sandbox::{command, run, sleep_ms};
 use crate::support::wait_for;
@@ -26,7 +28,8 @@ pub(crate) enum Health {
     Good,
     /// Each flush takes so many ms.
     Slow(u64),
-    /// Refuses writes of segments and their metadata; the file system's own succeed, so it stays mounted.
+    /// Refuses writes of segments and their metadata; the file system's own succeed, so it stays
+    /// mounted.
     RefusesData,
     /// Does so many more flushes; the next one never ends.
     Fading(u32),
@@ -193,8 +196,9 @@ impl Drop for Disk {
 
 /// Mounts a disk at each of these, for the calling thread and what it starts from now on.
 ///
-/// A process that is killed while it waits for its own FUSE file would never end. So the threads that serve have
-/// descriptors of their own, whose closing aborts the wait, and are not in the namespace whose end unmounts.
+/// A process that is killed while it waits for its own FUSE file would never end. So the threads
+/// that serve have descriptors of their own, whose closing aborts the wait, and are not in the
+/// namespace whose end unmounts.
 pub(crate) fn mount_all(dirs: impl Iterator<Item = PathBuf>) -> Vec<Disk> {
     mount_kinds(dirs.map(|dir| (dir, USUAL)))
 }
@@ -271,7 +275,8 @@ impl Disk {
         }
     }
 
-    /// Each cached block survives with this probability. Mounts what is left, and says how many were dropped.
+    /// Each cached block survives with this probability. Mounts what is left, and says how many
+    /// were dropped.
     pub(crate) fn cut_power(&self, survival: f64, rng: &mut impl Rng) -> u64 {
         self.set(Health::Dead);
         self.tell_kernel(true);

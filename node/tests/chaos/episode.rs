@@ -42,7 +42,8 @@ impl Cast {
 }
 
 impl World {
-    /// Says whether the step was reached and every fault took place. An error: the cluster has not recovered.
+    /// Says whether the step was reached and every fault took place. An error: the cluster has not
+    /// recovered.
     pub(crate) fn play(&mut self, episode: &Episode) -> Result<bool, String> {
         let cast = self.until(|world| {
             world

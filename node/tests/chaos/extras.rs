@@ -1,4 +1,5 @@
-//! Headers, due times and dedup ids: what a record of the load carries, and the checks that it is whole and never early.
+//! Headers, due times and dedup ids: what a record of the load carries, and the checks that it is
+//! whole and never early.
 
 use crate::check::{Finding, journeys};
 use crate::history::{History, Id, Sent, Span, Time};
@@ -70,7 +71,8 @@ impl Sent {
     }
 }
 
-/// By how much the clocks that nodes may have believed differed then: 0, unless the test had set one.
+/// By how much the clocks that nodes may have believed differed then: 0, unless the test had set
+/// one.
 ///
 /// A node believes a step of up to a minute, and a leap only if others have made it too.
 pub(crate) fn skew_us(history: &History, then: Span) -> Time {

@@ -1,4 +1,5 @@
-//! What chaos has found, each as its smallest case. Those of the storage library are among its own tests.
+//! What chaos has found, each as its smallest case. Those of the storage library are among its own
+//! tests.
 
 use crate::cases::{play_all, without_planner};
 use crate::damage::{flip_at, segments};
@@ -303,8 +304,9 @@ mod long {
     use crate::load::pause;
     use crate::producer::produce;
 
-    /// TCP repeats a lost answer after 0.2, 0.6, 1.4 and 3 s. So the answer to a relayed poll can come well after the cut
-    /// has ended, when its leases are over and another call waits at the relay.
+    /// TCP repeats a lost answer after 0.2, 0.6, 1.4 and 3 s. So the answer to a relayed poll can
+    /// come well after the cut has ended, when its leases are over and another call waits at the
+    /// relay.
     #[test]
     fn an_answer_that_a_cut_has_held_back_brings_no_lease_that_is_over() {
         sandboxed(|dir| {

@@ -1,4 +1,5 @@
-//! The recorder: what clients sent and were told, and the events after which the contract allows a duplicate or a loss.
+//! The recorder: what clients sent and were told, and the events after which the contract allows a
+//! duplicate or a loss.
 
 use crate::extras::Extras;
 use crate::upkeep::Order;
@@ -98,7 +99,8 @@ pub(crate) struct WaitingJob {
     pub(crate) breach: Option<&'static str>,
 }
 
-/// What was acked in a partition within `acks` may be delivered again after `event`, unless the reason is one of [`NO_EXCUSE`].
+/// What was acked in a partition within `acks` may be delivered again after `event`, unless the
+/// reason is one of [`NO_EXCUSE`].
 #[derive(Debug)]
 pub(crate) struct Excuse {
     pub(crate) reason: &'static str,

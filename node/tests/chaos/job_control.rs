@@ -1,6 +1,8 @@
-//! Jobs that wait through the faults, delayed or leased, among so many acked ones that their log is compacted.
+//! Jobs that wait through the faults, delayed or leased, among so many acked ones that their log is
+//! compacted.
 //!
-//! They are repeated, cancelled and rejected while the faults go on. In the end each must be accounted for.
+//! They are repeated, cancelled and rejected while the faults go on. In the end each must be
+//! accounted for.
 
 use crate::history::{PROMOTION, Recorder, UNANSWERED, WaitingJob};
 use crate::load::Job;
@@ -93,7 +95,8 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
     Ok(jobs)
 }
 
-/// Repeats, cancels or rejects one job. A repeated one is left alone, since a late copy could outlive its end.
+/// Repeats, cancels or rejects one job. A repeated one is left alone, since a late copy could
+/// outlive its end.
 pub(crate) async fn touch(
     client: &Client,
     recorder: &Recorder,
@@ -139,7 +142,8 @@ async fn cancel(client: &Client, recorder: &Recorder, number: usize) -> Result<(
     Ok(())
 }
 
-/// Cancels the delayed jobs. The leased ones are postponed, and then must reach a worker, or their dead letters must.
+/// Cancels the delayed jobs. The leased ones are postponed, and then must reach a worker, or their
+/// dead letters must.
 async fn end_all(
     client: &Client,
     recorder: &Recorder,

@@ -1,4 +1,5 @@
-//! Clients that are too many, too slow, gone or confused: the node's memory stays bounded, and others are served.
+//! Clients that are too many, too slow, gone or confused: the node's memory stays bounded, and
+//! others are served.
 
 use crate::disk::list;
 use crate::sandbox::{command, run, sandboxed, sleep_ms};
@@ -27,7 +28,8 @@ fn patient(node: &Node) -> Client {
     setup::with_deadline(&setup::client([node.addr()]), PATIENCE)
 }
 
-/// Runs `abuse` on a node, which has to serve afterwards and may never have grown by more than this.
+/// Runs `abuse` on a node, which has to serve afterwards and may never have grown by more than
+/// this.
 fn bears(name: &str, growth_mib: u64, abuse: impl FnOnce(&Node)) {
     first_bears(name, 1, growth_mib, |nodes| abuse(&nodes[0]));
 }
@@ -102,7 +104,8 @@ fn one_record() -> ConsumeRequest {
     }
 }
 
-/// A new client is served. On a thread of its own, so that the caller's clients read nothing meanwhile.
+/// A new client is served. On a thread of its own, so that the caller's clients read nothing
+/// meanwhile.
 fn serves(node: &Node) {
     std::thread::scope(|scope| {
         scope.spawn(|| setup::block_on(async { round_trip(&patient(node), 100).await }));

@@ -368,7 +368,8 @@ impl Load {
 
     async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
         let (is_sqs, began) = (topic.name == SQS_QUEUE, now());
-        // Half of the nacks are postpones. One that an old member makes `unsupported` is just not confirmed.
+        // Half of the nacks are postpones. One that an old member makes `unsupported` is just not
+        // confirmed.
         let postpone_ms = match how {
             Settle::Nack { delay_ms } if !is_sqs && delay_ms % 2 == 0 => Some(delay_ms),
             _ => None,

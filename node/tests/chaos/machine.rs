@@ -1,4 +1,5 @@
-//! One machine: its disk, its clock, its node, and somebody who looks after it as the handbook says.
+//! One machine: its disk, its clock, its node, and somebody who looks after it as the handbook
+//! says.
 //!
 //! Invariants: a node that ends without a cause that the test gave it is a violation.
 
@@ -305,7 +306,8 @@ impl Machine {
         }
     }
 
-    /// Tells the recorder which handovers the node has given up. The metric names no partition and ends with its process.
+    /// Tells the recorder which handovers the node has given up. The metric names no partition and
+    /// ends with its process.
     pub(crate) fn note_unanswered(&self) {
         let log = self.log();
         for line in log

@@ -1,4 +1,5 @@
-//! Real nodes under faults of processes, links, disks and clocks. `node/docs/internals/chaos.md` has the method.
+//! Real nodes under faults of processes, links, disks and clocks. `node/docs/internals/chaos.md`
+//! has the method.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,6 +1,8 @@
-//! The checks of an ordered topic: a key's records come as they were acknowledged, each when the one before is done.
+//! The checks of an ordered topic: a key's records come as they were acknowledged, each when the
+//! one before is done.
 //!
-//! A node can know that a record is done only after an ack was sent, so that time is compared with a delivery's end.
+//! A node can know that a record is done only after an ack was sent, so that time is compared with
+//! a delivery's end.
 
 use crate::check::{Finding, grouped, promoted};
 use crate::history::{Ack, History, Id, Span, Time};
@@ -8,10 +10,11 @@ use crate::history::{Ack, History, Id, Span, Time};
 pub(crate) const IN_ORDER: &str = "order: pairs delivered as acknowledged";
 pub(crate) const IN_TURN: &str = "order: pairs of a log delivered one at a time";
 
-/// Whether `first` was stored before any copy of `next`. A key has one producer, who makes its records in order.
+/// Whether `first` was stored before any copy of `next`. A key has one producer, who makes its
+/// records in order.
 ///
-/// A call with an unknown outcome may have stored any of its records, so those of one batch that was sent again
-/// have no order but the log's.
+/// A call with an unknown outcome may have stored any of its records, so those of one batch that
+/// was sent again have no order but the log's.
 fn precedes(history: &History, first: Id, next: Id) -> bool {
     let (one, other) = (&history.sent[first], &history.sent[next]);
     first < next
@@ -41,7 +44,8 @@ fn why_late(history: &History, id: Id, acks: &[&Ack]) -> Option<&'static str> {
     .find_map(|(holds, reason)| holds.then_some(reason))
 }
 
-/// When a record is first received, an ack was sent for each one of its key that was acknowledged before it.
+/// When a record is first received, an ack was sent for each one of its key that was acknowledged
+/// before it.
 pub(crate) fn order(history: &History) -> Vec<Finding> {
     let received = grouped(history.deliveries.iter().map(|one| (one.id, one.call.1)));
     let first_received = |id| received.get(&id)?.iter().copied().min();
@@ -74,7 +78,8 @@ pub(crate) fn order(history: &History) -> Vec<Finding> {
         .collect()
 }
 
-/// The same by the log's order, which also holds for salvaged records and for what calls with an unknown outcome stored.
+/// The same by the log's order, which also holds for salvaged records and for what calls with an
+/// unknown outcome stored.
 pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
     let received = history.deliveries.iter();
     let received = grouped(received.map(|one| ((one.place, one.id), one.call.1)));
@@ -103,7 +108,8 @@ pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
         .collect()
 }
 
-/// No record of an ordered topic takes an ingress WAL, and only a forced promotion makes one a salvaged one.
+/// No record of an ordered topic takes an ingress WAL, and only a forced promotion makes one a
+/// salvaged one.
 pub(crate) fn marks(history: &History) -> Vec<Finding> {
     let answers = history.answers.iter();
     let in_wal = answers

@@ -1,4 +1,5 @@
-//! Which fault meets whom at which step. A seed decides all of it; only the timing is the machine's.
+//! Which fault meets whom at which step. A seed decides all of it; only the timing is the
+//! machine's.
 
 use crate::damage::Part;
 use crate::setup::{Options, SCRUB_EVERY_MS};
@@ -218,9 +219,8 @@ pub(crate) struct Episode {
     pub(crate) for_ms: u64,
 }
 
-/// Half of the rounds have a child, a retention or users, and a quarter an old node if its program is there, or all
-/// with `is_always_old`.
-/// Upkeep and SQS are in every round that allows them.
+/// Half of the rounds have a child, a retention or users, and a quarter an old node if its program
+/// is there, or all with `is_always_old`. Upkeep and SQS are in every round that allows them.
 pub(crate) fn options(seed: u64, old_program: Option<String>, is_always_old: bool) -> Options {
     // Not the numbers that the episodes get.
     let rng = &mut StdRng::seed_from_u64(!seed);
@@ -238,7 +238,8 @@ pub(crate) fn options(seed: u64, old_program: Option<String>, is_always_old: boo
     }
 }
 
-/// Episodes of a round. Every other one is the next of step x basic fault, so eight seeds in a row have them all.
+/// Episodes of a round. Every other one is the next of step x basic fault, so eight seeds in a row
+/// have them all.
 pub(crate) fn round(seed: u64) -> Vec<Episode> {
     let rng = &mut StdRng::seed_from_u64(seed);
     let mut episodes = Vec::new();
@@ -263,7 +264,8 @@ pub(crate) fn round(seed: u64) -> Vec<Episode> {
 /// Episodes in a row that share a spell, or have none.
 pub(crate) const SPELL_EPISODES: usize = 4;
 
-/// Half of the time, a delay and a loss for all links between nodes. The short timeouts of these nodes allow 50 ms.
+/// Half of the time, a delay and a loss for all links between nodes. The short timeouts of these
+/// nodes allow 50 ms.
 pub(crate) fn spell(rng: &mut StdRng) -> Option<Shape> {
     let rtt = Duration::from_millis(*[2, 20, 50].choose(rng)?);
     let loss = *[0.0, 0.001, 0.01].choose(rng)?;

@@ -55,7 +55,8 @@ fn produce(node: &Node, disk: &Path, round: usize, partition: usize) -> Vec<Stri
     names.collect()
 }
 
-/// Cuts the power twice on each kind of cache. Returns the warnings about power cuts, with and without a cache.
+/// Cuts the power twice on each kind of cache. Returns the warnings about power cuts, with and
+/// without a cache.
 fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] {
     run(&mut command("ip link set lo up"));
     let disks = with_and_without_cache(dir, mkfs, options);
@@ -69,7 +70,8 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
         });
         let (mut acked, mut rng) = (Vec::new(), StdRng::seed_from_u64(1));
         for (round, survival) in [0.0, 0.5].into_iter().enumerate() {
-            // One partition alone gets no help from another's syncs. Then two write at once, and share flushes.
+            // One partition alone gets no help from another's syncs. Then two write at once, and
+            // share flushes.
             std::thread::scope(|threads| {
                 let node = &*node;
                 let spawn = |at| threads.spawn(move || produce(node, &disk.dir, round, at));

@@ -13,7 +13,8 @@ use rand::prelude::*;
 
 /// Records are repeated for so long: across an episode, and well within the window.
 const REPEAT_US: Time = 30_000_000;
-/// A key gets about so many records. They are consumed one by one, so more would make the end of a test long.
+/// A key gets about so many records. They are consumed one by one, so more would make the end of a
+/// test long.
 const KEY_RECORDS: u64 = 6;
 /// The keys that a producer uses at a time.
 const KEYS: u64 = 4;
@@ -103,7 +104,8 @@ pub(crate) fn order_key_in(topic: &TopicView, partition: u32) -> Option<u64> {
     key.filter(|_| topic.all_settings.ordered)
 }
 
-/// One attempt; leaves in `ids` what is to be sent again. A batch with a dedup id names no partition: the id chooses.
+/// One attempt; leaves in `ids` what is to be sent again. A batch with a dedup id names no
+/// partition: the id chooses.
 pub(crate) async fn produce(
     client: &Client,
     recorder: &Recorder,

@@ -1,4 +1,5 @@
-//! Says why each record was delivered again. An answered handover or an orderly restart is never a reason.
+//! Says why each record was delivered again. An answered handover or an orderly restart is never a
+//! reason.
 
 use crate::check::{Finding, grouped};
 use crate::history::{Ack, Delivered, Excuse, History, NO_EXCUSE, Span, Time};

@@ -1,4 +1,5 @@
-//! A cluster with a node of an earlier release, and that node's upgrade. `scripts/releases.sh --all` runs the test.
+//! A cluster with a node of an earlier release, and that node's upgrade.
+//! `scripts/releases.sh --all` runs the test.
 
 use crate::cases::survives;
 use crate::extras::Extras;
@@ -89,7 +90,8 @@ impl World {
         Ok(())
     }
 
-    /// Until every node has taken records with a header, a delay and a dedup id, or has called each `unsupported`.
+    /// Until every node has taken records with a header, a delay and a dedup id, or has called each
+    /// `unsupported`.
     fn offer_extras(&mut self, is_taken: bool) -> Result<(), String> {
         let key = self.keys()[0];
         for host in 0..self.load.hosts {

@@ -21,7 +21,8 @@ fn is_old(history: &History, id: Id, at: Time) -> bool {
     sent.due() + RETENTION_MS * 1_000 <= at + ROUNDING_US + skew_us(history, Span(sent.at, at))
 }
 
-/// The records that retention has deleted. One that nobody ever saw needs a deleted place that nothing else explains.
+/// The records that retention has deleted. One that nobody ever saw needs a deleted place that
+/// nothing else explains.
 pub(crate) fn expired(history: &History) -> BTreeSet<Id> {
     let journeys = journeys(history);
     let (places, seen): (BTreeSet<_>, BTreeSet<_>) = journeys.keys().copied().unzip();

@@ -1,4 +1,5 @@
-//! Runs a test in namespaces of its own: its processes, mounts and network end with it, however it ends.
+//! Runs a test in namespaces of its own: its processes, mounts and network end with it, however it
+//! ends.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +7,8 @@ use std::time::{Duration, Instant};
 
 const INSIDE: &str = "NARAD_CHAOS_INSIDE";
 const UNSHARE: &str = "setpriv --pdeathsig KILL unshare --mount --propagation private --net --pid --fork --kill-child --mount-proc";
-/// Bounds the waits that can have no deadline of their own, as for a mount or a killed process. A round takes minutes.
+/// Bounds the waits that can have no deadline of their own, as for a mount or a killed process. A
+/// round takes minutes.
 const DEADLINE: Duration = Duration::from_secs(3_600);
 
 /// A program and its first arguments, with spaces between them.
@@ -29,7 +31,8 @@ pub(crate) fn sleep_ms(ms: u64) {
     std::thread::sleep(Duration::from_millis(ms));
 }
 
-/// This namespace began with copies of their mounts, which would keep a disk in use after its test has unmounted it.
+/// This namespace began with copies of their mounts, which would keep a disk in use after its test
+/// has unmounted it.
 fn release_other_tests_disks() {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
     for point in mounts
@@ -43,7 +46,8 @@ fn release_other_tests_disks() {
     }
 }
 
-/// Starts the calling test again inside, where it runs `test` with an empty directory, which stays if it fails.
+/// Starts the calling test again inside, where it runs `test` with an empty directory, which stays
+/// if it fails.
 pub(crate) fn sandboxed(test: impl FnOnce(&Path)) {
     if let Some(dir) = std::env::var_os(INSIDE) {
         release_other_tests_disks();

@@ -106,7 +106,8 @@ pub(crate) fn node_id(host: usize, generation: u32) -> String {
     format!("n{}.{generation}", host + 1)
 }
 
-/// Only a cluster of four or more has a node with many shards, unless `NARAD_CHAOS_SHARDS` sets those of all.
+/// Only a cluster of four or more has a node with many shards, unless `NARAD_CHAOS_SHARDS` sets
+/// those of all.
 fn shards(host: usize) -> String {
     std::env::var("NARAD_CHAOS_SHARDS").unwrap_or(["1", "2", "1", "8"][host % 4].into())
 }

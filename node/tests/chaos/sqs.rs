@@ -1,4 +1,5 @@
-//! The load's calls to SQS. They go into the same history as the others, so the same checks judge them.
+//! The load's calls to SQS. They go into the same history as the others, so the same checks judge
+//! them.
 
 use crate::setup::{Client, PORT, SQS_QUEUE};
 use narad_core::ids::TopicId;

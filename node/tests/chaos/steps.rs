@@ -1,4 +1,5 @@
-//! The test's end of the failpoints: it hears every step of every move, and holds those of one partition.
+//! The test's end of the failpoints: it hears every step of every move, and holds those of one
+//! partition.
 
 use crate::history::{ANSWERED, Excuse, Key, PROMOTION, Recorder, Span, Time, now};
 use std::collections::BTreeMap;

@@ -7,7 +7,8 @@ use crate::redeliveries::{RECEIPT_US, ROUNDING_US};
 use crate::setup::{self, Client, PURGED};
 use rand::prelude::*;
 
-/// An order without an answer may wait in a stopped node or on a cut link. No episode keeps it there for longer.
+/// An order without an answer may wait in a stopped node or on a cut link. No episode keeps it
+/// there for longer.
 const LATE_US: Time = 60_000_000;
 
 pub(crate) const ENDED: &str = "records: ended by a purge";
@@ -88,13 +89,15 @@ fn orders(history: &History, action: Action, topic: u64) -> impl Iterator<Item =
     all.filter(move |one| one.action == action && one.topic == topic)
 }
 
-/// Whether a purge may have ended a record by `at`. `None` is a record whose place nobody has learnt.
+/// Whether a purge may have ended a record by `at`. `None` is a record whose place nobody has
+/// learnt.
 pub(crate) fn may_be_purged(history: &History, topic: u64, id: Option<Id>, at: Time) -> bool {
     let there = Span(id.map_or(0, |id| history.sent[id].at), at);
     orders(history, Action::Purge, topic).any(|purge| purge.call.overlaps(there))
 }
 
-/// What was acknowledged before a purge is not delivered after it. A crash is no excuse: a purge is saved first.
+/// What was acknowledged before a purge is not delivered after it. A crash is no excuse: a purge is
+/// saved first.
 pub(crate) fn purges(history: &History) -> Vec<Finding> {
     let judge = |one: &Delivered| {
         let sent = &history.sent[one.id];
@@ -137,7 +140,8 @@ fn pause_over(history: &History, topic: u64, then: Span) -> Option<&Order> {
 pub(crate) fn pauses(history: &History) -> Vec<Finding> {
     let judge = |one: &Delivered| {
         let sent = &history.sent[one.id];
-        // A node may relay a lease that it got for an earlier call, but none that is older than its record.
+        // A node may relay a lease that it got for an earlier call, but none that is older than its
+        // record.
         let relayed = Span(one.call.0.saturating_sub(RECEIPT_US), one.call.1);
         let leased = match relayed.overlaps_any(&history.breaks) {
             true => Span(sent.at, relayed.1),

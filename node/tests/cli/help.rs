@@ -1,4 +1,5 @@
-//! Help pages are short, and the options that they leave out still work and are in completions and manual pages.
+//! Help pages are short, and the options that they leave out still work and are in completions and
+//! manual pages.
 
 use crate::setup::fails;
 use crate::support::commands::{narad, ok};
@@ -128,7 +129,8 @@ fn options_that_a_page_leaves_out_are_accepted_completed_and_in_the_manual_pages
 
         let file = dir.path().join(format!("narad-{}.1", words.join("-")));
         let manual = std::fs::read_to_string(file).unwrap().replace('\\', "");
-        // The script has a `case` branch for each command, whose first line lists the words to offer.
+        // The script has a `case` branch for each command, whose first line lists the words to
+        // offer.
         let branch = format!("narad__{})", words.join("__").replace('-', "__"));
         let mut lines = bash.lines().map(|line| line.trim().replace("subcmd__", ""));
         let offered = lines

@@ -1,4 +1,5 @@
-//! The manual has no dead link, in the repository and as the packages lay it out, and it stays short.
+//! The manual has no dead link, in the repository and as the packages lay it out, and it stays
+//! short.
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use std::path::{Path, PathBuf};
@@ -84,7 +85,8 @@ fn the_pages_of_the_repository_have_no_dead_link() {
     assert_eq!(dead_links(repository(), &pages), [""; 0]);
 }
 
-/// `scripts/package.sh` makes the same directory for the tarball, and checks that the .deb has it unchanged.
+/// `scripts/package.sh` makes the same directory for the tarball, and checks that the .deb has it
+/// unchanged.
 #[test]
 fn the_packaged_manual_has_every_page_and_no_dead_link() {
     let dir = tempfile::tempdir().unwrap();

@@ -17,7 +17,8 @@ fn counts(server: &str, topic: &str) -> Vec<u64> {
 fn a_long_input_fills_all_partitions_alike_and_a_short_one_stays_together() {
     let (_cluster, server) = founding(2, &["--shards=2"]);
     let began = Instant::now();
-    // An owner that is slow to connect is left out for a while, so a busy machine may need another round.
+    // An owner that is slow to connect is left out for a while, so a busy machine may need another
+    // round.
     for round in 0.. {
         let topic = format!("t{round}");
         ok(&server, &["topic", "create", &topic, "--partitions", "8"]);

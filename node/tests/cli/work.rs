@@ -1,4 +1,5 @@
-//! `narad work` with real commands. Commands wait for files, so no test depends on how long something takes.
+//! `narad work` with real commands. Commands wait for files, so no test depends on how long
+//! something takes.
 
 mod harmless;
 mod outcomes;

@@ -1,6 +1,6 @@
-//! What a node does with its disk: idle partitions give back files and space, retention deletes, and a
-//! disk that fills up refuses produce early, with its own error, and loses nothing; records pass by a
-//! partition that an error has stopped.
+//! What a node does with its disk: idle partitions give back files and space, retention deletes,
+//! and a disk that fills up refuses produce early, with its own error, and loses nothing; records
+//! pass by a partition that an error has stopped.
 
 use crate::client::{ask, leases, one_node, topic, with_client};
 use crate::small_disk::small_disk;
@@ -247,8 +247,8 @@ fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
 
 #[test]
 fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered() {
-    // SAFETY: only the disposition of a signal that nothing here uses; the node inherits it, so that a
-    // refused write is an error to it and not its end.
+    // SAFETY: only the disposition of a signal that nothing here uses; the node inherits it, so
+    // that a refused write is an error to it and not its end.
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
     let (mut cluster, addrs) = one_node("disk-stopped", &[]);
     let pid = cluster.nodes[0].pid();

@@ -41,7 +41,8 @@ async fn prepare(client: &Client, addr: &str) {
     assert!(first[0].iter().all(Result::is_ok));
 }
 
-/// Sends the calls over one connection, a hundred at a time: beyond 128, a node queues them and keeps no order.
+/// Sends the calls over one connection, a hundred at a time: beyond 128, a node queues them and
+/// keeps no order.
 async fn at_once(addr: &str, all: &[Vec<FullRecord>]) -> Vec<Outcomes> {
     let node = rpc::connect(addr, PATIENCE).await.unwrap();
     let send = async |records: &Vec<FullRecord>| {
@@ -68,7 +69,8 @@ async fn stored(client: &Client, partition: u32) -> Vec<FullRecord> {
     }
 }
 
-/// Each record is where its call was told, right behind the one that was sent to its partition before it.
+/// Each record is where its call was told, right behind the one that was sent to its partition
+/// before it.
 async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>) {
     let logs = join_all((0..PARTITIONS).map(|partition| stored(client, partition))).await;
     let mut last = [None; PARTITIONS as usize];

@@ -98,7 +98,8 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
     });
 }
 
-/// A consumer whose own node gets what it waits for leaves no poll behind at the others with each call.
+/// A consumer whose own node gets what it waits for leaves no poll behind at the others with each
+/// call.
 #[test]
 fn nobody_is_asked_for_what_is_here() {
     const ROUNDS: u64 = 50;

@@ -17,7 +17,8 @@ const WORKERS: usize = 4;
 const PARTITIONS: u32 = 2;
 
 async fn fill(client: &Client, partition: u32, count: usize) {
-    // A consumer of a few records would read a large frame for them, which takes a debug build longer than the burst lasts.
+    // A consumer of a few records would read a large frame for them, which takes a debug build
+    // longer than the burst lasts.
     for part in vec![text("job"); count].chunks(200) {
         let produced = client.produce_once("t", part, Some(PartitionIndex(partition)));
         assert!(produced.await.unwrap().iter().all(Result::is_ok));

@@ -1,5 +1,5 @@
-//! Connections that do not end well: leases whose answer does not reach anybody are delivered to others
-//! at once, and damaged messages end nothing but their connection.
+//! Connections that do not end well: leases whose answer does not reach anybody are delivered to
+//! others at once, and damaged messages end nothing but their connection.
 //!
 //! Invariants: visibility is far longer than any test waits, so nothing that is seen
 //! here comes back by its timeout.
@@ -33,8 +33,8 @@ fn patient_topic() -> TopicSettingsView {
     }
 }
 
-/// A connection that can be cut while answers that came over it are held, as when a process dies: it
-/// leads through a relay of this process.
+/// A connection that can be cut while answers that came over it are held, as when a process dies:
+/// it leads through a relay of this process.
 struct Wire {
     link: Link,
     ends: [TcpStream; 2],
@@ -56,7 +56,8 @@ fn relay(mut from: TcpStream, mut to: TcpStream) {
     });
 }
 
-/// Its client is capnp-rpc's, which finishes a call when its response is dropped, and releases a receipt by itself.
+/// Its client is capnp-rpc's, which finishes a call when its response is dropped, and releases a
+/// receipt by itself.
 async fn wire(addr: &str) -> Wire {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let here = listener.local_addr().unwrap().to_string();
@@ -372,8 +373,8 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
     drop(to);
 }
 
-/// What a client sends that asks who is there, produces and consumes, all in one go: an answer never
-/// comes.
+/// What a client sends that asks who is there, produces and consumes, all in one go: an answer
+/// never comes.
 fn recorded_session() -> Vec<u8> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let addr = listener.local_addr().unwrap().to_string();

@@ -138,8 +138,8 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
             acked.unwrap();
         }
     });
-    // What was acked stays acked: over a kill as soon as the node says that all frontiers are written, and
-    // over an orderly stop.
+    // What was acked stays acked: over a kill as soon as the node says that all frontiers are
+    // written, and over an orderly stop.
     wait_for("every frontier is on the disk", || {
         (cluster.nodes[0].metric("narad_unwritten_frontiers")? == 0).then_some(())
     });

@@ -1,6 +1,7 @@
 //! Connections that move to the shard of their records, and back.
 //!
-//! Invariants: of so many partitions, some lie on each shard, so a producer that goes through them has to move.
+//! Invariants: of so many partitions, some lie on each shard, so a producer that goes through them
+//! has to move.
 
 use crate::client::{ask, eventually, one_node, only_if, text, topic, with_client};
 use crate::support::{Node, PATIENCE};
@@ -46,7 +47,8 @@ async fn link(addr: &str, is_library: bool) -> Link {
     link
 }
 
-/// Produces to one partition after another, until connections have moved so often. Returns the last partition.
+/// Produces to one partition after another, until connections have moved so often. Returns the last
+/// partition.
 async fn produce_until_moved(link: &Link, node: &Node, count: u64) -> u32 {
     let (wanted, until) = (moves(node) + count, Instant::now() + PATIENCE);
     for partition in (0..PARTITIONS).cycle() {

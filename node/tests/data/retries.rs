@@ -1,4 +1,5 @@
-//! Jobs that fail or end late: backoff, late acks, dead letters by the owner's clock, and jobs that run alone.
+//! Jobs that fail or end late: backoff, late acks, dead letters by the owner's clock, and jobs that
+//! run alone.
 
 use crate::client::{
     ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,

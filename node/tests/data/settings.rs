@@ -1,4 +1,5 @@
-//! Topic settings changed while the topic is used, replay by time, and batches whose client is gone.
+//! Topic settings changed while the topic is used, replay by time, and batches whose client is
+//! gone.
 
 use crate::client::{ask, leases, one_node, text, topic, value, with_client};
 use crate::support::PATIENCE;

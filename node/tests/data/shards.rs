@@ -1,6 +1,7 @@
 //! Consumers and records on different shards and nodes.
 //!
-//! Invariants: a node that finds a missed wake-up logs it as a bug, which fails the test when its cluster is dropped.
+//! Invariants: a node that finds a missed wake-up logs it as a bug, which fails the test when its
+//! cluster is dropped.
 
 use crate::client::{ask, leases, one_node, text, topic, value, with_client};
 use crate::support::commands::ok;

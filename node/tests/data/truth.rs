@@ -1,4 +1,5 @@
-//! What a node says of its records is true: they are not called absent, blocked or ready when they are not.
+//! What a node says of its records is true: they are not called absent, blocked or ready when they
+//! are not.
 
 use crate::client::{one_node, with_client};
 use crate::disk::segments;

@@ -36,8 +36,9 @@ fn a_move_under_writes_converges_and_leaves_little_to_the_freeze_over_a_link() {
         !log.contains("does not shrink") && !log.contains("not converged"),
         "{log}"
     );
-    // A target that does not follow lacks the writes of the three round trips before the freeze. One that does
-    // lacks only the last calls, which on a slow machine are more than the writes of a round trip.
+    // A target that does not follow lacks the writes of the three round trips before the freeze.
+    // One that does lacks only the last calls, which on a slow machine are more than the writes of
+    // a round trip.
     let last_calls = 4 * (RECORDS * RECORD_BYTES) as u64;
     let written = logged(&log, "move ended", "write_bytes_per_s")[0] * ROUND_TRIP_MS / 1_000;
     let drained = logged(&log, "move ended", "drained_bytes")[0];

@@ -55,7 +55,8 @@ fn a_source_that_starts_again_between_capture_and_flip_stays_frozen() {
     let source = cluster.node(&plan.from);
     source.kill();
     source.start_ready();
-    // Nobody has opened it since: what is sent to it is kept in the WAL, not put behind the capture.
+    // Nobody has opened it since: what is sent to it is kept in the WAL, not put behind the
+    // capture.
     for n in 0..20 {
         let name = format!("frozen-{n}");
         let taken = produce_at(source, &plan, &name).expect("kept for the partition");

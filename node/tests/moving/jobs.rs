@@ -320,7 +320,8 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
         };
         let pause = |ms| Box::pin(glommio::timer::sleep(Duration::from_millis(ms)));
         for _ in 0..5 {
-            // The relay's poll stays at the owner, and leases the next record while the relay stands still.
+            // The relay's poll stays at the owner, and leases the next record while the relay
+            // stands still.
             select(
                 Box::pin(client.consume_once(TOPIC, brief(5_000))),
                 pause(100),

@@ -19,8 +19,8 @@ pub(crate) const TOPIC: &str = "moving";
 /// Bytes of one record of the copies that are to take a while.
 pub(crate) const RECORD_BYTES: usize = 4_096;
 
-/// In a cluster of three one partition more than nodes: one node owns two, and gives one of them away without anything
-/// being planned because of it.
+/// In a cluster of three one partition more than nodes: one node owns two, and gives one of them
+/// away without anything being planned because of it.
 pub(crate) const PARTITIONS: u32 = 4;
 
 /// Timings with which no freeze and no node's silence runs out, however long a test holds a move.
@@ -76,8 +76,8 @@ pub(crate) async fn produce(
     acked.extend(names);
 }
 
-/// Waits until a partition's log has so many records. Acknowledged ones may still be in an ingress WAL, and a move that
-/// begins before they arrive has nothing to copy.
+/// Waits until a partition's log has so many records. Acknowledged ones may still be in an ingress
+/// WAL, and a move that begins before they arrive has nothing to copy.
 pub(crate) async fn wait_appended(client: &Client, partition: u32, records: u64) {
     eventually(async || {
         let hwm = partitions(client).await[partition as usize].hwm;
@@ -197,7 +197,8 @@ pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, what: &str, ste
     target.start_ready();
 }
 
-/// Holds a target's move at its steps while the rest of the node runs. Dropping it lets all further steps pass.
+/// Holds a target's move at its steps while the rest of the node runs. Dropping it lets all further
+/// steps pass.
 pub(crate) struct Steps(UnixListener, std::path::PathBuf);
 
 impl Steps {

@@ -1,4 +1,5 @@
-//! A partition that is written faster than it is copied. Each pass is held and throttled, so the test decides W/B.
+//! A partition that is written faster than it is copied. Each pass is held and throttled, so the
+//! test decides W/B.
 
 use crate::client::{text, with_client};
 use crate::stage::{
@@ -11,7 +12,8 @@ use narad_wire::client::{Produced, Record};
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 
-/// Orders the move, and writes a longer tail behind each pass until the catch-up stalls. Returns the step after that.
+/// Orders the move, and writes a longer tail behind each pass until the catch-up stalls. Returns
+/// the step after that.
 fn stall(
     (source, target): (&Node, &Node),
     (plan, steps): (&Plan, &Steps),

@@ -1,5 +1,5 @@
-//! Decommissions that cannot end as things are: what is said and asked before one begins, and that nothing
-//! has begun when the answer is no.
+//! Decommissions that cannot end as things are: what is said and asked before one begins, and that
+//! nothing has begun when the answer is no.
 //!
 //! Invariants: a person at a terminal is asked, scripts are not; over HTTP and on the command
 //! line a drain can be made to begin only if it can end.

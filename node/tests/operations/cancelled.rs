@@ -29,8 +29,8 @@ impl Stage {
     fn new(name: &str, nodes: usize, stop_before: Option<(&[&str], &str)>) -> Self {
         let mut cluster = founders(name, nodes, &[]);
         for node in &mut cluster.nodes {
-            // One after the other, so that the first one is the only one; nobody else takes over from a
-            // node that stands still.
+            // One after the other, so that the first one is the only one; nobody else takes over
+            // from a node that stands still.
             for limit in ["--max-in-flight-moves", "--max-moves-in", "--max-moves-out"] {
                 node.set(limit, "1");
             }
@@ -77,8 +77,8 @@ impl Stage {
     }
 
     /// Cancels, as soon as somebody leads who can be told so. Of those that stand still, only these
-    /// `still` do so meanwhile: a move that is flipped makes room for the next one, and were its target
-    /// allowed to stop as well, two of four would be left, and nobody could lead.
+    /// `still` do so meanwhile: a move that is flipped makes room for the next one, and were its
+    /// target allowed to stop as well, two of four would be left, and nobody could lead.
     fn cancel(&mut self, id: &str, still: &[&str]) {
         wait_for("somebody leads, and the drain is cancelled", || {
             self.go_on_but(still);
@@ -106,7 +106,8 @@ impl Stage {
         }
     }
 
-    /// Every node shows the same cluster, in which everybody votes and owns its share and nothing goes on.
+    /// Every node shows the same cluster, in which everybody votes and owns its share and nothing
+    /// goes on.
     fn check_whole(&mut self) {
         let count = self.cluster.nodes.len();
         let share = PARTITIONS as usize / count;

@@ -45,7 +45,8 @@ pub(crate) fn set_clock(node: &Node, days: i64) {
     std::fs::rename(new, node.dir.with_extension("clock")).unwrap();
 }
 
-/// Waits until retention has looked at the partitions of a node: by size it goes on whatever the clock says.
+/// Waits until retention has looked at the partitions of a node: by size it goes on whatever the
+/// clock says.
 pub(crate) fn wait_retention(server: &str, id: &str) {
     let witness = || {
         let topic = crate::json(server, &["topic", "describe", "witness"]);

@@ -235,7 +235,8 @@ fn a_keys_older_job_leaves_the_disk_before_its_newer_one() {
         &server,
         "topic create t --partitions 1 --ordered --delete-acked --visibility-ms 1h",
     );
-    // Its segment is too large to be merged with a neighbour, and not worth a rewrite for one small record.
+    // Its segment is too large to be merged with a neighbour, and not worth a rewrite for one small
+    // record.
     run(
         &server,
         "produce t --count 1 --size 200KiB --key late --delay 1d",

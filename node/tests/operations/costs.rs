@@ -20,7 +20,8 @@ fn check_counts(case: &str, bounds: &[(&str, f64)]) {
 
 /// One turn of the cases whose names begin so.
 fn measure(case: &str) -> serde_json::Value {
-    // On one processor, node and client run in turns, so other load does not change how many calls share a step.
+    // On one processor, node and client run in turns, so other load does not change how many calls
+    // share a step.
     let mut one = nix::sched::CpuSet::new();
     one.set(nix::sched::sched_getcpu().unwrap()).unwrap();
     nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &one).unwrap();

@@ -39,7 +39,8 @@ fn records(path: &Path) -> Vec<(usize, String)> {
         .collect()
 }
 
-/// Damages a byte so far from the record that is so many percent into a segment; the lines of its frame.
+/// Damages a byte so far from the record that is so many percent into a segment; the lines of its
+/// frame.
 fn damage(path: &Path, percent: usize, distance: isize) -> Vec<String> {
     let (all, frames) = (records(path), places(&fs::read(path).unwrap(), "NRF1"));
     let frame = |at: usize| frames.partition_point(|begin| *begin < at);

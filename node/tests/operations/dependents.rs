@@ -1,4 +1,5 @@
-//! Delete, detach and redrive say what they touch, their dry runs agree with them, and what they leave heals.
+//! Delete, detach and redrive say what they touch, their dry runs agree with them, and what they
+//! leave heals.
 
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
@@ -48,8 +49,8 @@ fn work(server: &str, topic: &'static str, records: usize) {
     });
 }
 
-/// Runs a command dry, in text and JSON, and then for real. Checks that they agree, and that the real run ends with
-/// `code`. Answers the notes, and each touch as `[topic, relation, records]`.
+/// Runs a command dry, in text and JSON, and then for real. Checks that they agree, and that the
+/// real run ends with `code`. Answers the notes, and each touch as `[topic, relation, records]`.
 #[track_caller]
 fn agreed(server: &str, command: &str, code: i32) -> (String, Value) {
     let dry = format!("{command} --dry-run");

@@ -1,5 +1,5 @@
-//! A disk that refuses writes for a while: the ingress WAL stops, says so, and is opened again while
-//! the node runs.
+//! A disk that refuses writes for a while: the ingress WAL stops, says so, and is opened again
+//! while the node runs.
 
 use crate::support::{limit_files, started, wait_for};
 use crate::{ok, producing, text, wait_consumed};
@@ -11,8 +11,8 @@ const LIMIT_BYTES: u64 = 6 << 20;
 
 #[test]
 fn an_ingress_wal_that_an_error_has_stopped_is_open_again_without_a_restart() {
-    // SAFETY: only the disposition of a signal that nothing here uses; the nodes inherit it, so that a
-    // refused write is an error to them and not their end.
+    // SAFETY: only the disposition of a signal that nothing here uses; the nodes inherit it, so
+    // that a refused write is an error to them and not their end.
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
     let mut cluster = started("wal-reopened", 3, &[]);
     let leader = cluster.leader();

@@ -154,7 +154,8 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
     let hidden = cluster.dir.join("systemd-private-0");
     std::fs::create_dir(&hidden).unwrap();
     let hidden = hidden.display().to_string();
-    // The second node is started as `narad dev`, in a private /tmp. That warning outranks any about the test's own disk.
+    // The second node is started as `narad dev`, in a private /tmp. That warning outranks any about
+    // the test's own disk.
     let script = r#"mount --bind "$0" /tmp && program=$1 && shift 2 && exec "$program" dev "$@""#;
     let node = &mut cluster.nodes[1];
     node.starter = ["unshare", "-m", "sh", "-c", script, &hidden]

@@ -255,7 +255,8 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
     crate::run(&server, "cluster move t/0 --to n2");
     let moves = || crate::json(&server, &["cluster", "moves"]);
     let throttle_us = |one: &serde_json::Value| one["copy_times"]["throttle_us"].as_u64();
-    // The view is renewed during the pass, until the throttle has taken longer than the unthrottled rest will.
+    // The view is renewed during the pass, until the throttle has taken longer than the unthrottled
+    // rest will.
     let running = wait_for("the throttle has taken two seconds", || {
         Some(moves()["moves"][0].take()).filter(|one| throttle_us(one) > Some(2_000_000))
     });

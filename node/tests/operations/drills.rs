@@ -5,7 +5,8 @@ use crate::{fails, json, load, ok, produce_everywhere, says, wait_consumed, with
 use std::net::TcpListener;
 use std::path::Path;
 
-/// Three nodes with a topic `spread` on all of them and a child, their backup, and the records in it.
+/// Three nodes with a topic `spread` on all of them and a child, their backup, and the records in
+/// it.
 fn backed_up(name: &str) -> (Cluster, Vec<String>) {
     let mut live = founders(name, 3, &[]);
     let server = with_topic(&mut live);

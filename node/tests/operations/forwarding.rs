@@ -1,5 +1,5 @@
-//! Records that nobody wants: two nodes, each of which takes itself for leaving and the other one for
-//! somebody who takes records. What they pass on to each other ends.
+//! Records that nobody wants: two nodes, each of which takes itself for leaving and the other one
+//! for somebody who takes records. What they pass on to each other ends.
 
 use crate::client::{text, with_client};
 use crate::support::{founders, wait_for};
@@ -48,8 +48,8 @@ async fn produce_with(link: &Link, hops: u8, records: &[Record]) -> Result<Resul
     .await
 }
 
-/// The other one: it is a member, and takes itself for leaving. What it is sent goes back to where it
-/// came from, counted as a node counts it.
+/// The other one: it is a member, and takes itself for leaving. What it is sent goes back to where
+/// it came from, counted as a node counts it.
 struct Mirror {
     back: Link,
     /// Hops of the calls that came.

@@ -106,7 +106,8 @@ fn a_founder_at_a_former_members_address_takes_nothing_from_the_old_leader() {
     for id in ["n2", "n4"] {
         cluster.node(id).set("--peers", &peers.join(","));
     }
-    // n4 asks again only after a pause, so n2 has begun to found for some of n1's heartbeats, and knows no cluster.
+    // n4 asks again only after a pause, so n2 has begun to found for some of n1's heartbeats, and
+    // knows no cluster.
     cluster.node("n4").start();
     wait_for("n4 waits for n2", || {
         cluster.node("n4").log().find("have not all been seen")

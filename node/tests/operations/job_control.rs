@@ -24,7 +24,8 @@ fn put(node: &Node, payload: &str, query: &str) -> Value {
     serde_json::from_str(&body).unwrap()
 }
 
-/// The offset that the owner names for a repeat. A busy machine may send some attempts through the WAL.
+/// The offset that the owner names for a repeat. A busy machine may send some attempts through the
+/// WAL.
 fn first_copy(node: &Node, query: &str) -> u64 {
     let told = wait_for("the owner answers", || {
         Some(put(node, "repeat", query)).filter(|told| told["offset"].is_u64())

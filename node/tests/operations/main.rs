@@ -87,7 +87,8 @@ fn on_tokio<T>(work: impl Future<Output = T>) -> T {
     result.expect("the client's work hangs")
 }
 
-/// Starts all nodes, and makes a topic `t` of one partition that moves only by hand; the first node's address.
+/// Starts all nodes, and makes a topic `t` of one partition that moves only by hand; the first
+/// node's address.
 fn with_topic(cluster: &mut Cluster) -> String {
     cluster.start_ready();
     let server = cluster.nodes[0].addr();

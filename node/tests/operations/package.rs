@@ -1,4 +1,5 @@
-//! The Debian package's maintainer scripts, on a tree of their own. `scripts/package-test.sh` installs the package.
+//! The Debian package's maintainer scripts, on a tree of their own. `scripts/package-test.sh`
+//! installs the package.
 
 use crate::support::no_nodes;
 use std::process::Command;

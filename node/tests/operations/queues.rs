@@ -1,4 +1,5 @@
-//! Purge, pause, consumers and the orders about one record, through other nodes, moves and restarts.
+//! Purge, pause, consumers and the orders about one record, through other nodes, moves and
+//! restarts.
 
 use crate::asked::at_a_terminal;
 use crate::client::{ask, leases, with_client};

@@ -1,5 +1,5 @@
-//! Earlier releases, built from history, beside this one. `scripts/releases.sh` runs the tests of [`last`], and with
-//! `--all` all others too.
+//! Earlier releases, built from history, beside this one. `scripts/releases.sh` runs the tests of
+//! [`last`], and with `--all` all others too.
 
 mod last;
 mod v0_12;
@@ -91,7 +91,8 @@ fn mixed_pair(name: &str, commit: &str, old: &str) -> Cluster {
     cluster
 }
 
-/// The clients stay at the source, so that after the move each call passes from one release to the other.
+/// The clients stay at the source, so that after the move each call passes from one release to the
+/// other.
 fn move_jobs(commit: &str, old: &str) -> Cluster {
     let cluster = mixed_pair("mixed-jobs", commit, old);
     let source = &cluster.nodes[0];
@@ -123,7 +124,8 @@ fn release_0_3_rejects_a_new_cluster() {
     crate::drills::rejects_a_new_cluster(V0_3);
 }
 
-/// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
+/// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold
+/// `feature` back.
 fn upgrade_under_load(commit: &str, feature: Option<&str>) {
     let old = program(commit);
     let mut cluster = founders(&format!("upgrade-{commit}"), 3, &[]);

@@ -1,4 +1,5 @@
-//! A node that has left in order and is started once more: it is told so, touches nothing, and ends.
+//! A node that has left in order and is started once more: it is told so, touches nothing, and
+//! ends.
 
 use crate::support::{started, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};

@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/guides/replica.md`, loses a disk under load, and prints what that cost.
+//! Runs the commands of `docs/guides/replica.md`, loses a disk under load, and prints what that
+//! cost.
 
 use crate::client::{text, with_client};
 use crate::support::{started, wait_for};

@@ -234,7 +234,8 @@ impl Topic {
         });
     }
 
-    /// Demands a cause for every unfinished job that is gone, and returns how many are gone and left.
+    /// Demands a cause for every unfinished job that is gone, and returns how many are gone and
+    /// left.
     fn audit(&self, server: &str) -> [usize; 2] {
         let (left, mut counts) = (self.offsets(server, "replay T"), [0, 0]);
         for (offset, job) in self.jobs.iter().enumerate().filter(|(_, job)| !job.is_done) {

@@ -1,6 +1,7 @@
 //! Data directories and backups that earlier releases wrote, opened by this one.
 //!
-//! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that write it.
+//! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that
+//! write it.
 
 pub(crate) mod compacted;
 pub(crate) mod failures;
@@ -87,12 +88,14 @@ fn unpack(commit: &str, from_backup: bool) -> Cluster {
     cluster
 }
 
-/// Runs the node with its clock at this time, so that the archive's leases, delays and dedup ids never grow old.
+/// Runs the node with its clock at this time, so that the archive's leases, delays and dedup ids
+/// never grow old.
 fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
     let clock = node.dir.with_extension("clock");
     std::fs::write(&clock, (time_ms - now_ms()).to_string()).unwrap();
     node.next_env = vec![("NARAD_CLOCK_FILE".into(), clock.display().to_string())];
-    // With its note of the clock, the node would doubt this time or not, depending on when the machine booted.
+    // With its note of the clock, the node would doubt this time or not, depending on when the
+    // machine booted.
     let _ = std::fs::remove_file(node.dir.join("clock.json"));
     node.start_ready();
     check(node);

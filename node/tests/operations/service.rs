@@ -134,7 +134,8 @@ fn the_unit_waits_longer_for_an_orderly_stop_than_the_node_takes() {
     assert!(seconds * 1_000 > stop_ms.expect("the default is in the sample"));
     assert_eq!(setting("Type="), "notify");
     assert_eq!(setting("Restart="), "on-failure");
-    // A node that is out of its cluster may find that out before it serves, which counts as a failure otherwise.
+    // A node that is out of its cluster may find that out before it serves, which counts as a
+    // failure otherwise.
     assert_eq!(setting("RestartPreventExitStatus="), "0 2");
     assert_eq!(setting("LimitMEMLOCK="), "infinity");
     assert!(setting("LimitNOFILE=").parse::<u64>().expect("a number") >= 65_536);

@@ -1,4 +1,5 @@
-//! A node with data whose addresses lead to another cluster: it is refused there, and keeps what it has.
+//! A node with data whose addresses lead to another cluster: it is refused there, and keeps what it
+//! has.
 
 use crate::support::{founders, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};

@@ -1,6 +1,8 @@
-//! The public surface only grows: routes, JSON fields, RPC methods, flags, settings, metrics and the Python package's names.
+//! The public surface only grows: routes, JSON fields, RPC methods, flags, settings, metrics and
+//! the Python package's names.
 //!
-//! `surface.txt` lists it, and is made from the program. [`RECORD`] adds what is new, and removes nothing.
+//! `surface.txt` lists it, and is made from the program. [`RECORD`] adds what is new, and removes
+//! nothing.
 
 mod declared;
 mod observed;
@@ -11,7 +13,8 @@ use std::path::Path;
 
 const LIST: &str = "tests/operations/surface.txt";
 const RECORD: &str = "NARAD_RECORD_SURFACE=1 cargo test --workspace --test operations surface::";
-/// A line of the list is an owner, such as a command or a route, and its names, with this between them.
+/// A line of the list is an owner, such as a command or a route, and its names, with this between
+/// them.
 const SEPARATOR: &str = " | ";
 
 /// Names by their owner.
@@ -34,7 +37,8 @@ impl Surface {
         surface
     }
 
-    /// A release may word an error better, so the list has only today's sentences. They are changed there by hand.
+    /// A release may word an error better, so the list has only today's sentences. They are changed
+    /// there by hand.
     pub(crate) fn without_wording(mut self) -> Self {
         let is_wording = |name: &str| {
             name.starts_with(".error.message \"") || name.starts_with(".error.hint \"")

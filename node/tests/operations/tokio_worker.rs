@@ -194,7 +194,8 @@ fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() 
         let (began, mut running) = mpsc::unbounded_channel();
         let mut options = WorkerOptions::new(1);
         options.grace = Duration::from_millis(50);
-        // Without extensions the lease would end meanwhile, and the record would wait for its backoff.
+        // Without extensions the lease would end meanwhile, and the record would wait for its
+        // backoff.
         let stop = async {
             running.recv().await;
             sleep(Duration::from_secs(1)).await;
@@ -298,7 +299,8 @@ fn a_suspect_runs_alone_and_goes_back_uncounted_if_the_stop_comes_first() {
         let (stopped, is_stopped) = tokio::sync::oneshot::channel();
         let stop = async {
             assert_eq!(running.recv().await.unwrap(), ("first".into(), 1));
-            // Its consumer falls silent before its last delivery. The lease is stale once the worker has the record.
+            // Its consumer falls silent before its last delivery. The lease is stale once the
+            // worker has the record.
             let shorten = || client.extend("t", &suspect, Duration::from_millis(1));
             while shorten().await.unwrap()[0].is_ok() {
                 sleep(Duration::from_millis(300)).await;

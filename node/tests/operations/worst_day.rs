@@ -246,7 +246,8 @@ fn a_lost_voter_that_knew_more_than_the_chosen_survivor_ends_and_keeps_what_it_h
     assert!(!told.contains(", 0 of deleted topics left"), "{told}");
     assert_eq!(ok(&server, &["consume", "other"]), "");
 
-    // Whoever joined in what is lost is nobody here, and what it acknowledged is not lost with that.
+    // Whoever joined in what is lost is nobody here, and what it acknowledged is not lost with
+    // that.
     let refused = fails(&server, &["cluster", "forget", "n4", "--accept-loss"]);
     assert!(refused.contains("there is no member n4"), "{refused}");
     let third = ids.into_iter().find(|id| *id != leader && *id != chosen);

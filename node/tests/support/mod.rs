@@ -69,7 +69,8 @@ pub fn votes(member: &serde_json::Value) -> bool {
     member["role"] == "voter" || member["role"] == "leader"
 }
 
-/// Writes of a process beyond this offset of any file fail while it is set: a soft limit, which may be raised again.
+/// Writes of a process beyond this offset of any file fail while it is set: a soft limit, which may
+/// be raised again.
 pub fn limit_files(pid: i32, bytes: &str) {
     let done = Command::new("prlimit")
         .args([format!("--pid={pid}"), format!("--fsize={bytes}:")])

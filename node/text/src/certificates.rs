@@ -1,7 +1,8 @@
 //! The chain from a certificate up to its root, as clients on OpenSSL or Go follow it.
 //!
-//! rustls stops at the first certificate of `ca.crt` and takes only its name, key and name constraints. Other clients
-//! also check its dates and usages, and those of the authorities above it.
+//! rustls stops at the first certificate of `ca.crt` and takes only its name, key and name
+//! constraints. Other clients also check its dates and usages, and those of the authorities above
+//! it.
 
 use narad_wire::tls::Side;
 use narad_wire::tls::rustls::pki_types::CertificateDer;
@@ -10,7 +11,8 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
 use x509_parser::x509::X509Version;
 
-/// Most issuers tried while building a certificate chain, since cross-signed CAs can form loops with many paths.
+/// Most issuers tried while building a certificate chain, since cross-signed CAs can form loops
+/// with many paths.
 const SEARCH_STEPS_MAX: usize = 100;
 
 #[derive(Clone)]
@@ -35,13 +37,15 @@ impl Link<'_> {
         self.is_signed_by(self)
     }
 
-    /// Checks that this certificate may act as a CA. `below` counts the CAs between it and the leaf certificate.
+    /// Checks that this certificate may act as a CA. `below` counts the CAs between it and the leaf
+    /// certificate.
     fn check_issuer(&self, side: Side, below: usize) -> Result<(), String> {
         let one = &self.parsed;
         let usage = one.key_usage().ok().flatten();
         let purposes = one.extended_key_usage().ok().flatten();
         let constraints = one.basic_constraints().ok().flatten();
-        // Without basic constraints, OpenSSL decides by key usage or X.509 version whether a certificate is a CA.
+        // Without basic constraints, OpenSSL decides by key usage or X.509 version whether a
+        // certificate is a CA.
         let is_ca = match &constraints {
             Some(all) => all.value.ca,
             None => usage.is_some() || one.version() == X509Version::V1,
@@ -72,8 +76,8 @@ impl Link<'_> {
 pub struct CertificateChain<'a>(Vec<Link<'a>>);
 
 impl<'a> CertificateChain<'a> {
-    /// Builds the chain of the leaf certificate `own[0]`; the best one, if a renewed or cross-signed CA offers
-    /// several.
+    /// Builds the chain of the leaf certificate `own[0]`; the best one, if a renewed or
+    /// cross-signed CA offers several.
     pub fn build_from_leaf(
         own: &'a [CertificateDer<'a>],
         authorities: &'a [CertificateDer<'a>],
@@ -94,12 +98,13 @@ impl<'a> CertificateChain<'a> {
             let top = path.last().filter(|top| !top.is_root());
             let above = issuers.iter().filter(|issuer| {
                 top.is_some_and(|top| top.is_signed_by(issuer))
-                    // Skip a root certificate that is not in `ca.crt`, because clients do not trust it.
+                    // Skip a root certificate that is not in `ca.crt`, because clients do not trust
+                    // it.
                     && (issuer.trusted || !issuer.is_root())
                     && path.iter().all(|link| link.der != issuer.der)
             });
-            // OpenSSL takes an issuer from `ca.crt` if there is one, even an expired one for which the holder sends a
-            // renewal.
+            // OpenSSL takes an issuer from `ca.crt` if there is one, even an expired one for which
+            // the holder sends a renewal.
             let has_trusted = above.clone().any(|issuer| issuer.trusted);
             let above = above.filter(|issuer| issuer.trusted || !has_trusted);
             let before = open.len();

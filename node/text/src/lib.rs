@@ -1,7 +1,7 @@
 //! Parses what people write: units, times, names, JSON records and certificates.
 //!
-//! The command line and the servers share these rules. This crate may read the wall clock and certificate files. It
-//! opens no socket, and names neither glommio nor the storage.
+//! The command line and the servers share these rules. This crate may read the wall clock and
+//! certificate files. It opens no socket, and names neither glommio nor the storage.
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 

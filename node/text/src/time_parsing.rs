@@ -1,14 +1,16 @@
 //! Parses user-typed timestamps and ages.
 //!
-//! Invariants: a bare number counts from 1970, in seconds or ms, which differ by their digits; a number with a unit is
-//! an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
+//! Invariants: a bare number counts from 1970, in seconds or ms, which differ by their digits; a
+//! number with a unit is an age, and a date carries its `Z` or offset: nobody's time zone is
+//! assumed.
 
 use crate::names::truncated_and_redacted;
 use crate::user_input::number;
 use chrono::{DateTime, Datelike, NaiveDate};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The range of Unix timestamps that are read as seconds: the years 2001 to 5138. As ms they would be 1970 to 1973.
+/// The range of Unix timestamps that are read as seconds: the years 2001 to 5138. As ms they would
+/// be 1970 to 1973.
 const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
 
 /// Limits accepted timestamps to the years 1970 to 9999.
@@ -68,7 +70,8 @@ fn refusal(text: &str, forms: &str) -> String {
 
 fn parse_at(text: &str, now: u64) -> Option<u64> {
     if let Some(digits) = number::normalize_number_text(text, true).ok()? {
-        // A number like 20261129 is meant as a date. Read as ms it is in 1970, and would match every record.
+        // A number like 20261129 is meant as a date. Read as ms it is in 1970, and would match
+        // every record.
         let day = NaiveDate::parse_from_str(&format!("{digits:0>8}"), "%Y%m%d");
         if day.is_ok_and(|day| YEARS.contains(&day.year())) {
             return None;
@@ -88,7 +91,8 @@ fn parse_at(text: &str, now: u64) -> Option<u64> {
     date(text)
 }
 
-/// A date with its zone: `YYYY-MM-DDThh:mm[:ss[.fff]]` with `Z`, `UTC` or an offset, or as in mail and HTTP.
+/// A date with its zone: `YYYY-MM-DDThh:mm[:ss[.fff]]` with `Z`, `UTC` or an offset, or as in mail
+/// and HTTP.
 fn date(text: &str) -> Option<u64> {
     // Java and Go add the zone's name to its offset.
     let text = text.split_once('[').map_or(text, |(time, _)| time);

@@ -1,13 +1,14 @@
 //! Sizes, rates and durations as people write and read them.
 //!
-//! Invariants: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024, `KB MB GB TB` powers of 1000, a bare
-//! number is bytes; anything else is refused with an example.
+//! Invariants: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024, `KB MB GB TB` powers
+//! of 1000, a bare number is bytes; anything else is refused with an example.
 
 use crate::names::truncated_and_redacted;
 use crate::user_input::{durations, number};
 use narad_wire::duration::{parse_backoff, parse_duration};
 
-/// Smallest number of ms whose fraction is rounded up. A smaller fractional value suggests that seconds were meant.
+/// Smallest number of ms whose fraction is rounded up. A smaller fractional value suggests that
+/// seconds were meant.
 const MS_FRACTIONS_FROM: u64 = 100;
 /// Smallest timestamp whose fraction is rounded up. As ms, it is in 1973.
 const POINT_FRACTIONS_FROM: u64 = 100_000_000_000;
@@ -89,7 +90,8 @@ pub fn parse_byte_rate_limit(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses a rate in bytes per second like [`parse_byte_rate_limit`], but 0 does not mean `unlimited`.
+/// Parses a rate in bytes per second like [`parse_byte_rate_limit`], but 0 does not mean
+/// `unlimited`.
 ///
 /// # Errors
 /// A sentence for the user when it is no rate.
@@ -121,8 +123,8 @@ pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(ms).map_err(|_| format!("'{}' is too long", truncated_and_redacted(text)))
 }
 
-/// Parses a duration into ms. Any value but 0 needs a unit, since some queue systems count in seconds and others in
-/// ms.
+/// Parses a duration into ms. Any value but 0 needs a unit, since some queue systems count in
+/// seconds and others in ms.
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
@@ -140,7 +142,8 @@ pub fn parse_duration_requiring_unit(text: &str) -> Result<u64, String> {
 /// # Errors
 /// A message for the user if the text is invalid.
 pub fn normalize_backoff_text(text: &str) -> Result<String, String> {
-    // In a backoff range typed with three dots, the third would otherwise be parsed as the maximum's decimal point.
+    // In a backoff range typed with three dots, the third would otherwise be parsed as the
+    // maximum's decimal point.
     let mark = if text.contains("...") { "..." } else { ".." };
     let ends: Result<Vec<_>, _> = text
         .split(mark)

@@ -32,8 +32,9 @@ pub fn parse_boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// The name and the value of a header that is written as `NAME=VALUE`, `NAME = VALUE` or `Name: value`. A colon without
-/// a blank is a part of the name if `=` follows, as in `app:tenant=7`, unless a blank comes before that.
+/// The name and the value of a header that is written as `NAME=VALUE`, `NAME = VALUE` or
+/// `Name: value`. A colon without a blank is a part of the name if `=` follows, as in
+/// `app:tenant=7`, unless a blank comes before that.
 pub fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let equals = text.iter().position(|byte| *byte == b'=');
     let before = &text[..equals.unwrap_or(text.len())];
@@ -100,7 +101,8 @@ pub fn parse_ip(host: &str) -> Option<IpAddr> {
     bare.split('%').next()?.parse().ok()
 }
 
-/// A path whose leading `~` is the home directory: no shell expands it in a file, a variable or behind `=`.
+/// A path whose leading `~` is the home directory: no shell expands it in a file, a variable or
+/// behind `=`.
 ///
 /// # Errors
 /// A sentence for the user when it is unclear what the tilde stands for.

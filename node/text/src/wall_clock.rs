@@ -12,7 +12,8 @@ pub fn wall_ms() -> WallMs {
     WallMs(ms.saturating_add_signed(injected_clock_shift_ms()))
 }
 
-/// By how much a test has shifted the wall clock, in ms: the number in the file that `NARAD_CLOCK_FILE` names.
+/// By how much a test has shifted the wall clock, in ms: the number in the file that
+/// `NARAD_CLOCK_FILE` names.
 fn injected_clock_shift_ms() -> i64 {
     static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
         std::sync::LazyLock::new(|| std::env::var_os("NARAD_CLOCK_FILE"));

@@ -1,6 +1,7 @@
 //! Small files, directories and renames, on the executor's blocking thread.
 //!
-//! Invariants: a durable operation also syncs the directory entry. A small file is replaced atomically.
+//! Invariants: a durable operation also syncs the directory entry. A small file is replaced
+//! atomically.
 
 use super::blocking;
 use super::names::change_names;
@@ -18,7 +19,8 @@ thread_local! {
     static TEMP_FILE_NUMBER: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Replaces a small file atomically and durably: write a temporary file, sync, rename, sync the directory.
+/// Replaces a small file atomically and durably: write a temporary file, sync, rename, sync the
+/// directory.
 pub(crate) fn replace_file(path: &Path, bytes: Vec<u8>) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let op = Op::Replace {
@@ -128,8 +130,8 @@ pub(crate) fn rename<'a>(from: &'a Path, to: &'a Path) -> LocalBoxFuture<'a, Res
     Box::pin(async move { rename_if(from, to, || Ok(None::<()>)).await.map(|_| ()) })
 }
 
-/// As [`rename`], unless `find_conflict` returns a conflict. The check runs directly before the rename, on the same
-/// thread.
+/// As [`rename`], unless `find_conflict` returns a conflict. The check runs directly before the
+/// rename, on the same thread.
 pub(crate) async fn rename_if<T: Send + 'static>(
     from: &Path,
     to: &Path,

@@ -1,12 +1,13 @@
 //! One flush of the disk's cache for several files: the groups or saves of several logs, or the
 //! end state of a move.
 //!
-//! A direct write over blocks whose allocation is durable changes no metadata that a read needs. Once it has ended, only
-//! the disk's cache can lose it, and on ext4 a sync of any file that was written flushes that whole cache. Other file
-//! systems get a sync for each file: on XFS a `cp --reflink` turns the next overwrite into an allocation.
+//! A direct write over blocks whose allocation is durable changes no metadata that a read needs.
+//! Once it has ended, only the disk's cache can lose it, and on ext4 a sync of any file that was
+//! written flushes that whole cache. Other file systems get a sync for each file: on XFS a
+//! `cp --reflink` turns the next overwrite into an allocation.
 //!
-//! Invariants: a write is answered by a flush that began after the write had ended. A failed flush fails all its
-//! writes. A log has one group and one save in flight, which bounds the waiters.
+//! Invariants: a write is answered by a flush that began after the write had ended. A failed flush
+//! fails all its writes. A log has one group and one save in flight, which bounds the waiters.
 
 use super::{DiskFile, Result, system_error};
 use crate::block;
@@ -52,7 +53,8 @@ thread_local! {
 }
 
 impl Flusher {
-    /// `None` unless the file is on ext4, and written directly: with `data=journal`, O_DIRECT uses the page cache.
+    /// `None` unless the file is on ext4, and written directly: with `data=journal`, O_DIRECT uses
+    /// the page cache.
     fn of(file: &impl AsRawFd) -> Option<Rc<Self>> {
         // SAFETY: the file is open for as long as it is borrowed.
         let fd = unsafe { BorrowedFd::borrow_raw(file.as_raw_fd()) };
@@ -100,7 +102,8 @@ impl Drop for Flight {
 }
 
 impl Flight {
-    /// Whether an overwrite should wait for a shared flush. A group on its own is faster as one durable request.
+    /// Whether an overwrite should wait for a shared flush. A group on its own is faster as one
+    /// durable request.
     pub(crate) fn has_company(&self) -> bool {
         let shares =
             |flusher: &Rc<Flusher>| flusher.groups.get() > 1 && fault::shares_flushes(flusher.pays);
@@ -148,7 +151,8 @@ impl DiskFile {
         self.sync_overwrites().await
     }
 
-    /// Makes the writes durable that have ended, and lie in space that was written and synced before.
+    /// Makes the writes durable that have ended, and lie in space that was written and synced
+    /// before.
     pub(crate) async fn sync_overwrites(self: &Rc<Self>) -> Result<()> {
         let Some(flusher) = self.flusher() else {
             return self.sync().await;
@@ -171,8 +175,8 @@ impl DiskFile {
     }
 }
 
-/// Syncs files of one directory whose writes have ended. The `overwritten` ones changed only in space that was written
-/// and synced before.
+/// Syncs files of one directory whose writes have ended. The `overwritten` ones changed only in
+/// space that was written and synced before.
 pub(crate) async fn sync_together<'a>(
     mut changed: Vec<&'a DiskFile>,
     overwritten: impl Iterator<Item = &'a DiskFile>,

@@ -1,12 +1,13 @@
 //! Vectored writes: one request for several buffers that are consecutive in a file.
 //!
-//! A group of large batches has about a dozen buffers. The runtime writes one buffer per request. Each request costs a
-//! task, a pass through the file system and a completion, and a group of several requests needs a separate sync. Each
-//! executor therefore has a second ring for `IORING_OP_WRITEV`, which signals completions through an eventfd.
+//! A group of large batches has about a dozen buffers. The runtime writes one buffer per request.
+//! Each request costs a task, a pass through the file system and a completion, and a group of
+//! several requests needs a separate sync. Each executor therefore has a second ring for
+//! `IORING_OP_WRITEV`, which signals completions through an eventfd.
 //!
-//! Invariants: the ring owns a request's buffers until its completion, even if the caller stops waiting, and outlives
-//! its requests. Requests in flight are bounded. Without a ring (old kernel, no memory) the caller is informed and
-//! writes buffer by buffer.
+//! Invariants: the ring owns a request's buffers until its completion, even if the caller stops
+//! waiting, and outlives its requests. Requests in flight are bounded. Without a ring (old kernel,
+//! no memory) the caller is informed and writes buffer by buffer.
 
 use crate::limits::{GATHER_DEPTH, GATHER_PIECES_MAX, GATHER_SHUTDOWN_POLLS};
 use futures::channel::oneshot;
@@ -30,7 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 struct GatherRing {
     ring: RefCell<IoUring>,
     in_flight: RefCell<Vec<Option<Request>>>,
-    /// After a failed submit the request stays queued in the ring, so the ring must not be entered again.
+    /// After a failed submit the request stays queued in the ring, so the ring must not be entered
+    /// again.
     disabled: Cell<bool>,
 }
 
@@ -43,12 +45,14 @@ struct Request {
 }
 
 thread_local! {
-    /// An executor's id and its ring, if one could be created. A thread may run several executors in sequence.
+    /// An executor's id and its ring, if one could be created. A thread may run several executors
+    /// in sequence.
     static GATHER: RefCell<Option<(usize, Option<Rc<GatherRing>>)>> = const { RefCell::new(None) };
 }
 
-/// Writes the buffers consecutively from `pos` and returns the bytes written. Position and lengths must be aligned.
-/// Returns `None`, with nothing written, if the ring is missing or full or the buffers are too many.
+/// Writes the buffers consecutively from `pos` and returns the bytes written. Position and lengths
+/// must be aligned. Returns `None`, with nothing written, if the ring is missing or full or the
+/// buffers are too many.
 ///
 /// Dropping the future does not cancel the write.
 pub(super) async fn write(
@@ -87,8 +91,8 @@ fn executor_ring() -> Option<Rc<GatherRing>> {
 
 impl GatherRing {
     fn new() -> io::Result<Rc<Self>> {
-        // Cooperative task running avoids interrupts, and suffices because the executor enters the kernel often and
-        // before it sleeps. Old kernels lack it.
+        // Cooperative task running avoids interrupts, and suffices because the executor enters the
+        // kernel often and before it sleeps. Old kernels lack it.
         let ring = IoUring::builder()
             .setup_coop_taskrun()
             .build(GATHER_DEPTH)
@@ -138,8 +142,8 @@ impl GatherRing {
             .user_data(at as u64);
         in_flight[at] = Some(request);
         let mut ring = self.ring.borrow_mut();
-        // SAFETY: the iovecs and their buffers stay in `in_flight` until the completion, and a shared buffer is never
-        // modified.
+        // SAFETY: the iovecs and their buffers stay in `in_flight` until the completion, and a
+        // shared buffer is never modified.
         let pushed = unsafe { ring.submission().push(&entry) };
         assert!(
             pushed.is_ok(),

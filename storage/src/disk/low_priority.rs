@@ -1,12 +1,13 @@
 //! Low-priority writes: large writes of copies, split so that other requests can pass.
 //!
-//! A disk serves requests in arrival order, so a small durable write waits behind the queued writes of a copy. Any sync
-//! also waits for the disk's whole write cache. A low-priority write therefore writes and flushes one piece at a time.
-//! Meanwhile the node's other copies neither read nor write, and no piece starts while a priority write is in flight
-//! (`priority.rs`). The loop runs on a blocking thread, so the executor wakes once for all pieces.
+//! A disk serves requests in arrival order, so a small durable write waits behind the queued writes
+//! of a copy. Any sync also waits for the disk's whole write cache. A low-priority write therefore
+//! writes and flushes one piece at a time. Meanwhile the node's other copies neither read nor
+//! write, and no piece starts while a priority write is in flight (`priority.rs`). The loop runs on
+//! a blocking thread, so the executor wakes once for all pieces.
 //!
-//! Invariants: the thread reads the buffer only during the loan, and the loan lasts only while the caller waits. A
-//! cancelled write stops after the current piece. A failed flush fails the write.
+//! Invariants: the thread reads the buffer only during the loan, and the loan lasts only while the
+//! caller waits. A cancelled write stops after the current piece. A failed flush fails the write.
 
 use super::priority::with_flush_lock;
 use super::{DiskFile, Result, blocking, with_low_priority};
@@ -33,7 +34,8 @@ pub(crate) struct LowPriority {
     pub(crate) flush_file: Option<Arc<File>>,
 }
 
-/// Creates an unnamed, empty file in `dir`. The file never changes, so a sync of it only flushes the disk's cache.
+/// Creates an unnamed, empty file in `dir`. The file never changes, so a sync of it only flushes
+/// the disk's cache.
 pub(crate) async fn flush_file(dir: &Path) -> Result<File> {
     let path = dir.to_path_buf();
     blocking("open a file without a name in", dir, move || {
@@ -54,7 +56,8 @@ struct WriteSource {
     bytes: *const [u8],
 }
 
-// SAFETY: every use holds the surrounding mutex, and the buffer and file outlive that use; see `Loan`.
+// SAFETY: every use holds the surrounding mutex, and the buffer and file outlive that use; see
+// `Loan`.
 unsafe impl Send for WriteSource {}
 
 /// Revokes the [`WriteSource`] on drop, after waiting for the piece in flight.
@@ -72,8 +75,8 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl DiskFile {
-    /// As [`Self::write`], at low priority. Dropping the future blocks for the piece in flight, a few milliseconds at
-    /// most, and the rest is not written.
+    /// As [`Self::write`], at low priority. Dropping the future blocks for the piece in flight, a
+    /// few milliseconds at most, and the rest is not written.
     pub(crate) async fn write_low_priority(
         &self,
         buffer: &Rc<DmaBuffer>,
@@ -115,8 +118,8 @@ fn write_pieces(
         let written = with_low_priority(|| write_piece(source, pos, done, settings.piece_bytes))?;
         let Some(written) = written else { break };
         done += written;
-        // The flush holds no request lock, so other nodes' copies may read meanwhile: a flush takes about as long as
-        // one of their pieces.
+        // The flush holds no request lock, so other nodes' copies may read meanwhile: a flush takes
+        // about as long as one of their pieces.
         if let Some(file) = &settings.flush_file {
             nix::unistd::fdatasync(file)?;
             flushes += 1;
@@ -125,7 +128,8 @@ fn write_pieces(
     Ok(flushes)
 }
 
-/// Writes the piece that starts at byte `done` and returns its length; `None` if the loan has ended.
+/// Writes the piece that starts at byte `done` and returns its length; `None` if the loan has
+/// ended.
 fn write_piece(
     source: &Mutex<Option<WriteSource>>,
     pos: u64,
@@ -136,8 +140,8 @@ fn write_piece(
     let Some(WriteSource { file, bytes }) = &*source else {
         return Ok(None);
     };
-    // SAFETY: the buffer and the file live until `Loan` is dropped, which waits for the lock held here. A buffer is not
-    // modified while it is being written.
+    // SAFETY: the buffer and the file live until `Loan` is dropped, which waits for the lock held
+    // here. A buffer is not modified while it is being written.
     let (file, bytes) = unsafe { (BorrowedFd::borrow_raw(*file), &**bytes) };
     let rest = &bytes[done..];
     let at = i64::try_from(pos + done as u64).map_err(|_| Errno::EFBIG)?;

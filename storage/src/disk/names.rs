@@ -1,9 +1,9 @@
-//! Group commit for directories: changes of names that wait together share a trip to the blocking thread, and one sync
-//! of each directory.
+//! Group commit for directories: changes of names that wait together share a trip to the blocking
+//! thread, and one sync of each directory.
 //!
-//! Invariants: a change is answered by syncs that began after it. A change that fails, or whose directory cannot be
-//! synced, fails no change elsewhere. A change that was queued is made and synced even if its caller has gone. Each
-//! caller waits for its change, which bounds the queue.
+//! Invariants: a change is answered by syncs that began after it. A change that fails, or whose
+//! directory cannot be synced, fails no change elsewhere. A change that was queued is made and
+//! synced even if its caller has gone. Each caller waits for its change, which bounds the queue.
 
 use futures::channel::oneshot;
 use narad_hooks::cold;
@@ -69,7 +69,8 @@ fn commit(
         (change(&mut dirs), dirs, Ok(()))
     };
     let mut made: Vec<_> = group.into_iter().map(make).collect();
-    // A rename's new name must be durable before its old one goes, so the changes with most directories sync first.
+    // A rename's new name must be durable before its old one goes, so the changes with most
+    // directories sync first.
     made.sort_by_key(|(_, dirs, _)| std::cmp::Reverse(dirs.len()));
     let mut synced = BTreeMap::new();
     for (_, dirs, result) in &mut made {

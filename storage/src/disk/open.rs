@@ -1,7 +1,8 @@
 //! Opens a file with O_DIRECT, also while another task deletes or renames it.
 //!
-//! glommio 0.9 looks the path up again after it has opened the file, and panics if the path is gone by then. So the
-//! file is opened twice, and glommio gets the name of the first descriptor, which lasts.
+//! glommio 0.9 looks the path up again after it has opened the file, and panics if the path is gone
+//! by then. So the file is opened twice, and glommio gets the name of the first descriptor, which
+//! lasts.
 
 use super::system_error;
 use glommio::io::{DmaFile, OpenOptions};

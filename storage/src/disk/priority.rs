@@ -1,11 +1,13 @@
 //! Priority writes: durable writes that a client waits for, and to which copies yield.
 //!
-//! A durable write is two or three consecutive requests, and each one queues behind the piece that a copy submitted
-//! before. Low-priority copies therefore submit nothing while a priority write is in flight, which then waits for one
-//! piece at most. Copies are woken when the writing executor goes to sleep, not when the write ends: the executor must
-//! send its answer first, and a woken copy competes for the CPU. `shared.rs` extends this to all nodes on the disk.
+//! A durable write is two or three consecutive requests, and each one queues behind the piece that
+//! a copy submitted before. Low-priority copies therefore submit nothing while a priority write is
+//! in flight, which then waits for one piece at most. Copies are woken when the writing executor
+//! goes to sleep, not when the write ends: the executor must send its answer first, and a woken
+//! copy competes for the CPU. `shared.rs` extends this to all nodes on the disk.
 //!
-//! Invariants: no executor waits here. A copy waits no longer than its wait budget allows, so it always makes progress.
+//! Invariants: no executor waits here. A copy waits no longer than its wait budget allows, so it
+//! always makes progress.
 
 use super::progress::WatchedWrite;
 use super::shared::{Member, member};
@@ -20,7 +22,8 @@ static COPY_BUDGET: Mutex<CopyBudget> = Mutex::new(CopyBudget {
 });
 
 thread_local! {
-    /// The last priority write ended on this thread, and the waiting copies have not been woken yet.
+    /// The last priority write ended on this thread, and the waiting copies have not been woken
+    /// yet.
     static WAKE_PENDING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -56,8 +59,8 @@ impl Drop for PriorityWrite {
     }
 }
 
-/// Wakes the copies that waited for this thread's finished priority writes. An executor calls this before it sleeps;
-/// without the call, copies wait for their whole budget.
+/// Wakes the copies that waited for this thread's finished priority writes. An executor calls this
+/// before it sleeps; without the call, copies wait for their whole budget.
 pub fn wake_copies() {
     if WAKE_PENDING.take() {
         member().wake_copies();
@@ -73,8 +76,8 @@ pub fn with_write_priority<T>(write: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Blocks while priority writes are in flight on this disk, for a millisecond at most, and returns the time waited.
-/// Low-priority copies call this before each disk request.
+/// Blocks while priority writes are in flight on this disk, for a millisecond at most, and returns
+/// the time waited. Low-priority copies call this before each disk request.
 pub fn wait_for_priority_writes() -> Duration {
     let member = member();
     let (now, max_wait_us) = {
@@ -98,9 +101,9 @@ pub fn wait_for_priority_writes() -> Duration {
     end - now
 }
 
-/// Runs one disk request of a copy after the priority writes in flight, and exclusive of other nodes' copies on the
-/// disk. Waits a few milliseconds at most. Waiting for another copy does not use the wait budget, because copies as a
-/// whole progress meanwhile.
+/// Runs one disk request of a copy after the priority writes in flight, and exclusive of other
+/// nodes' copies on the disk. Waits a few milliseconds at most. Waiting for another copy does not
+/// use the wait budget, because copies as a whole progress meanwhile.
 pub fn with_low_priority<T>(request: impl FnOnce() -> T) -> T {
     wait_for_priority_writes();
     let mut guard = member().lock_request();
@@ -116,8 +119,8 @@ pub fn with_low_priority<T>(request: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Runs the writes and flushes of one chunk, exclusive of other nodes on the disk. A flush writes out the cached data
-/// of all nodes, so concurrent chunks would make each flush longer.
+/// Runs the writes and flushes of one chunk, exclusive of other nodes on the disk. A flush writes
+/// out the cached data of all nodes, so concurrent chunks would make each flush longer.
 pub(super) fn with_flush_lock<T>(chunk: impl FnOnce() -> T) -> T {
     let _guard = member().lock_flush();
     chunk()

@@ -1,12 +1,12 @@
 //! Write priority between nodes that share a disk.
 //!
-//! A disk serves requests in arrival order, so one node's copies delay the durable writes of every node on the disk.
-//! Nodes of one user therefore map a page of shared memory that is named after the disk. The page counts their priority
-//! writes and holds the locks that serialise their copies.
+//! A disk serves requests in arrival order, so one node's copies delay the durable writes of every
+//! node on the disk. Nodes of one user therefore map a page of shared memory that is named after
+//! the disk. The page counts their priority writes and holds the locks that serialise their copies.
 //!
-//! Invariants: a node that cannot share the page uses a private one and otherwise behaves the same. A node that died
-//! during a write causes at most one more wait. Every wait has a timeout; a node that hangs in a priority write costs
-//! the others' copies a third of their time.
+//! Invariants: a node that cannot share the page uses a private one and otherwise behaves the same.
+//! A node that died during a write causes at most one more wait. Every wait has a timeout; a node
+//! that hangs in a priority write costs the others' copies a third of their time.
 
 use crate::limits::{DISK_FLUSH_LOCK_TIMEOUT, DISK_NODES_MAX, DISK_REQUEST_LOCK_TIMEOUT};
 use nix::fcntl::{FcntlArg, fcntl, posix_fallocate};
@@ -49,18 +49,19 @@ struct SharedState {
 pub(super) struct Member {
     shared: &'static SharedState,
     index: usize,
-    /// Holds a lock on byte `index` of the shared file for the life of the node. `None` for a private page.
+    /// Holds a lock on byte `index` of the shared file for the life of the node. `None` for a
+    /// private page.
     file: Option<File>,
 }
 
 static MEMBER: OnceLock<Member> = OnceLock::new();
 
-/// Makes this process's copies yield to the durable writes of all processes that call this function for the same disk.
-/// Only the first call has an effect.
+/// Makes this process's copies yield to the durable writes of all processes that call this function
+/// for the same disk. Only the first call has an effect.
 ///
 /// # Errors
-/// The operating system's error, or a shared file that another user controls. The process then coordinates only its own
-/// copies.
+/// The operating system's error, or a shared file that another user controls. The process then
+/// coordinates only its own copies.
 pub fn share_disk(dir: &Path) -> io::Result<()> {
     let name = format!(
         "narad-{}-{:x}-v{VERSION}",
@@ -117,11 +118,11 @@ impl Member {
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
         // SAFETY: a new mapping, which nothing ever unmaps.
         let memory = unsafe { mmap(None, len, access, MapFlags::MAP_SHARED, &file, 0)? };
-        // SAFETY: the file has this length and only this user can shorten it; a page satisfies any alignment; the
-        // fields are atomic integers, for which all bit patterns are valid.
+        // SAFETY: the file has this length and only this user can shorten it; a page satisfies any
+        // alignment; the fields are atomic integers, for which all bit patterns are valid.
         let shared = unsafe { memory.cast::<SharedState>().as_ref() };
-        // Reopen the file: the mapping keeps the first open file description alive, and with it any lock on that
-        // description.
+        // Reopen the file: the mapping keeps the first open file description alive, and with it any
+        // lock on that description.
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
         let file = OpenOptions::new().read(true).write(true).open(same)?;
         for index in 0..DISK_NODES_MAX {
@@ -191,8 +192,8 @@ impl Member {
         }
     }
 
-    /// Locks the disk for one request of a copy. After [`DISK_REQUEST_LOCK_TIMEOUT`] the lock is stolen, because its
-    /// holder may have died or may hang.
+    /// Locks the disk for one request of a copy. After [`DISK_REQUEST_LOCK_TIMEOUT`] the lock is
+    /// stolen, because its holder may have died or may hang.
     pub(super) fn lock_request(&self) -> DiskLockGuard<'_> {
         self.acquire(&self.shared.request_lock, DISK_REQUEST_LOCK_TIMEOUT)
     }
@@ -202,8 +203,8 @@ impl Member {
         self.acquire(&self.shared.flush_lock, DISK_FLUSH_LOCK_TIMEOUT)
     }
 
-    /// Threads of one node exclude each other too. If one steals the lock from another, the first release frees the
-    /// lock for both.
+    /// Threads of one node exclude each other too. If one steals the lock from another, the first
+    /// release frees the lock for both.
     fn acquire<'a>(&'a self, word: &'a AtomicU32, timeout: Duration) -> DiskLockGuard<'a> {
         let alone = self.file.is_none();
         if alone {
@@ -265,8 +266,8 @@ impl Drop for DiskLockGuard<'_> {
     }
 }
 
-/// Locks or unlocks one byte of the file and returns whether that succeeded. A lock ends when the file is closed, also
-/// by the death of the process.
+/// Locks or unlocks one byte of the file and returns whether that succeeded. A lock ends when the
+/// file is closed, also by the death of the process.
 fn lock(file: &File, index: usize, how: libc::c_int) -> bool {
     let range = libc::flock {
         l_type: how as libc::c_short,
@@ -278,7 +279,8 @@ fn lock(file: &File, index: usize, how: libc::c_int) -> bool {
     fcntl(file, FcntlArg::F_OFD_SETLK(&range)).is_ok()
 }
 
-/// futex(2) on a word that processes may share. The result is ignored, because callers check the word again.
+/// futex(2) on a word that processes may share. The result is ignored, because callers check the
+/// word again.
 fn futex(on: &AtomicU32, operation: libc::c_int, value: u32, timeout: Option<Duration>) {
     let timeout = timeout.map(|timeout| libc::timespec {
         tv_sec: timeout.as_secs() as libc::time_t,

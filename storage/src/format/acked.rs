@@ -1,6 +1,7 @@
 //! The `acked` file: the ranges acked above the frontier, in two slots.
 //!
-//! Invariants: a slot is bound to its copy. An unreadable slot is ignored, so its records are delivered again.
+//! Invariants: a slot is bound to its copy. An unreadable slot is ignored, so its records are
+//! delivered again.
 
 use super::list::MAX_END;
 use super::segment::Owner;

@@ -1,7 +1,8 @@
 //! A batch of records, held in memory in the encoding of a frame's payload.
 //!
-//! Invariants: a batch holds exactly its frame's payload, so an append encodes nothing again. A large batch lies in
-//! aligned memory with room for the frame header and is written in place. A [`StoredRecord`] keeps its batch alive.
+//! Invariants: a batch holds exactly its frame's payload, so an append encodes nothing again. A
+//! large batch lies in aligned memory with room for the frame header and is written in place. A
+//! [`StoredRecord`] keeps its batch alive.
 
 use super::crc;
 use super::record::{Encoding, Record, RecordRef, Records};
@@ -13,7 +14,8 @@ use crate::limits::{
 use narad_core::ids::WallMs;
 use std::sync::Arc;
 
-/// Most bytes that follow the last record: the latest due time, if the frame has extras, and the store time.
+/// Most bytes that follow the last record: the latest due time, if the frame has extras, and the
+/// store time.
 pub(crate) const STAMP_BYTES: usize = 16;
 
 /// Records in log order. Built record by record or from a vector.
@@ -55,8 +57,8 @@ impl Default for Bytes {
 }
 
 impl Batch {
-    /// An empty batch with room for `records` records with `content` bytes of keys and values in all.
-    /// More may be added.
+    /// An empty batch with room for `records` records with `content` bytes of keys and values in
+    /// all. More may be added.
     pub fn with_capacity(records: usize, content: usize) -> Self {
         let payload = content + records * RECORD_HEAD_BYTES;
         if payload < DIRECT_MIN_BYTES {
@@ -69,8 +71,8 @@ impl Batch {
         }
     }
 
-    /// As [`Self::with_capacity`], for records that are copied again before they are written. No checksum is computed
-    /// while it is filled.
+    /// As [`Self::with_capacity`], for records that are copied again before they are written. No
+    /// checksum is computed while it is filled.
     pub fn unaligned(records: usize, content: usize) -> Self {
         let payload = content + records * RECORD_HEAD_BYTES;
         Self {
@@ -111,7 +113,8 @@ impl Batch {
     /// Adds a record.
     ///
     /// # Panics
-    /// When the batch is stamped already, or grows beyond 4 GiB; callers limit batches far below that.
+    /// When the batch is stamped already, or grows beyond 4 GiB; callers limit batches far below
+    /// that.
     pub fn push(&mut self, record: RecordRef<'_>) {
         assert!(self.stored.is_none(), "a stamped batch is complete");
         if !record.extras.is_empty() && !self.encoding.has_extras {
@@ -352,8 +355,8 @@ impl Batch {
         matches!(self.bytes, Bytes::Aligned(_))
     }
 
-    /// Takes the memory for a write: header, payload and zero padding, `len` bytes in all. The records are unavailable
-    /// until [`Self::put_back`].
+    /// Takes the memory for a write: header, payload and zero padding, `len` bytes in all. The
+    /// records are unavailable until [`Self::put_back`].
     ///
     /// # Panics
     /// When the batch is not aligned, or `len` exceeds the frame and its padding.
@@ -486,8 +489,8 @@ impl PartialEq for StoredRecord {
 
 impl Eq for StoredRecord {}
 
-/// Copies records out of their batch if they make up less than a quarter of it. The memory that a reader keeps alive is
-/// thus bounded by the size of its request.
+/// Copies records out of their batch if they make up less than a quarter of it. The memory that a
+/// reader keeps alive is thus bounded by the size of its request.
 pub(crate) fn compact_sparse_batches<K>(records: &mut [(K, StoredRecord)]) {
     let mut rest = records;
     while let Some((_, first)) = rest.first() {

@@ -2,9 +2,9 @@
 //!
 //! Invariants: the result equals the CRC of all bytes, and the cost is logarithmic in their length.
 //!
-//! A CRC is the remainder of the bytes as a polynomial, so appending n bytes multiplies the earlier remainder by x^8n
-//! (Peterson and Brown, Cyclic Codes for Error Detection, 1961). The powers with exponents 2^k are computed at compile
-//! time, and the bits of n select among them.
+//! A CRC is the remainder of the bytes as a polynomial, so appending n bytes multiplies the earlier
+//! remainder by x^8n (Peterson and Brown, Cyclic Codes for Error Detection, 1961). The powers with
+//! exponents 2^k are computed at compile time, and the bits of n select among them.
 
 /// The Castagnoli polynomial without its highest term, lowest power of x in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -40,7 +40,8 @@ const fn product(a: u32, b: u32) -> u32 {
     sum
 }
 
-/// The CRC32C of two consecutive parts with the CRCs `first` and `second`; `len` is the length of the second part.
+/// The CRC32C of two consecutive parts with the CRCs `first` and `second`; `len` is the length of
+/// the second part.
 pub(crate) const fn join(first: u32, second: u32, len: usize) -> u32 {
     let mut shift = ONE;
     let mut left = len;
@@ -55,8 +56,8 @@ pub(crate) const fn join(first: u32, second: u32, len: usize) -> u32 {
     product(shift, first) ^ second
 }
 
-/// The CRC32C that `len` bytes have from the seed `to`, given their `crc` from the seed `from`. A CRC is linear, so the two
-/// differ by a value that the seeds and the length give.
+/// The CRC32C that `len` bytes have from the seed `to`, given their `crc` from the seed `from`. A
+/// CRC is linear, so the two differ by a value that the seeds and the length give.
 pub(crate) const fn reseed(crc: u32, from: u32, to: u32, len: usize) -> u32 {
     join(from ^ to, crc, len)
 }

@@ -1,7 +1,7 @@
 //! The frame: the write unit of a segment, several records after one header.
 //!
-//! Invariants: the header has its own CRC, so its length can be trusted even when the payload is damaged. Both CRCs are
-//! seeded with the segment's identity.
+//! Invariants: the header has its own CRC, so its length can be trusted even when the payload is
+//! damaged. Both CRCs are seeded with the segment's identity.
 
 use super::record::Encoding;
 use super::{put, u16_at, u32_at, u64_at};
@@ -112,7 +112,8 @@ impl FrameHeader {
         Self::flags(bytes, seed).is_some_and(|flags| flags & !KNOWN_FLAGS != 0)
     }
 
-    /// Reads a header; `None` unless it is intact, belongs to the segment with this seed, and has only known flags.
+    /// Reads a header; `None` unless it is intact, belongs to the segment with this seed, and has
+    /// only known flags.
     pub fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
         let flags = Self::flags(bytes, seed).filter(|flags| flags & !KNOWN_FLAGS == 0)?;
         let header = Self {

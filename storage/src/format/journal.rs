@@ -1,7 +1,7 @@
 //! The files of a partition's journal: frames that each hold one update of its lease table.
 //!
-//! Invariants: a frame names its copy and starts on a block of its own. A frame that cannot be read is passed over,
-//! which costs redeliveries at most.
+//! Invariants: a frame names its copy and starts on a block of its own. A frame that cannot be read
+//! is passed over, which costs redeliveries at most.
 
 use super::list::MAX_END;
 use super::segment::Owner;
@@ -80,7 +80,8 @@ pub struct Content {
     pub end: u64,
     /// The position after the first frame with which the file describes the whole table.
     pub whole_at: Option<u64>,
-    /// Positions of blocks that are neither zeros nor part of an intact frame. Those from `end` on may be a torn write.
+    /// Positions of blocks that are neither zeros nor part of an intact frame. Those from `end` on
+    /// may be a torn write.
     pub damage: Vec<u64>,
 }
 

@@ -1,10 +1,10 @@
 //! `segments.list` and segment footers.
 //!
-//! The list describes every sealed segment, the active one up to a checkpoint, and the dispatch marks up to that point.
-//! The footer of a sealed segment holds its sparse index.
+//! The list describes every sealed segment, the active one up to a checkpoint, and the dispatch
+//! marks up to that point. The footer of a sealed segment holds its sparse index.
 //!
-//! Invariants: the list is replaced atomically, and trusted entirely or not at all. A scan of the segments can rebuild
-//! it.
+//! Invariants: the list is replaced atomically, and trusted entirely or not at all. A scan of the
+//! segments can rebuild it.
 
 use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
@@ -69,8 +69,8 @@ impl Totals {
         }
     }
 
-    /// The records of these totals that a later scan has not `found`. The scan alone counts every offset of a frame
-    /// whose header is damaged, also those that a compaction had removed.
+    /// The records of these totals that a later scan has not `found`. The scan alone counts every
+    /// offset of a frame whose header is damaged, also those that a compaction had removed.
     pub fn lost_records(&self, found: &Self) -> u64 {
         let offsets = found.missing + self.end.0.saturating_sub(found.end.0);
         offsets.min((self.records + self.missing).saturating_sub(found.records))
@@ -102,7 +102,8 @@ pub struct ListEntry {
     pub stored: WallMs,
 }
 
-/// Highest dispatched sequence by WAL, and the offset after the batch that set it (the age of a mark).
+/// Highest dispatched sequence by WAL, and the offset after the batch that set it (the age of a
+/// mark).
 pub type Marks = BTreeMap<WalId, (WalSeq, Offset)>;
 
 /// The whole list.
@@ -134,7 +135,8 @@ impl SegmentList {
         let len = HEAD + self.entries.len() * ENTRY + self.marks.len() * MARK + 4;
         let mut bytes = vec![0; len];
         put(&mut bytes, 0, LIST_MAGIC);
-        // Recovery trusts a list without opening its segments, so an older release has to stop here.
+        // Recovery trusts a list without opening its segments, so an older release has to stop
+        // here.
         let segments = self
             .entries
             .iter()
@@ -271,8 +273,8 @@ pub struct IndexPoint {
     pub time_before: WallMs,
 }
 
-/// Encodes the sparse index of a sealed segment. The footer follows the durable length, is local to this node and is
-/// never copied.
+/// Encodes the sparse index of a sealed segment. The footer follows the durable length, is local to
+/// this node and is never copied.
 pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<u8> {
     let mut bytes = vec![0; FOOTER_HEAD + points.len() * POINT + 4];
     put(&mut bytes, 0, FOOTER_MAGIC);
@@ -301,8 +303,8 @@ pub fn footer_len(head: &[u8]) -> Option<usize> {
         .checked_add(FOOTER_HEAD + 4)
 }
 
-/// Reads a footer. `None` if it is missing, damaged, or of another segment or length; the index is then rebuilt from
-/// the segment.
+/// Reads a footer. `None` if it is missing, damaged, or of another segment or length; the index is
+/// then rebuilt from the segment.
 pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<IndexPoint>> {
     if bytes.len() < FOOTER_HEAD + 4 || &bytes[..8] != FOOTER_MAGIC {
         return None;

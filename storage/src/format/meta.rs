@@ -1,7 +1,7 @@
 //! The `meta` file of a partition or WAL, in two slots.
 //!
-//! Invariants: a torn write of one slot leaves the other intact. A slot names its owner, so a misplaced file is not
-//! trusted.
+//! Invariants: a torn write of one slot leaves the other intact. A slot names its owner, so a
+//! misplaced file is not trusted.
 
 use super::list::MAX_END;
 use super::segment::Owner;

@@ -1,6 +1,7 @@
 //! Encoding and decoding of the on-disk structures. `FORMAT.md` has the tables.
 //!
-//! Invariants: integers are little-endian, every structure carries a CRC32C, and decoding never panics.
+//! Invariants: integers are little-endian, every structure carries a CRC32C, and decoding never
+//! panics.
 
 pub mod acked;
 pub mod batch;
@@ -53,7 +54,8 @@ pub(crate) fn version(segments: impl IntoIterator<Item = (SegmentId, bool)>) -> 
     versions.fold(PLAIN_VERSION, u32::max)
 }
 
-/// The newest known version of a file that was refused as `found`. Only segments and lists have more than one.
+/// The newest known version of a file that was refused as `found`. Only segments and lists have
+/// more than one.
 pub(crate) const fn known_below(found: u32) -> u32 {
     if found > FORMAT_VERSION {
         FORMAT_VERSION

@@ -1,7 +1,8 @@
 //! `staged.json`: the progress of a copy, from which a restart resumes.
 //!
-//! Invariants: the file is replaced atomically, after the bytes that it describes are durable. Its digests count only
-//! after they match the source's (rule R4), so a damaged file costs a new copy, never a record.
+//! Invariants: the file is replaced atomically, after the bytes that it describes are durable. Its
+//! digests count only after they match the source's (rule R4), so a damaged file costs a new copy,
+//! never a record.
 
 use crate::error::StorageError;
 use crate::format::list::{ListEntry, Marks, Totals};

@@ -33,8 +33,8 @@ impl Encoding {
         self.head(record).map(varint_len).sum()
     }
 
-    /// Writes the head straight into the payload and returns its length. Copying it from a scratch buffer would stall
-    /// on the stores before it, the previous record's value among them.
+    /// Writes the head straight into the payload and returns its length. Copying it from a scratch
+    /// buffer would stall on the stores before it, the previous record's value among them.
     ///
     /// # Panics
     /// When `out` is shorter than [`Self::head_len`].

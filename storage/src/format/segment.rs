@@ -1,7 +1,8 @@
 //! The identity, header and file name of a segment.
 //!
-//! Invariants: the identity follows from the directory and file name as well as from the header, so frames stay
-//! verifiable when the header is damaged. The identity seeds every frame and footer CRC.
+//! Invariants: the identity follows from the directory and file name as well as from the header, so
+//! frames stay verifiable when the header is damaged. The identity seeds every frame and footer
+//! CRC.
 
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{FORMAT_VERSION, MAX_OFFSET, MAX_SEGMENTS, SEGMENT_HEADER_BYTES};

@@ -1,11 +1,13 @@
-//! Checksummed two-slot files: saves alternate between the slots, and the newest intact slot counts.
+//! Checksummed two-slot files: saves alternate between the slots, and the newest intact slot
+//! counts.
 //!
-//! Invariants: consecutive generations go to different slots, so a torn write leaves the previous one intact. A slot
-//! starts with its magic and version, and its CRC covers all its other bytes.
+//! Invariants: consecutive generations go to different slots, so a torn write leaves the previous
+//! one intact. A slot starts with its magic and version, and its CRC covers all its other bytes.
 
 use super::{FormatError, put, u32_at, u64_at};
 
-/// The layout of one kind of file. [`Self::new`] gives the standard layout; released formats override parts of it.
+/// The layout of one kind of file. [`Self::new`] gives the standard layout; released formats
+/// override parts of it.
 #[derive(Clone, Copy, Debug)]
 pub struct SlotFormat {
     /// The first bytes of every slot.
@@ -24,7 +26,8 @@ pub struct SlotFormat {
     pub body_at: usize,
     /// Length of one item of the body.
     pub item_bytes: usize,
-    /// Position of a CRC over the whole slot. `None`: the CRC follows the body, and only the used bytes are written.
+    /// Position of a CRC over the whole slot. `None`: the CRC follows the body, and only the used
+    /// bytes are written.
     pub crc_at: Option<usize>,
     /// The treatment of a slot with a newer version.
     pub newer: OnNewer,
@@ -78,7 +81,8 @@ impl SlotFormat {
         ((u64_at(slot, self.generation_at) % 2) ^ self.even_slot) * self.slot_bytes as u64
     }
 
-    /// Frames `body`. `header` has the format's own header fields in place, and is empty in the standard layout.
+    /// Frames `body`. `header` has the format's own header fields in place, and is empty in the
+    /// standard layout.
     ///
     /// # Panics
     /// When the body does not fit the slot.

@@ -1,7 +1,7 @@
 //! The frames of a compacted segment, which hold only some records of the offsets that they cover.
 //!
-//! Invariants: the frames of a segment cover its offsets without a gap, so a missing frame is damage as in any segment.
-//! A record keeps its offset, its bytes and its store time.
+//! Invariants: the frames of a segment cover its offsets without a gap, so a missing frame is
+//! damage as in any segment. A record keeps its offset, its bytes and its store time.
 
 use super::batch::{Batch, STAMP_BYTES, StoredRecord};
 use super::frame::FrameHeader;
@@ -46,7 +46,8 @@ impl SparseFrame {
         (self.next, self.stored) = (offset.plus(1), stored);
     }
 
-    /// Appends the frame, which covers the offsets up to `end`, to `out`, and begins the next one there.
+    /// Appends the frame, which covers the offsets up to `end`, to `out`, and begins the next one
+    /// there.
     pub(crate) fn finish(&mut self, end: Offset, seed: u32, out: &mut Vec<u8>) {
         assert!(
             self.base < end && self.next <= end,
@@ -85,7 +86,8 @@ impl SparseFrame {
     }
 }
 
-/// The records of a sparse frame with their offsets; `None` if the payload does not match the header.
+/// The records of a sparse frame with their offsets; `None` if the payload does not match the
+/// header.
 pub fn decode(header: &FrameHeader, payload: &[u8]) -> Option<Vec<(Offset, StoredRecord)>> {
     let mut rest = &payload[..payload.len().checked_sub(STAMP_BYTES)?];
     let (mut next, mut stored, mut table) = (header.base.0, 0u64, Vec::new());

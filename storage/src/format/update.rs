@@ -6,7 +6,8 @@ use narad_core::leases::{JobStateChange, LeaseTableUpdate, ReasonRef};
 const VERSION: u8 = 1;
 /// The version of an update that has reasons of exhausted records.
 const WITH_REASONS: u8 = 2;
-/// Begins the reasons of retries. They follow the update, where releases before 0.16.0 do not look, so they need no version.
+/// Begins the reasons of retries. They follow the update, where releases before 0.16.0 do not look,
+/// so they need no version.
 const RETRY_REASONS: u8 = 1;
 
 /// The bytes are damaged, or of a later version.

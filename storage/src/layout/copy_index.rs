@@ -1,7 +1,8 @@
-//! An in-memory index of real copies, which finds one partition's copies without listing all others.
+//! An in-memory index of real copies, which finds one partition's copies without listing all
+//! others.
 //!
-//! A data directory belongs to one process, so it is listed once, and each new copy is added before its directory is
-//! created. An entry is only a hint: the disk decides whether the copy exists.
+//! A data directory belongs to one process, so it is listed once, and each new copy is added before
+//! its directory is created. An entry is only a hint: the disk decides whether the copy exists.
 
 use super::{parse, partition_dir, partitions_root};
 use crate::disk;

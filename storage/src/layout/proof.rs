@@ -1,7 +1,9 @@
-//! Reads the meta file of a copy whose install mark may have reached the disk before its tail (rule R16).
+//! Reads the meta file of a copy whose install mark may have reached the disk before its tail (rule
+//! R16).
 //!
-//! Invariants: the slot with the capture counts only if the list and the tail are there, and is returned only after they
-//! are durable. Nothing is changed, because the mover may still be writing them.
+//! Invariants: the slot with the capture counts only if the list and the tail are there, and is
+//! returned only after they are durable. Nothing is changed, because the mover may still be writing
+//! them.
 
 use crate::disk::read_small_blocking;
 use crate::format::list::{ListEntry, SegmentList};
@@ -16,7 +18,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// The generation of the slot with the capture. It is the file's first slot; the second has the mark "no capture".
+/// The generation of the slot with the capture. It is the file's first slot; the second has the
+/// mark "no capture".
 pub(crate) const CAPTURED_GENERATION: u64 = 2;
 
 /// The bytes of a log's meta file, without a slot whose capture is not on the disk.
@@ -43,7 +46,8 @@ pub(crate) fn read_meta_blocking(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(if counts { bytes } else { without }))
 }
 
-/// The entries that have bytes beyond the saved progress, each with the length and the digest of that progress.
+/// The entries that have bytes beyond the saved progress, each with the length and the digest of
+/// that progress.
 fn tails<'a>(
     entries: &'a [ListEntry],
     saved: &'a Progress,

@@ -39,7 +39,8 @@ impl Log {
         within.map(|one| one.removed(state.meta.start())).sum()
     }
 
-    /// The number of visible records from an offset on. Inside a compacted segment it assumes that they are spread evenly.
+    /// The number of visible records from an offset on. Inside a compacted segment it assumes that
+    /// they are spread evenly.
     pub fn records_from(&self, from: Offset) -> u64 {
         let state = self.0.state.borrow();
         let later = state
@@ -81,9 +82,10 @@ impl Log {
         self.0.record_sizes(runs).await
     }
 
-    /// Replaces the sealed segments that cover exactly `offsets` by one with the records of `kept`, which ascend within
-    /// those offsets. The caller has saved the acks of all other records. Returns `None` if the segments are pinned or gone.
-    /// The future must not be dropped while the log stays open.
+    /// Replaces the sealed segments that cover exactly `offsets` by one with the records of `kept`,
+    /// which ascend within those offsets. The caller has saved the acks of all other records.
+    /// Returns `None` if the segments are pinned or gone. The future must not be dropped while the
+    /// log stays open.
     ///
     /// # Errors
     /// As [`Self::record_sizes`]. If the rename fails, the log stops.

@@ -52,8 +52,9 @@ impl Log {
         Ok(low)
     }
 
-    /// Takes back the acks of records that a child has not received, so that a salvage includes them. For a child
-    /// without a cursor in this copy, the given time says from when it is owed records.
+    /// Takes back the acks of records that a child has not received, so that a salvage includes
+    /// them. For a child without a cursor in this copy, the given time says from when it is owed
+    /// records.
     pub async fn unack_for_children(
         &self,
         children: impl IntoIterator<Item = (TopicId, AttachEpoch, WallMs)>,

@@ -1,7 +1,7 @@
 //! Saves and restores a partition's lease table.
 //!
-//! Invariants: a save costs what has changed, and writes nothing for records that the frontier has passed. A change
-//! that could not be saved is owed again.
+//! Invariants: a save costs what has changed, and writes nothing for records that the frontier has
+//! passed. A change that could not be saved is owed again.
 
 use super::Log;
 use crate::disk::Flush;
@@ -23,8 +23,9 @@ pub struct Saved {
 }
 
 impl Log {
-    /// Applies the recovered state to a table, once. From then on the table tracks what [`Self::save_leases`] has to
-    /// write. Returns whether the journal has ever described the whole table.
+    /// Applies the recovered state to a table, once. From then on the table tracks what
+    /// [`Self::save_leases`] has to write. Returns whether the journal has ever described the whole
+    /// table.
     pub async fn restore_leases(&self, table: &mut LeaseTable, now: (MonoMs, WallMs)) -> bool {
         let frames = self.0.state.borrow_mut().recovered.take();
         let is_new = frames.is_empty()
@@ -37,7 +38,8 @@ impl Log {
         let journal = self.0.state.borrow().journal.unwrap_or_default();
         let mut before_damage = journal.frames_before_damage;
         for frame in frames {
-            // A damaged frame may have held a key's earlier ack. With only the later one, the older record would run last.
+            // A damaged frame may have held a key's earlier ack. With only the later one, the older
+            // record would run last.
             match &mut before_damage[(frame.generation % 2) as usize] {
                 0 if table.policy().ordered => continue,
                 left => *left = left.saturating_sub(1),
@@ -60,7 +62,8 @@ impl Log {
         state.recovered.was_whole()
     }
 
-    /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage. The topic may be ordered.
+    /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage. The topic
+    /// may be ordered.
     pub async fn restore_acked(&self) {
         let mut table = LeaseTable::new(self.frontier(), Nonce(0));
         table.set_policy(DeliveryPolicy {
@@ -72,8 +75,9 @@ impl Log {
         self.0.state.borrow_mut().acked = AckedRanges::of_table(&table);
     }
 
-    /// Makes the table's next update and the meta file durable. While the journal is `pinned`, its files are only
-    /// appended to, so that they can be copied. A save that is cancelled loses its update.
+    /// Makes the table's next update and the meta file durable. While the journal is `pinned`, its
+    /// files are only appended to, so that they can be copied. A save that is cancelled loses its
+    /// update.
     ///
     /// # Errors
     /// As [`Self::persist_meta`].
@@ -104,7 +108,8 @@ impl Log {
         };
         store.ensure_open()?;
         let journal = || store.state.borrow().journal;
-        // A full disk must not keep the frontier from being saved. The old file takes the update then.
+        // A full disk must not keep the frontier from being saved. The old file takes the update
+        // then.
         if journal().is_some_and(|journal| journal.is_due_for_compaction(pinned))
             && store.begin_journal_file().await.is_ok()
         {

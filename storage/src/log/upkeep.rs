@@ -10,8 +10,8 @@ use narad_core::manifest::SegmentId;
 use narad_core::retention::{Expiring, SizeLimit};
 
 impl Log {
-    /// Deletes the segments that lie wholly below `end`, including the active one. Returns the number of records
-    /// deleted.
+    /// Deletes the segments that lie wholly below `end`, including the active one. Returns the
+    /// number of records deleted.
     pub async fn delete_before(&self, end: narad_core::ids::Offset) -> Result<u64, StorageError> {
         self.0
             .seal_if(|_, active| active.id.base < end && active.totals.end <= end)
@@ -19,7 +19,8 @@ impl Log {
         self.0.retain(None, Some(0), end).await
     }
 
-    /// Seals the active segment if it has a record below `end`, so that it can go although appends never stop.
+    /// Seals the active segment if it has a record below `end`, so that it can go although appends
+    /// never stop.
     pub async fn seal_below(&self, end: narad_core::ids::Offset) {
         self.0.seal_if(|_, active| active.id.base < end).await;
     }
@@ -29,7 +30,8 @@ impl Log {
         self.0.durable_files(self.start())
     }
 
-    /// The offsets of the segments that hold dedup ids and may have been written to at `since` or later.
+    /// The offsets of the segments that hold dedup ids and may have been written to at `since` or
+    /// later.
     pub fn with_ids(&self, since: WallMs) -> Vec<OffsetRange> {
         let state = self.0.state.borrow();
         let recent = state
@@ -44,17 +46,19 @@ impl Log {
             .collect()
     }
 
-    /// Records that all appends so far were stored by `now`. Records without a stamp never expire by age.
+    /// Records that all appends so far were stored by `now`. Records without a stamp never expire
+    /// by age.
     pub fn stamp(&self, now: WallMs) {
         self.0.stamp(now);
     }
 
-    /// Deletes whole segments from the front: those stored and due before `stored_before`, and the sealed ones that
-    /// a [`SizeLimit`] of `max_bytes` deletes. Pinned and hidden records stay. Returns the number of records deleted.
+    /// Deletes whole segments from the front: those stored and due before `stored_before`, and the
+    /// sealed ones that a [`SizeLimit`] of `max_bytes` deletes. Pinned and hidden records stay.
+    /// Returns the number of records deleted.
     ///
     /// # Errors
-    /// The disk's error; the next open removes leftover files. [`StorageError::Closed`]: the log has stopped or was
-    /// closed, and nothing was deleted.
+    /// The disk's error; the next open removes leftover files. [`StorageError::Closed`]: the log
+    /// has stopped or was closed, and nothing was deleted.
     pub async fn retain(
         &self,
         stored_before: Option<WallMs>,
@@ -81,8 +85,9 @@ impl Log {
         Ok(self.0.usable_bytes().await? < crate::limits::GROUP_BYTES as u64)
     }
 
-    /// Deletes the records of the first segment without which the log still fills the limit, and compacts that segment.
-    /// The log then starts inside it. Returns `None` if the segment is pinned.
+    /// Deletes the records of the first segment without which the log still fills the limit, and
+    /// compacts that segment. The log then starts inside it. Returns `None` if the segment is
+    /// pinned.
     ///
     /// # Errors
     /// As [`Self::compact`]. The log's start may have advanced.
@@ -90,7 +95,8 @@ impl Log {
         self.0.cut_to_limit(limit).await
     }
 
-    /// The records that [`Self::retain`] would delete if nothing were pinned. All above the frontier count as unread.
+    /// The records that [`Self::retain`] would delete if nothing were pinned. All above the
+    /// frontier count as unread.
     pub fn expiring(&self, stored_before: Option<WallMs>, max_bytes: Option<u64>) -> Expiring {
         let state = self.0.state.borrow();
         let expired = state.expiring(stored_before, max_bytes, state.hwm());
@@ -105,18 +111,19 @@ impl Log {
         }
     }
 
-    /// Reads every sealed segment at no more than `bytes_per_s` and checks its digest. A corrupt segment gets new
-    /// totals: its damaged records count as missing, and a move copies it as it is. The future may be dropped at any
-    /// time.
+    /// Reads every sealed segment at no more than `bytes_per_s` and checks its digest. A corrupt
+    /// segment gets new totals: its damaged records count as missing, and a move copies it as it
+    /// is. The future may be dropped at any time.
     ///
     /// # Errors
-    /// The disk's error; [`StorageError::Closed`] when the log has been closed or has stopped meanwhile.
+    /// The disk's error; [`StorageError::Closed`] when the log has been closed or has stopped
+    /// meanwhile.
     pub async fn scrub(&self, bytes_per_s: u64) -> Result<ScrubReport, StorageError> {
         self.0.scrub(bytes_per_s).await
     }
 
-    /// Scrubs one segment at full speed, sealing it first if it is active. Known damage is reported too. Unreadable
-    /// blocks count as zeros, provided that the disk reads other blocks.
+    /// Scrubs one segment at full speed, sealing it first if it is active. Known damage is reported
+    /// too. Unreadable blocks count as zeros, provided that the disk reads other blocks.
     ///
     /// # Errors
     /// As [`Self::scrub`].

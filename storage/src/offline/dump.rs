@@ -184,7 +184,8 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     scanner.finish(&mut sink);
     result.map_err(fail)?;
     let t = scanner.edge();
-    // A frame whose header is damaged counts with all its offsets, though a compaction has removed most of their records.
+    // A frame whose header is damaged counts with all its offsets, though a compaction has removed
+    // most of their records.
     let bound = if ident.id.is_compacted() && t.missing > 0 {
         "at most "
     } else {

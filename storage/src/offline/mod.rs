@@ -1,7 +1,7 @@
 //! Read-only inspection of a data directory, without a node or an executor.
 //!
-//! Invariants: the decoders are those of recovery, so every finding of recovery is reported. Unlike recovery, every
-//! byte of every segment is checked.
+//! Invariants: the decoders are those of recovery, so every finding of recovery is reported. Unlike
+//! recovery, every byte of every segment is checked.
 
 mod dump;
 mod verify;

@@ -1,7 +1,7 @@
 //! `narad verify`: checks every checksum in a data directory.
 //!
-//! Invariants: a healthy directory has no problems. A torn tail, which recovery removes, is distinguished from damage,
-//! which stays.
+//! Invariants: a healthy directory has no problems. A torn tail, which recovery removes, is
+//! distinguished from damage, which stays.
 
 use super::{owner_of, scan};
 use crate::disk::{list_dir_blocking, read_small_blocking};
@@ -64,11 +64,12 @@ impl Report {
     }
 }
 
-/// Checks every log under `dir`, which is a data directory or the directory of one copy or WAL. Changes nothing. On a
-/// running node, writes in flight appear as torn tails.
+/// Checks every log under `dir`, which is a data directory or the directory of one copy or WAL.
+/// Changes nothing. On a running node, writes in flight appear as torn tails.
 ///
 /// # Errors
-/// The disk's error, [`StorageError::NewerVersion`] or [`StorageError::Foreign`]. Damage is in the report.
+/// The disk's error, [`StorageError::NewerVersion`] or [`StorageError::Foreign`]. Damage is in the
+/// report.
 pub fn verify(dir: &Path) -> Result<Report, StorageError> {
     let mut report = Report::default();
     if owner_of(dir).is_some() {
@@ -202,7 +203,8 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     if matches!(owner, Owner::Wal(_)) {
         // Delivered entries are deleted with their segments.
         out.end = out.end.max(out.frontier);
-        // Segments after a sealed one may have been deleted too, and sequences are skipped after a torn tail.
+        // Segments after a sealed one may have been deleted too, and sequences are skipped after a
+        // torn tail.
         if list
             .last()
             .is_some_and(|last| !last.active && ids.last() == Some(&last.id))
@@ -222,8 +224,8 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     Ok(out)
 }
 
-/// Checks the segment files but those that a compacted one has replaced, and that none of the list is missing. Returns
-/// how many offsets of the gaps that missing files leave had no record.
+/// Checks the segment files but those that a compacted one has replaced, and that none of the list
+/// is missing. Returns how many offsets of the gaps that missing files leave had no record.
 fn verify_segments(
     dir: &Path,
     owner: Owner,

@@ -1,7 +1,7 @@
 //! Writes a short tail and the end state at once, so that the freeze waits for one round of syncs.
 //!
-//! Invariants: any of these writes may reach the disk first, which `proof.rs` allows for. On return, also with an
-//! error, no write is in flight.
+//! Invariants: any of these writes may reach the disk first, which `proof.rs` allows for. On
+//! return, also with an error, no write is in flight.
 
 use super::Staging;
 use super::segment::StagedSegment;
@@ -23,7 +23,8 @@ pub(super) struct Overwrite {
 }
 
 impl Staging {
-    /// Has [`Self::prepare_install`] write space for a tail of this size, so that the freeze allocates none.
+    /// Has [`Self::prepare_install`] write space for a tail of this size, so that the freeze
+    /// allocates none.
     pub fn expect_tail(&mut self, bytes: u64) {
         self.tail_room_bytes = bytes.min(HANDOFF_TAIL_MAX_BYTES as u64);
     }

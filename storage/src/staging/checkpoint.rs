@@ -1,7 +1,8 @@
 //! Background checkpoints, which make a copy durable while further bytes arrive.
 //!
-//! Invariants: bytes are written before they are synced, and synced before `staged.json` names them. One checkpoint
-//! runs at a time, and operations that need the files exclusively wait for it. A failed checkpoint stops the copy.
+//! Invariants: bytes are written before they are synced, and synced before `staged.json` names
+//! them. One checkpoint runs at a time, and operations that need the files exclusively wait for it.
+//! A failed checkpoint stops the copy.
 
 use super::Staging;
 use crate::disk::{self, DiskFile};
@@ -36,8 +37,9 @@ impl Staging {
         Progress::new(segments.collect(), &self.marks)
     }
 
-    /// Requests a [`Self::sync`] of all bytes so far in the background, while writes continue. Does nothing if a
-    /// checkpoint is pending. A failure is returned by the next [`Self::write`] or [`Self::sync`].
+    /// Requests a [`Self::sync`] of all bytes so far in the background, while writes continue. Does
+    /// nothing if a checkpoint is pending. A failure is returned by the next [`Self::write`] or
+    /// [`Self::sync`].
     pub fn checkpoint(&mut self) {
         if self.checkpoint.is_some() || self.failed {
             return;

@@ -1,8 +1,8 @@
 //! Installs a staged copy as a real one.
 //!
-//! Invariants: only a copy that equals the capture byte for byte gets an end state. Nothing is read back from the disk
-//! during the freeze. The copy is renamed with the mark "no capture" (R3, R15), and the real mark counts only
-//! with its bytes and their list (R16).
+//! Invariants: only a copy that equals the capture byte for byte gets an end state. Nothing is read
+//! back from the disk during the freeze. The copy is renamed with the mark "no capture" (R3, R15),
+//! and the real mark counts only with its bytes and their list (R16).
 
 use super::Staging;
 use super::segment::StagedSegment;
@@ -37,9 +37,9 @@ pub(super) struct Prepared {
 }
 
 impl Staging {
-    /// Does the work that can precede the freeze: checks that no real copy exists, creates the directories, writes the
-    /// blocks of the meta file and the list, writes the footers and syncs. If the capture equals `reported`, the freeze
-    /// writes only one meta slot.
+    /// Does the work that can precede the freeze: checks that no real copy exists, creates the
+    /// directories, writes the blocks of the meta file and the list, writes the footers and syncs.
+    /// If the capture equals `reported`, the freeze writes only one meta slot.
     ///
     /// # Errors
     /// [`StageError::RealCopyExists`], or the disk's error.
@@ -78,7 +78,8 @@ impl Staging {
         prepared.ok_or(StageError::OutOfOrder { key: self.key })
     }
 
-    /// Creates the small files of the end state, so that the freeze only overwrites existing blocks. Returns the log's end.
+    /// Creates the small files of the end state, so that the freeze only overwrites existing
+    /// blocks. Returns the log's end.
     async fn prepare_files(
         &mut self,
         next: CopyId,
@@ -114,7 +115,8 @@ impl Staging {
         slots.and(written_list).map(|()| end)
     }
 
-    /// Makes the segments and their list durable, skipping unchanged ones. A restart removes a staging's list.
+    /// Makes the segments and their list durable, skipping unchanged ones. A restart removes a
+    /// staging's list.
     async fn write_list(&mut self, bytes: Vec<u8>) -> Result<(), StorageError> {
         let file = small_file(
             &mut self.list_file,
@@ -139,7 +141,8 @@ impl Staging {
             let synced = cold::join_all(self.segments.iter_mut().map(StagedSegment::sync)).await;
             synced.into_iter().collect()
         };
-        // All writes end before a failure is returned, because the caller may then reopen the files.
+        // All writes end before a failure is returned, because the caller may then reopen the
+        // files.
         let (data, room) = join(data, listing).await;
         (self.list_file_bytes, self.written_list) = (room?, bytes);
         data
@@ -155,7 +158,8 @@ impl Staging {
         .await
     }
 
-    /// List entries for the bytes staged so far. They size the list file; the capture may change their content.
+    /// List entries for the bytes staged so far. They size the list file; the capture may change
+    /// their content.
     fn provisional_entries(&self, reported: &Manifest) -> Vec<ListEntry> {
         let stored: std::collections::BTreeMap<_, _> = reported.stored.iter().copied().collect();
         let staged = self.segments.iter().filter(|s| s.len() > 0);
@@ -169,11 +173,12 @@ impl Staging {
             .collect()
     }
 
-    /// Compares the installed copy with the capture and durably writes the end state: the list with its marks, and the
-    /// meta file with high-watermark, frontier, fence and install mark. Reads nothing from the disk.
+    /// Compares the installed copy with the capture and durably writes the end state: the list with
+    /// its marks, and the meta file with high-watermark, frontier, fence and install mark. Reads
+    /// nothing from the disk.
     ///
-    /// In a forced promotion (`mark.handoff_id` is `None`) the capture is the staged data, less an incomplete last
-    /// frame. The result lets the caller open the copy without reading it.
+    /// In a forced promotion (`mark.handoff_id` is `None`) the capture is the staged data, less an
+    /// incomplete last frame. The result lets the caller open the copy without reading it.
     ///
     /// # Errors
     /// [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written.
@@ -289,7 +294,8 @@ impl Staging {
         if std::mem::take(&mut self.dir_dirty) {
             disk::sync_dir(&self.dir).await?;
         }
-        // Concurrent with the mark: if a power cut loses only the ranges, their records are delivered again.
+        // Concurrent with the mark: if a power cut loses only the ranges, their records are
+        // delivered again.
         let (mark, ranges) = (meta.encode(), acked.encode(meta.owner, meta.epoch));
         let acks = async {
             match &acked_file {
@@ -408,8 +414,9 @@ impl Staging {
         })
     }
 
-    /// Merges the staged marks with the capture's. A promotion drops the marks of hidden records: the source never
-    /// acked those records, so they are dispatched again and must not be rejected as duplicates.
+    /// Merges the staged marks with the capture's. A promotion drops the marks of hidden records:
+    /// the source never acked those records, so they are dispatched again and must not be rejected
+    /// as duplicates.
     fn marks_of(&self, capture: &Manifest, promote: bool) -> Marks {
         let mut marks = self.marks.clone();
         marks.retain(|_, (_, end)| !promote || *end <= capture.hwm);
@@ -424,11 +431,12 @@ impl Staging {
         self.installed
     }
 
-    /// Durably renames the prepared copy into its real directory, where it receives the tail and the end state.
+    /// Durably renames the prepared copy into its real directory, where it receives the tail and
+    /// the end state.
     ///
     /// # Errors
-    /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error, after which only
-    /// [`layout::scan`] can tell whether the rename happened.
+    /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error,
+    /// after which only [`layout::scan`] can tell whether the rename happened.
     pub async fn install(&mut self, root: &Path, next: CopyId) -> Result<(), StageError> {
         self.prepared_for(next)?;
         self.drain().await?;

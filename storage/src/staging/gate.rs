@@ -1,10 +1,13 @@
-//! Limits the bytes that all copies of one executor have in flight to the disk, and sets their priority.
+//! Limits the bytes that all copies of one executor have in flight to the disk, and sets their
+//! priority.
 //!
-//! Invariants: only a single write may exceed the limit. Waiters are served in arrival order, and a dropped waiter
-//! blocks no other. At low priority one piece is in flight at a time, and none while the node's copies read.
+//! Invariants: only a single write may exceed the limit. Waiters are served in arrival order, and a
+//! dropped waiter blocks no other. At low priority one piece is in flight at a time, and none while
+//! the node's copies read.
 //!
-//! A small durable write waits for all requests queued before it. A rate limit does not bound that delay: eight copies
-//! with eight chunks in flight each put 64 chunks ahead of it. One or two chunks already reach the disk's bandwidth.
+//! A small durable write waits for all requests queued before it. A rate limit does not bound that
+//! delay: eight copies with eight chunks in flight each put 64 chunks ahead of it. One or two
+//! chunks already reach the disk's bandwidth.
 
 use crate::disk::{LowPriority, flush_file};
 use narad_core::throttle::disk_request_bytes;
@@ -37,8 +40,8 @@ pub struct WriteGate {
 }
 
 impl WriteGate {
-    /// Allows `max_bytes` in flight, or one larger write. At low priority, the node's copies hold `copy_lock` for each
-    /// disk request.
+    /// Allows `max_bytes` in flight, or one larger write. At low priority, the node's copies hold
+    /// `copy_lock` for each disk request.
     pub fn new(max_bytes: u64, copy_lock: Arc<Mutex<()>>) -> Rc<Self> {
         Rc::new(Self {
             max_bytes: Cell::new(max_bytes),
@@ -58,8 +61,8 @@ impl WriteGate {
         }
     }
 
-    /// At low priority, writes are split into pieces sized by the limit. Each piece is flushed from the disk's cache
-    /// and excludes the node's other copies, which costs some copy speed.
+    /// At low priority, writes are split into pieces sized by the limit. Each piece is flushed from
+    /// the disk's cache and excludes the node's other copies, which costs some copy speed.
     pub fn set_low_priority(&self, low_priority: bool) {
         if self.low_priority.replace(low_priority) && !low_priority {
             self.wake_first();
@@ -73,7 +76,8 @@ impl WriteGate {
 
     fn has_room(&self, bytes: u64) -> bool {
         let used = self.in_flight_bytes.get();
-        // At low priority a second write would only occupy a blocking thread while it waits for the lock.
+        // At low priority a second write would only occupy a blocking thread while it waits for the
+        // lock.
         let shares = !self.low_priority.get() && used.saturating_add(bytes) <= self.max_bytes.get();
         used == 0 || shares
     }
@@ -99,7 +103,8 @@ impl WriteGate {
             .clone()
     }
 
-    /// Waits for room for `bytes`. Dropping the future leaves the queue; dropping the permit releases the bytes.
+    /// Waits for room for `bytes`. Dropping the future leaves the queue; dropping the permit
+    /// releases the bytes.
     pub(super) fn acquire(self: &Rc<Self>, bytes: u64) -> impl Future<Output = Permit> + use<> {
         Acquire {
             gate: self.clone(),

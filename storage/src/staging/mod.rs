@@ -1,7 +1,8 @@
 //! A copy in progress on the target of a move.
 //!
-//! Invariants: bytes are verified and digested on arrival, so the freeze reads nothing back. A restart resumes only
-//! from bytes that were synced and recorded. No staging is opened beside a real copy of the same partition (rule R1).
+//! Invariants: bytes are verified and digested on arrival, so the freeze reads nothing back. A
+//! restart resumes only from bytes that were synced and recorded. No staging is opened beside a
+//! real copy of the same partition (rule R1).
 
 mod at_once;
 mod buffer;
@@ -46,7 +47,8 @@ pub struct Staging {
     marks: Marks,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
-    /// The offsets that the source has declared damaged on its own disk, in order, and the records that they had.
+    /// The offsets that the source has declared damaged on its own disk, in order, and the records
+    /// that they had.
     declared: BTreeMap<SegmentId, (Vec<OffsetRange>, u64)>,
     /// The counts of writes started and of writes ended.
     queued: u64,
@@ -70,7 +72,8 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Opens the staging of a move, or creates an empty one. Resumes from the saved progress and drops later bytes.
+    /// Opens the staging of a move, or creates an empty one. Resumes from the saved progress and
+    /// drops later bytes.
     ///
     /// # Errors
     /// [`StageError::RealCopyExists`] (rule R1), or the disk's error.
@@ -113,8 +116,9 @@ impl Staging {
         Ok(staging)
     }
 
-    /// As [`Self::open_or_create`], but a move without a staging adopts that of the partition's latest earlier move.
-    /// Adopted bytes count only after their digests match the source's (rule R4).
+    /// As [`Self::open_or_create`], but a move without a staging adopts that of the partition's
+    /// latest earlier move. Adopted bytes count only after their digests match the source's (rule
+    /// R4).
     ///
     /// # Errors
     /// As [`Self::open_or_create`].
@@ -184,7 +188,8 @@ impl Staging {
         self.segments.iter().map(lost).sum()
     }
 
-    /// Corrects a scan's count of `missing` records. Only the source knows what a compacted segment has held.
+    /// Corrects a scan's count of `missing` records. Only the source knows what a compacted segment
+    /// has held.
     fn lost_records(&self, segment: SegmentId, missing: u64) -> u64 {
         let declared = self
             .declared
@@ -193,8 +198,8 @@ impl Staging {
         declared.map_or(missing, |(_, records)| missing.min(*records))
     }
 
-    /// Accepts these offsets and their `records` as damaged, after the source has confirmed the damage on its own disk. The declaration is
-    /// not saved.
+    /// Accepts these offsets and their `records` as damaged, after the source has confirmed the
+    /// damage on its own disk. The declaration is not saved.
     pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[OffsetRange], records: u64) {
         self.declared.insert(segment, (damaged.to_vec(), records));
     }
@@ -209,17 +214,18 @@ impl Staging {
         StageBuf::new(len)
     }
 
-    /// Verifies and digests the next bytes of a segment and starts writing them; [`Self::sync`] makes them durable.
-    /// `at` must be the staged length. Multiples of 4096 bytes are fastest. If the future is dropped midway, the
-    /// staging must be reopened.
+    /// Verifies and digests the next bytes of a segment and starts writing them; [`Self::sync`]
+    /// makes them durable. `at` must be the staged length. Multiples of 4096 bytes are fastest. If
+    /// the future is dropped midway, the staging must be reopened.
     ///
     /// A frame with a wrong checksum is refused, because the network may have corrupted it.
-    /// [Declared](Self::declare_damage) damage is accepted and counted in [`Self::damaged_records`].
+    /// [Declared](Self::declare_damage) damage is accepted and counted in
+    /// [`Self::damaged_records`].
     ///
     /// # Errors
     /// [`StageError::NotContiguous`]: nothing was written. [`StageError::Full`]: the disk's reserve would be used;
-    /// nothing was written, and the call may be repeated. [`StageError::BadBytes`]: the segment was rewound to an
-    /// earlier frame; see [`Self::progress`]. The disk's error: reopen the staging.
+    /// nothing was written, and the call may be repeated. [`StageError::BadBytes`]: the segment was
+    /// rewound to an earlier frame; see [`Self::progress`]. The disk's error: reopen the staging.
     pub async fn write(
         &mut self,
         segment: SegmentId,
@@ -263,8 +269,8 @@ impl Staging {
         result
     }
 
-    /// Checks that `bytes` more fit without using the reserve. Call it before a copy starts, so that a copy that cannot
-    /// finish takes no space.
+    /// Checks that `bytes` more fit without using the reserve. Call it before a copy starts, so
+    /// that a copy that cannot finish takes no space.
     ///
     /// # Errors
     /// [`StageError::Full`]; the disk's error.
@@ -317,8 +323,8 @@ impl Staging {
         }
     }
 
-    /// Makes all staged bytes durable and saves the progress, so that a restart resumes from here. On return, also with
-    /// an error, no write is in flight.
+    /// Makes all staged bytes durable and saves the progress, so that a restart resumes from here.
+    /// On return, also with an error, no write is in flight.
     ///
     /// # Errors
     /// The disk's error: open the staging again.
@@ -332,8 +338,8 @@ impl Staging {
         result
     }
 
-    /// Waits until no write or checkpoint is in flight, without syncing. The staging can then be reopened at its last
-    /// saved progress.
+    /// Waits until no write or checkpoint is in flight, without syncing. The staging can then be
+    /// reopened at its last saved progress.
     pub async fn wait_idle(&mut self) {
         for ended in [self.drain().await, self.join_checkpoint().await] {
             if let Err(error) = ended {
@@ -351,8 +357,8 @@ impl Staging {
             }
             segment.sync().await?;
         }
-        // `replace_file` syncs the directory. If a power cut still loses a new segment's name, that segment is copied
-        // again.
+        // `replace_file` syncs the directory. If a power cut still loses a new segment's name, that
+        // segment is copied again.
         self.dir_dirty = false;
         let bytes = self.progress_to_save().encode();
         disk::replace_file(&self.dir.join(layout::STAGED_FILE), bytes).await?;
@@ -405,16 +411,16 @@ impl Staging {
         Ok(())
     }
 
-    /// Drops the marks of frames that are not staged. A missing mark costs a duplicate, but a mark that is too high
-    /// loses a record.
+    /// Drops the marks of frames that are not staged. A missing mark costs a duplicate, but a mark
+    /// that is too high loses a record.
     fn drop_high_marks(&mut self) {
         let end = self.segments.last().map(|s| s.scanner.edge().end);
         self.marks
             .retain(|_, (_, at)| end.is_some_and(|end| *at <= end));
     }
 
-    /// Keeps only these segments, each cut to the given durable length. A prefix that was cut is read
-    /// again to know its digest.
+    /// Keeps only these segments, each cut to the given durable length. A prefix that was cut is
+    /// read again to know its digest.
     pub async fn truncate_to(&mut self, keep: &[SegmentState]) -> Result<(), StageError> {
         self.drain().await?;
         self.join_checkpoint().await?;
@@ -452,8 +458,9 @@ impl Staging {
         Ok(())
     }
 
-    /// Durably moves the given segments, if staged without damage, into `damaged/`, where nothing is deleted. The
-    /// source's version has changed, so these may be the only good copies. Returns their paths.
+    /// Durably moves the given segments, if staged without damage, into `damaged/`, where nothing
+    /// is deleted. The source's version has changed, so these may be the only good copies. Returns
+    /// their paths.
     pub async fn keep_for_operator(
         &mut self,
         root: &Path,
@@ -481,8 +488,8 @@ impl Staging {
         Ok(kept)
     }
 
-    /// Durably moves the staging aside and returns its path. It may be the last copy, so it stays until
-    /// [`layout::delete_asides`].
+    /// Durably moves the staging aside and returns its path. It may be the last copy, so it stays
+    /// until [`layout::delete_asides`].
     pub async fn set_aside(mut self, root: &Path) -> Result<PathBuf, StageError> {
         self.drain().await?;
         self.join_checkpoint().await?;

@@ -1,6 +1,7 @@
 //! Reads what an installed copy says about its move, and takes the install back.
 //!
-//! Invariants: only the move that installed a copy rolls it back, and no byte that was durable is lost by that.
+//! Invariants: only the move that installed a copy rolls it back, and no byte that was durable is
+//! lost by that.
 
 use crate::disk;
 use crate::error::StorageError;
@@ -69,8 +70,9 @@ pub async fn installed_manifest(
     }))
 }
 
-/// Durably moves an installed copy, with all its data, back into the staging of move `to`. Does nothing if the copy
-/// does not exist. The caller has closed its log and knows that the flip was refused for good.
+/// Durably moves an installed copy, with all its data, back into the staging of move `to`. Does
+/// nothing if the copy does not exist. The caller has closed its log and knows that the flip was
+/// refused for good.
 ///
 /// # Errors
 /// [`StorageError::Damaged`] when the copy has no install mark of that move, and stays in place;

@@ -1,7 +1,7 @@
 //! One segment of a copy in progress.
 //!
-//! Invariants: the scanner has seen exactly the staged bytes. `resume_point` is the last frame boundary that is also a
-//! block boundary; after a restart the scan continues there.
+//! Invariants: the scanner has seen exactly the staged bytes. `resume_point` is the last frame
+//! boundary that is also a block boundary; after a restart the scan continues there.
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
@@ -166,8 +166,8 @@ impl StagedSegment {
         }
     }
 
-    /// Scans the next bytes. On bad bytes the segment is rewound to the last resume point before the chunk, because the
-    /// damaged frame may have begun in an earlier chunk.
+    /// Scans the next bytes. On bad bytes the segment is rewound to the last resume point before
+    /// the chunk, because the damaged frame may have begun in an earlier chunk.
     pub(super) fn verify(&mut self, bytes: &[u8], declared: &[OffsetRange]) -> Verdict {
         let mut verdict = Verdict {
             bad: None,
@@ -194,7 +194,8 @@ impl StagedSegment {
                     .extend(header.origin.map(|o| (o, header.end())));
             }
             ScanEvent::Hole(hole) => {
-                // A declaration of the maximum length is truncated, so later holes count as declared.
+                // A declaration of the maximum length is truncated, so later holes count as
+                // declared.
                 let at = declared.binary_search_by_key(&hole.from, |run| run.from);
                 if at.is_err_and(|at| at < MAX_HOLES) {
                     verdict.bad.get_or_insert_with(|| {
@@ -244,7 +245,8 @@ impl StagedSegment {
         (self.footer, self.completed) = (false, false);
         let len = self.resume_point.len;
         self.index.retain(|p| p.pos < len);
-        // The resume point may lie inside a larger block of this disk; the segment then restarts from its beginning.
+        // The resume point may lie inside a larger block of this disk; the segment then restarts
+        // from its beginning.
         self.tail.clear();
         if !len.is_multiple_of(self.file.block()) {
             self.resume_point = Totals::empty(self.ident.id.base);
@@ -254,8 +256,8 @@ impl StagedSegment {
         }
     }
 
-    /// Reserves space up to `end` without using the staging reserve, so that a copy cannot take the space that the
-    /// node's own appends need.
+    /// Reserves space up to `end` without using the staging reserve, so that a copy cannot take the
+    /// space that the node's own appends need.
     pub(super) async fn reserve(
         &mut self,
         dir: &Path,
@@ -352,8 +354,8 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Leaves only the staged bytes and their footer in the file; [`Self::sync`] makes that durable. Steps that are
-    /// already done are skipped.
+    /// Leaves only the staged bytes and their footer in the file; [`Self::sync`] makes that
+    /// durable. Steps that are already done are skipped.
     pub(super) async fn complete(&mut self) -> Result<(), StorageError> {
         if self.footer || self.completed {
             return Ok(());
@@ -380,7 +382,8 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Completes the segment, and writes zeros behind its footer if the disk has room. They read as reserved space does.
+    /// Completes the segment, and writes zeros behind its footer if the disk has room. They read as
+    /// reserved space does.
     pub(super) async fn zero_fill(
         &mut self,
         dir: &Path,

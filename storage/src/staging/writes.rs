@@ -1,7 +1,8 @@
 //! The writes that a copy has in flight.
 //!
-//! Invariants: one copy has at most [`STAGE_DEPTH`] writes in flight, and a gate limits the bytes of all copies. A
-//! write that shares a block with an earlier one waits for it. A write stays in `pending` until it has ended.
+//! Invariants: one copy has at most [`STAGE_DEPTH`] writes in flight, and a gate limits the bytes
+//! of all copies. A write that shares a block with an earlier one waits for it. A write stays in
+//! `pending` until it has ended.
 
 use super::{StageBuf, Staging};
 use crate::error::{StageError, StorageError};
@@ -44,8 +45,8 @@ impl Staging {
         self.poll_checkpoint()
     }
 
-    /// Collects finished writes without waiting. A slow copy seldom fills its queue, and a checkpoint would otherwise
-    /// wait until it does.
+    /// Collects finished writes without waiting. A slow copy seldom fills its queue, and a
+    /// checkpoint would otherwise wait until it does.
     fn reap(&mut self) -> Result<(), StorageError> {
         while let Some(task) = self.pending.front_mut()
             && let Some(result) = task.now_or_never()

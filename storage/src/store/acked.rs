@@ -1,7 +1,8 @@
 //! Restores the ranges acked above the frontier that a move's capture has named.
 //!
-//! Invariants: a range never covers an offset that may be assigned to another record. If recovery finds a shorter log,
-//! the file is removed before any append. An old file is never wrong, because acked records stay acked.
+//! Invariants: a range never covers an offset that may be assigned to another record. If recovery
+//! finds a shorter log, the file is removed before any append. An old file is never wrong, because
+//! acked records stay acked.
 
 use super::Store;
 use crate::disk;

@@ -1,7 +1,7 @@
 //! The store times of segments, and the choice of segments that expire.
 //!
-//! Appends do not stamp segments. A segment that has grown counts as stored at the next retention pass, which runs only
-//! while the clock is trusted.
+//! Appends do not stamp segments. A segment that has grown counts as stored at the next retention
+//! pass, which runs only while the clock is trusted.
 //!
 //! Invariants: a segment never counts as older than it is, whatever times its producers gave.
 
@@ -19,7 +19,8 @@ pub(crate) const JUST_STORED: WallMs = WallMs(u64::MAX);
 /// For each segment, an end offset and the time by which all records below it were stored.
 pub(crate) type StoreTimes = BTreeMap<SegmentId, (Offset, WallMs)>;
 
-/// The store times in a list. Entries of old releases have none and use the file's modification time in `written`.
+/// The store times in a list. Entries of old releases have none and use the file's modification
+/// time in `written`.
 pub(super) fn listed(
     list: Option<&SegmentList>,
     written: &BTreeMap<SegmentId, WallMs>,
@@ -44,13 +45,14 @@ impl State {
         }
     }
 
-    /// The time from which a segment's age counts. Its records get the whole retention after they are due.
+    /// The time from which a segment's age counts. Its records get the whole retention after they
+    /// are due.
     pub(crate) fn aged_from(&self, segment: &Segment) -> WallMs {
         self.stored_at(segment).max(segment.totals.last_due)
     }
 
-    /// The leading segments below `floor` that were stored and due before `min`, or that a [`SizeLimit`] of `max_bytes`
-    /// deletes. The active segment expires only by age.
+    /// The leading segments below `floor` that were stored and due before `min`, or that a
+    /// [`SizeLimit`] of `max_bytes` deletes. The active segment expires only by age.
     pub(crate) fn expiring(
         &self,
         min: Option<WallMs>,

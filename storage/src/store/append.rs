@@ -1,8 +1,8 @@
 //! Appending: the queue, and the single writer that merges queued batches into group writes.
 //!
-//! Invariants: one group is in flight at a time. A group starts on a fresh physical sector, so a sector with acked bytes is
-//! never rewritten. Nothing is acked before the sync that covers it. After a failed write or sync nothing is written until
-//! the log is reopened.
+//! Invariants: one group is in flight at a time. A group starts on a fresh physical sector, so a
+//! sector with acked bytes is never rewritten. Nothing is acked before the sync that covers it.
+//! After a failed write or sync nothing is written until the log is reopened.
 
 use super::cache::CachedFrame;
 use super::group::{GroupPosition, Layout, WrittenGroup};
@@ -72,8 +72,8 @@ impl Store {
             let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
                 return;
             };
-            // Let the callers that the last group answered append again, so that all of them share the next group
-            // instead of alternating.
+            // Let the callers that the last group answered append again, so that all of them share
+            // the next group instead of alternating.
             glommio::executor().yield_now().await;
             let mut group = self.state.borrow_mut().take_group(&self.options);
             if group.is_empty() {
@@ -136,12 +136,14 @@ impl Store {
         }
         let state = self.state.borrow();
         let totals = state.segments[state.segments.len() - 1].totals;
-        // There is a gap if this disk's sector is larger than that of the disk that wrote the segment.
+        // There is a gap if this disk's sector is larger than that of the disk that wrote the
+        // segment.
         let gap = vec![0; (place.pos - totals.len) as usize];
         crc32c::crc32c_append(totals.digest, &gap)
     }
 
-    /// Finds the segment for a group, sealing the active one when it is full, or of version 1 where the group needs 2.
+    /// Finds the segment for a group, sealing the active one when it is full, or of version 1 where
+    /// the group needs 2.
     async fn place(
         self: &Rc<Self>,
         base: Offset,

@@ -1,7 +1,7 @@
 //! Reads past bad blocks.
 //!
-//! Invariants: only blocks that the disk fails to read are given up, and only while it reads other blocks. A disk that
-//! is unreachable has lost no data.
+//! Invariants: only blocks that the disk fails to read are given up, and only while it reads other
+//! blocks. A disk that is unreachable has lost no data.
 
 use crate::disk::DiskFile;
 use crate::error::StorageError;
@@ -9,8 +9,8 @@ use crate::limits::PAGE_BYTES;
 use nix::libc::{EILSEQ, EIO, ENODATA};
 use std::rc::Rc;
 
-/// Rereads `len` bytes at `at` block by block after a read error. Blocks that fail again become zeros, which hold no
-/// frame.
+/// Rereads `len` bytes at `at` block by block after a read error. Blocks that fail again become
+/// zeros, which hold no frame.
 ///
 /// # Errors
 /// `first_error` if it is not a block error, or if the disk reads no block at all.
@@ -39,14 +39,16 @@ pub(super) async fn read_blocks(
             Err(error) => return Err(error),
         }
     }
-    // If every block failed, the whole disk may be gone. The file's header block tells the cases apart.
+    // If every block failed, the whole disk may be gone. The file's header block tells the cases
+    // apart.
     if !any_read && file.read(0, block).await.is_err() {
         return Err(first_error);
     }
     Ok(bytes)
 }
 
-/// Whether the medium failed to return a block: the kernel's codes for an I/O, medium or integrity error.
+/// Whether the medium failed to return a block: the kernel's codes for an I/O, medium or integrity
+/// error.
 pub(crate) fn is_block_error(error: &StorageError) -> bool {
     let code = error.os_error().and_then(std::io::Error::raw_os_error);
     code.is_some_and(|code| [EIO, ENODATA, EILSEQ].contains(&code))

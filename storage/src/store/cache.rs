@@ -1,7 +1,7 @@
 //! Recent frames in memory, so that a consumer at the tail reads no disk.
 //!
-//! Invariants: a cache holds contiguous offsets that end at the durable end. All caches of an executor share one
-//! budget.
+//! Invariants: a cache holds contiguous offsets that end at the durable end. All caches of an
+//! executor share one budget.
 
 use crate::format::batch::Batch;
 use crate::limits::EXECUTOR_CACHE_BYTES;
@@ -17,7 +17,8 @@ thread_local! {
     static LIMIT_BYTES: Cell<usize> = const { Cell::new(EXECUTOR_CACHE_BYTES) };
 }
 
-/// Sets the memory that all logs of this executor may keep: half for recent frames, half for read-ahead.
+/// Sets the memory that all logs of this executor may keep: half for recent frames, half for
+/// read-ahead.
 pub fn limit_caches(bytes: u64) {
     LIMIT_BYTES.set(usize::try_from(bytes / 2).unwrap_or(usize::MAX));
 }
@@ -72,8 +73,8 @@ impl Cache {
         }
     }
 
-    /// Adds the newest frame and evicts the oldest beyond the limits. If other logs have used up the executor's budget,
-    /// nothing stays, and readers go to the disk.
+    /// Adds the newest frame and evicts the oldest beyond the limits. If other logs have used up
+    /// the executor's budget, nothing stays, and readers go to the disk.
     pub(crate) fn push(&mut self, frame: CachedFrame) {
         if let Some(last) = self.frames.back()
             && last.base.0 + last.batch.len() as u64 != frame.base.0

@@ -1,7 +1,8 @@
 //! Compaction: replaces adjacent sealed segments by one that holds only their unfinished records.
 //!
-//! Invariants: the new file is synced before it gets its name, and the name before an old file is deleted. From the rename
-//! on, recovery completes the replacement. A wanted record that cannot be read, or a pin, leaves all segments as they are.
+//! Invariants: the new file is synced before it gets its name, and the name before an old file is
+//! deleted. From the rename on, recovery completes the replacement. A wanted record that cannot be
+//! read, or a pin, leaves all segments as they are.
 
 use super::append::push_point;
 use super::index::write_footer;
@@ -85,7 +86,8 @@ impl SegmentWriter {
     async fn write(&mut self) -> Result<(), StorageError> {
         let (mut bytes, sector) = (std::mem::take(&mut self.unwritten), self.file.sector());
         bytes.resize(bytes.len().next_multiple_of(sector as usize), 0);
-        // Compaction may use the disk's reserve, but leaves half of the free space to Raft and the journals.
+        // Compaction may use the disk's reserve, but leaves half of the free space to Raft and the
+        // journals.
         if disk::available_bytes(self.file.dir()).await?
             < self.scanner.fed() + 2 * bytes.len() as u64
         {
@@ -139,7 +141,8 @@ impl SegmentWriter {
 }
 
 impl State {
-    /// The positions of the segments that cover exactly these offsets, if they are sealed, visible and not pinned.
+    /// The positions of the segments that cover exactly these offsets, if they are sealed, visible
+    /// and not pinned.
     fn replaceable(&self, offsets: OffsetRange) -> Option<Range<usize>> {
         let sealed = self.sealed();
         let [from, to] =
@@ -151,7 +154,8 @@ impl State {
             .then_some(from..to)
     }
 
-    /// The latest store time of those segments that hold a kept record. A segment without records may expire at once.
+    /// The latest store time of those segments that hold a kept record. A segment without records
+    /// may expire at once.
     fn stored_of(&self, old: &[Segment], kept: &[OffsetRange]) -> WallMs {
         let holds_kept = |one: &&Segment| {
             let next = kept.get(kept.partition_point(|run| run.to <= one.id.base));
@@ -245,14 +249,16 @@ impl Store {
             return Ok(None);
         }
         self.state.borrow_mut().meta.delete_below(from);
-        // The new start is durable before any record is left out, so that none of them counts as acked.
+        // The new start is durable before any record is left out, so that none of them counts as
+        // acked.
         self.persist_meta().await?;
         drop(retention_permit);
         self.compact(offsets, &[OffsetRange { from, ..offsets }])
             .await
     }
 
-    /// The first record of a range that the newer ones need to fill the limit, once the range is compacted.
+    /// The first record of a range that the newer ones need to fill the limit, once the range is
+    /// compacted.
     async fn first_within_limit(
         &self,
         range: OffsetRange,
@@ -314,13 +320,15 @@ impl Store {
                 return Err(error);
             }
         };
-        // A file that the state does not know would replace later compactions at the next open, so the log has to recover.
+        // A file that the state does not know would replace later compactions at the next open, so
+        // the log has to recover.
         let replaced = self.replace(&temporary, segment, kept).await;
         let replaced = replaced.inspect_err(|error| self.stop(error.to_string(), Vec::new()))?;
         let Some((gone, compacted)) = replaced else {
             return Ok(None);
         };
-        // With the list's version, the offline commands of an older release refuse the log before anything is missing.
+        // With the list's version, the offline commands of an older release refuse the log before
+        // anything is missing.
         let listed = self.persist_list().await;
         let tombstones = self.unlink_segments(gone).await?;
         drop(retention_permit);
@@ -328,7 +336,8 @@ impl Store {
         listed.map(|()| Some(compacted))
     }
 
-    /// Gives a written segment its name and its place, unless a pin has come meanwhile. Returns the replaced segments.
+    /// Gives a written segment its name and its place, unless a pin has come meanwhile. Returns the
+    /// replaced segments.
     async fn replace(
         &self,
         temporary: &Path,

@@ -1,10 +1,12 @@
 //! Zero-filling ahead of small appends.
 //!
-//! A sync after a write into preallocated space costs a journal commit; a sync after an overwrite does not.
+//! A sync after a write into preallocated space costs a journal commit; a sync after an overwrite
+//! does not.
 //!
-//! Invariants: zeros go only to unwritten space, and the writer never writes where zeros are in flight.
-//! [`Store::wait_for_fill`] orders the two. A fill ends with its own sync: the file system takes a later write there for an
-//! overwrite, and may then answer O_DSYNC without making the fill's extents durable.
+//! Invariants: zeros go only to unwritten space, and the writer never writes where zeros are in
+//! flight. [`Store::wait_for_fill`] orders the two. A fill ends with its own sync: the file system
+//! takes a later write there for an overwrite, and may then answer O_DSYNC without making the
+//! fill's extents durable.
 
 use super::fill_trial::FillTrial;
 use super::wait::WaitUntil;
@@ -33,7 +35,8 @@ fn zeros(len: u64) -> Rc<DmaBuffer> {
     Rc::new(zeros)
 }
 
-/// The written space of the active segment's file, and what is known about the groups that go there.
+/// The written space of the active segment's file, and what is known about the groups that go
+/// there.
 #[derive(Debug, Default)]
 pub(super) struct ZeroFill {
     /// The file is written, with data or zeros, up to this position.

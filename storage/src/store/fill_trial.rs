@@ -1,11 +1,12 @@
 //! Measures whether zero-filling pays for groups of medium size.
 //!
-//! Zero-filling saves a metadata write and doubles the bytes written. With groups of 64 KiB it made one disk a third
-//! faster and another a third slower, so a log times both modes periodically.
+//! Zero-filling saves a metadata write and doubles the bytes written. With groups of 64 KiB it made
+//! one disk a third faster and another a third slower, so a log times both modes periodically.
 
 use std::time::Duration;
 
-/// Groups in the trial of one mode. The first half still sees effects of the other mode and is not timed.
+/// Groups in the trial of one mode. The first half still sees effects of the other mode and is not
+/// timed.
 const TRIAL_GROUPS: u64 = 48;
 /// Groups after which both modes are tried again; the slower mode gets a fortieth of them.
 const ROUND_GROUPS: u64 = 40 * TRIAL_GROUPS;

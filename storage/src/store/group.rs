@@ -1,8 +1,9 @@
 //! One group write: the layout of its frames, and their way to the disk.
 //!
-//! Invariants: every byte of a group is written, padding as zeros, and each write is sector-aligned. A large batch is
-//! written in place; smaller ones are copied together. A group of one request can be durable with that request, and any
-//! other needs a sync. On return, also after a failure, no write of the group is in flight.
+//! Invariants: every byte of a group is written, padding as zeros, and each write is
+//! sector-aligned. A large batch is written in place; smaller ones are copied together. A group of
+//! one request can be durable with that request, and any other needs a sync. On return, also after
+//! a failure, no write of the group is in flight.
 
 use super::Store;
 use super::chunks::{Chunks, ZEROS};
@@ -27,8 +28,8 @@ use std::rc::Rc;
 /// The positions of a group's frames, relative to the group's start.
 pub(crate) struct Layout {
     runs: Vec<Run>,
-    /// Bytes up to the end of the last frame's sector. The segment grows by this much even if the group is padded to a
-    /// page, so that recovery finds the same length.
+    /// Bytes up to the end of the last frame's sector. The segment grows by this much even if the
+    /// group is padded to a page, so that recovery finds the same length.
     pub(crate) len: usize,
     /// The end of the trailing padding.
     pub(crate) end: usize,
@@ -58,8 +59,8 @@ impl Run {
 }
 
 impl Layout {
-    /// A large group is page-aligned, because long writes that start inside a physical block take several times as
-    /// long. The file holds zeros from the previous group up to `filled`.
+    /// A large group is page-aligned, because long writes that start inside a physical block take
+    /// several times as long. The file holds zeros from the previous group up to `filled`.
     pub(crate) fn of(
         group: &[QueuedAppend],
         place: &GroupPosition,
@@ -191,8 +192,9 @@ pub(crate) struct WrittenGroup {
 }
 
 impl Store {
-    /// Writes a group; the result says whether a sync is still needed. `before` is the segment's digest up to the
-    /// group. `durably` asks for the sync within the write, where the group is one request.
+    /// Writes a group; the result says whether a sync is still needed. `before` is the segment's
+    /// digest up to the group. `durably` asks for the sync within the write, where the group is one
+    /// request.
     pub(crate) async fn write_frames(
         &self,
         group: &mut [QueuedAppend],
@@ -304,7 +306,8 @@ struct GroupWriter {
     digest: u32,
     image: Option<Vec<u8>>,
     positions: Vec<u64>,
-    /// Consecutive buffers that are not submitted yet, and their position and length. They share one request.
+    /// Consecutive buffers that are not submitted yet, and their position and length. They share
+    /// one request.
     queued: Vec<Piece>,
     queued_at: u64,
     queued_len: u64,
@@ -441,7 +444,8 @@ impl GroupWriter {
         self.writes.len() > before
     }
 
-    /// Waits for all writes. Returns whether the group is durable, the digest up to its end, and the frames' positions.
+    /// Waits for all writes. Returns whether the group is durable, the digest up to its end, and
+    /// the frames' positions.
     async fn finish(
         self,
         group: &mut [QueuedAppend],
@@ -453,7 +457,8 @@ impl GroupWriter {
             true => Ok(Vec::new()),
             false => write(self.file.clone(), self.queued, self.queued_at, durable).await,
         };
-        // All writes end before a failure is returned, because a reopened log writes to the same positions.
+        // All writes end before a failure is returned, because a reopened log writes to the same
+        // positions.
         let mut ended = join_all(self.writes).await;
         ended.push(last);
         self.chunks.into_iter().for_each(disk::recycle);

@@ -1,6 +1,7 @@
 //! The sparse index of a segment, read from its footer or rebuilt by a scan.
 //!
-//! Invariants: an index only says where to start reading. A missing or damaged footer costs a scan, never a record.
+//! Invariants: an index only says where to start reading. A missing or damaged footer costs a scan,
+//! never a record.
 
 use super::Store;
 use super::append::push_point;
@@ -142,7 +143,8 @@ impl Store {
         }
     }
 
-    /// Estimates a record's position from the index points around it. `None` while the index is incomplete.
+    /// Estimates a record's position from the index points around it. `None` while the index is
+    /// incomplete.
     pub(crate) fn estimate_position(&self, id: SegmentId, offset: Offset) -> Option<u64> {
         let state = self.state.borrow();
         let segment = &state.segments[state.position_of(id)?];

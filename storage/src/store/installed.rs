@@ -1,15 +1,15 @@
 //! The state of a copy that was just installed, as its staging knows it.
 //!
-//! Invariants: the value equals the result of reading the directory, so opening the copy needs no disk access. It is
-//! plain data and may cross executors.
+//! Invariants: the value equals the result of reading the directory, so opening the copy needs no
+//! disk access. It is plain data and may cross executors.
 
 use crate::format::acked::Acked;
 use crate::format::meta::Meta;
 use narad_core::ids::CopyId;
 use narad_core::manifest::SegmentId;
 
-/// A copy that was just installed, for [`crate::Log::open_installed`]. Valid until the copy is opened, rolled back or
-/// deleted.
+/// A copy that was just installed, for [`crate::Log::open_installed`]. Valid until the copy is
+/// opened, rolled back or deleted.
 #[derive(Clone, Debug)]
 pub struct InstalledCopy {
     pub(crate) copy: CopyId,

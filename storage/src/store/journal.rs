@@ -1,11 +1,13 @@
 //! The journal of a partition's lease table: its recovery, and the writing of its files.
 //!
-//! Updates are appended to one file. When that has grown, the other file begins with a description of the whole table,
-//! and takes all further changes. The old file goes once that description is complete.
+//! Updates are appended to one file. When that has grown, the other file begins with a description
+//! of the whole table, and takes all further changes. The old file goes once that description is
+//! complete.
 //!
-//! Invariants: the journal never covers an offset that may be given to another record. A frame is written after a meta
-//! slot whose durable end covers it, and frames beyond a shorter log are removed before any append. The files count only
-//! while the meta slot says so; a release that does not know them clears that flag. No damage fails an open.
+//! Invariants: the journal never covers an offset that may be given to another record. A frame is
+//! written after a meta slot whose durable end covers it, and frames beyond a shorter log are
+//! removed before any append. The files count only while the meta slot says so; a release that does
+//! not know them clears that flag. No damage fails an open.
 
 use super::Store;
 use super::report::RecoveryReport;
@@ -31,15 +33,16 @@ pub(crate) struct Journal {
     pub(crate) whole_at: Option<u64>,
     has_older_file: bool,
     is_damaged: bool,
-    /// How many frames recovery has found before the first damage, in the files of even and of odd generations.
+    /// How many frames recovery has found before the first damage, in the files of even and of odd
+    /// generations.
     pub(crate) frames_before_damage: [usize; 2],
     /// A saved meta slot has the journal's flag, and a durable end of at least this.
     covered: Offset,
 }
 
 impl Journal {
-    /// Whether the next file should begin. The table is described again only after as many bytes of changes as that
-    /// costs. A `pinned` journal grows as far as it can still be read.
+    /// Whether the next file should begin. The table is described again only after as many bytes of
+    /// changes as that costs. A `pinned` journal grows as far as it can still be read.
     pub(crate) fn is_due_for_compaction(&self, pinned: bool) -> bool {
         self.whole_at.is_some_and(|whole_at| {
             let has_grown = self.end > 2 * whole_at + JOURNAL_SLACK_BYTES;
@@ -76,7 +79,8 @@ impl Store {
         self.dir.join(FILES[(generation % 2) as usize])
     }
 
-    /// Reads the journal's files, if the meta slot has `named` them. `present` says which of them exist.
+    /// Reads the journal's files, if the meta slot has `named` them. `present` says which of them
+    /// exist.
     pub(super) async fn recover_journal(
         &self,
         named: bool,
@@ -154,7 +158,8 @@ impl Store {
         let Some((_, last)) = content.frames.last() else {
             return Ok(None);
         };
-        // Frames beyond the log are the last ones. They would fit the records that are appended next.
+        // Frames beyond the log are the last ones. They would fit the records that are appended
+        // next.
         if content.damage.last().is_some_and(|at| *at >= content.end) {
             let file = DiskFile::open(&path).await?;
             file.truncate(content.end).await?;

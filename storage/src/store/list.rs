@@ -1,7 +1,7 @@
 //! Writes the segment list and the footers of sealed segments, in the background.
 //!
-//! Invariants: the list may lag behind the segment files, because recovery scans unlisted ones, but it is never ahead
-//! of them. One task writes at a time, and it runs until no write is owed.
+//! Invariants: the list may lag behind the segment files, because recovery scans unlisted ones, but
+//! it is never ahead of them. One task writes at a time, and it runs until no write is owed.
 
 use super::index::write_footer;
 use super::{State, Store};
@@ -78,7 +78,8 @@ impl Store {
         disk::replace_file(&self.dir.join(LIST_FILE), bytes).await
     }
 
-    /// Writes footers and the list in the background. The caller must not hold a borrow of the state.
+    /// Writes footers and the list in the background. The caller must not hold a borrow of the
+    /// state.
     pub(crate) fn schedule_list_write(self: &Rc<Self>) {
         {
             let mut state = self.state.borrow_mut();
@@ -101,8 +102,8 @@ impl Store {
         .detach();
     }
 
-    /// Writes the footers of sealed segments whose index is complete, and frees those indexes. A later read loads the
-    /// index from the footer.
+    /// Writes the footers of sealed segments whose index is complete, and frees those indexes. A
+    /// later read loads the index from the footer.
     async fn write_footers(&self) {
         let sealed: Vec<_> = {
             let state = self.state.borrow();

@@ -1,7 +1,9 @@
-//! Counts the records that damage has destroyed in a compacted segment, where most offsets have no record.
+//! Counts the records that damage has destroyed in a compacted segment, where most offsets have no
+//! record.
 //!
-//! Invariants: a segment's losses add up to the records that it was written with, less those that can be read. A segment
-//! is scanned once for each new damage. If it cannot be scanned, every offset of a damaged frame counts.
+//! Invariants: a segment's losses add up to the records that it was written with, less those that
+//! can be read. A segment is scanned once for each new damage. If it cannot be scanned, every
+//! offset of a damaged frame counts.
 
 use super::Store;
 use super::scanning::scan_file;
@@ -36,7 +38,8 @@ impl Loss {
     }
 }
 
-/// The losses of a segment that was written with the totals `known`, from the holes and totals of a scan.
+/// The losses of a segment that was written with the totals `known`, from the holes and totals of a
+/// scan.
 fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
     let missing_after = holes.iter().skip(1).map(|next| next.before.missing);
     let inner = holes.iter().zip(missing_after.chain([found.missing]));
@@ -55,7 +58,8 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
             records,
         })
         .collect();
-    // An intact header tells its frame's records. The other holes count offsets so far, and share the rest.
+    // An intact header tells its frame's records. The other holes count offsets so far, and share
+    // the rest.
     let counts_offsets = |loss: &Loss| loss.records >= loss.overlap(loss.offsets);
     let sum = |of_offsets: bool| -> u64 {
         let chosen = losses

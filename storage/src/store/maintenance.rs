@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 
 impl State {
-    /// The active segment and the length that a trim leaves of its file, if space is reserved beyond that.
+    /// The active segment and the length that a trim leaves of its file, if space is reserved
+    /// beyond that.
     fn trimmed_len(&self) -> Option<(SegmentId, u64)> {
         let active = self.active_segment()?;
         let len = footer_at(active.totals.len);
@@ -172,7 +173,8 @@ impl Store {
         }
     }
 
-    /// Waits until the log has no I/O in flight, even after a failure, because the next open writes to the same files.
+    /// Waits until the log has no I/O in flight, even after a failure, because the next open writes
+    /// to the same files.
     async fn quiesce(self: &Rc<Self>) {
         drop(self.lock_retention().await);
         self.until_idle().await;
@@ -232,7 +234,8 @@ impl Store {
         if gone.is_empty() {
             return Ok(0);
         }
-        // The new start is durable before any file is deleted, so recovery treats files below it as leftovers.
+        // The new start is durable before any file is deleted, so recovery treats files below it as
+        // leftovers.
         self.persist_meta().await?;
         let gone = self.detach(&gone);
         let tombstones = self.unlink_segments(gone).await?;
@@ -285,8 +288,8 @@ impl Store {
         gone
     }
 
-    /// Durably unlinks these segments and returns their tombstones. A file that is being read gets none: its space is
-    /// freed at once when the reader closes it.
+    /// Durably unlinks these segments and returns their tombstones. A file that is being read gets
+    /// none: its space is freed at once when the reader closes it.
     pub(super) async fn unlink_segments(
         &self,
         gone: Vec<DetachedSegment>,
@@ -328,8 +331,8 @@ impl Store {
         })
     }
 
-    /// As [`Self::remove_sealed`], but moves the file to `dir`. Returns its path, or `None` if another task is removing
-    /// the segment.
+    /// As [`Self::remove_sealed`], but moves the file to `dir`. Returns its path, or `None` if
+    /// another task is removing the segment.
     pub(crate) async fn set_sealed_aside(
         self: &Rc<Self>,
         id: SegmentId,

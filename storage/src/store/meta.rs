@@ -1,7 +1,8 @@
 //! What the two-slot meta file holds, and its writing.
 //!
-//! Invariants: one write runs at a time, to the slot that does not hold the newest intact generation. It is durable
-//! before the next begins, also if it shares a flush. Appends never wait for it.
+//! Invariants: one write runs at a time, to the slot that does not hold the newest intact
+//! generation. It is durable before the next begins, also if it shares a flush. Appends never wait
+//! for it.
 
 use super::Store;
 use crate::disk::{self, DiskFile, Flush};
@@ -18,8 +19,8 @@ use std::rc::Rc;
 
 /// The offsets and marks that the meta file saves.
 ///
-/// The durable end only grows, and a fence begins at or below it. An append does not make the state dirty unless it
-/// lifts the fence, because recovery finds the durable end in the segments.
+/// The durable end only grows, and a fence begins at or below it. An append does not make the state
+/// dirty unless it lifts the fence, because recovery finds the durable end in the segments.
 #[derive(Debug, Default)]
 pub(crate) struct MetaState {
     start: Offset,
@@ -152,7 +153,8 @@ impl MetaState {
         }
     }
 
-    /// Takes back the acks from an offset on, so that a salvage includes those records. This needs no save.
+    /// Takes back the acks from an offset on, so that a salvage includes those records. This needs
+    /// no save.
     pub(crate) fn unack_from(&mut self, from: Offset) {
         self.frontier = self.frontier.min(from).max(self.start);
     }
@@ -213,8 +215,8 @@ impl Store {
         Ok(file)
     }
 
-    /// Makes frontier, cursors, start, fence, install mark and durable end durable. A failure leaves the
-    /// old slot intact, and the call may be repeated.
+    /// Makes frontier, cursors, start, fence, install mark and durable end durable. A failure
+    /// leaves the old slot intact, and the call may be repeated.
     pub(crate) fn persist_meta(&self) -> LocalBoxFuture<'_, Result<(), StorageError>> {
         self.persist_meta_with(Flush::Own)
     }
@@ -266,7 +268,8 @@ impl Store {
         })
     }
 
-    /// Durably removes the install mark, and returns whether there was one. It stays if the write fails.
+    /// Durably removes the install mark, and returns whether there was one. It stays if the write
+    /// fails.
     pub(crate) async fn remove_install_mark(&self) -> Result<bool, StorageError> {
         let Some(old) = self.state.borrow_mut().meta.install.take() else {
             return Ok(false);

@@ -1,8 +1,9 @@
 //! The segmented log under partitions and WALs: state, group commit, recovery, reading.
 //!
-//! Invariants: a store runs on one executor, so state changes between two awaits are atomic. No borrow of the state is
-//! held across an await. Visible records are durable. Segments are in offset order, and only the last may be active.
-//! Each part of the state has a type that keeps its own invariants.
+//! Invariants: a store runs on one executor, so state changes between two awaits are atomic. No
+//! borrow of the state is held across an await. Visible records are durable. Segments are in offset
+//! order, and only the last may be active. Each part of the state has a type that keeps its own
+//! invariants.
 
 pub(crate) mod acked;
 pub(crate) mod age;
@@ -139,7 +140,8 @@ pub(crate) struct State {
     cache: Cache,
     read_aheads: Vec<ReadAhead>,
     pieces: pieces::Pieces,
-    /// The losses of compacted segments in which a read has met damage; `None` if they could not be counted.
+    /// The losses of compacted segments in which a read has met damage; `None` if they could not be
+    /// counted.
     losses: BTreeMap<SegmentId, Option<Vec<losses::Loss>>>,
     /// The retention by size, for which segments are kept short.
     pub(crate) size_limit: Option<SizeLimit>,
@@ -301,7 +303,8 @@ impl Store {
         self.dir.join(file_name(id))
     }
 
-    /// Whether a segment has left the log. Its file may be cut short then, so that no read of it counts.
+    /// Whether a segment has left the log. Its file may be cut short then, so that no read of it
+    /// counts.
     pub(crate) fn is_gone(&self, id: SegmentId) -> bool {
         self.state.borrow().position_of(id).is_none()
     }

@@ -1,6 +1,8 @@
-//! Recovery of a log's segments: which are trusted from the list, and how scans of the others are applied.
+//! Recovery of a log's segments: which are trusted from the list, and how scans of the others are
+//! applied.
 //!
-//! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is reported like damage.
+//! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is
+//! reported like damage.
 
 use super::append::push_point;
 use super::index::footer_at;
@@ -288,7 +290,8 @@ impl Recovery<'_> {
             .map_or_else(|| Totals::empty(id.base), |e| e.totals)
     }
 
-    /// Recovers a segment that is compacted or has a successor, but is not listed as sealed. All its records were acked.
+    /// Recovers a segment that is compacted or has a successor, but is not listed as sealed. All
+    /// its records were acked.
     async fn recover_inner(
         &mut self,
         id: SegmentId,
@@ -347,7 +350,8 @@ impl Recovery<'_> {
         let grew = scanned.totals.len > from.len;
         let broken_tail = scanned.totals.end < durable;
         let new = scanned.last_frame.is_some() || torn.is_some();
-        // A log that stopped may have left zeros there whose extents are not durable. An orderly close leaves no space.
+        // A log that stopped may have left zeros there whose extents are not durable. An orderly
+        // close leaves no space.
         let has_space = len > footer_at(scanned.totals.len);
         self.add_scanned(id, from, scanned, file.sector(), |_| true);
         if broken_tail && let Some(segment) = self.segments.last_mut() {
@@ -404,7 +408,8 @@ impl Recovery<'_> {
         });
     }
 
-    /// Reports gaps and overlaps between segments. In a WAL, gaps are the normal result of deletion.
+    /// Reports gaps and overlaps between segments. In a WAL, gaps are the normal result of
+    /// deletion.
     pub(crate) fn check_order(&mut self) {
         if !self.owner_is_partition() {
             return;

@@ -1,10 +1,10 @@
 //! Reads single records of a large frame without the rest of that frame.
 //!
-//! A frame has one checksum, so its first read takes all of it. That read notes a checksum for each piece of the frame.
-//! Jobs that fall due or are retried out of order then cost one piece each.
+//! A frame has one checksum, so its first read takes all of it. That read notes a checksum for each
+//! piece of the frame. Jobs that fall due or are retried out of order then cost one piece each.
 //!
-//! Invariants: pieces come only from verified frames, and live only in memory. A piece that does not match its checksum
-//! is not used.
+//! Invariants: pieces come only from verified frames, and live only in memory. A piece that does
+//! not match its checksum is not used.
 
 use super::cache::{BudgetGuard, REQUESTED_BYTES, limit_bytes};
 use crate::disk::DiskFile;
@@ -65,7 +65,8 @@ impl Piece {
         pieces
     }
 
-    /// Reads the piece's records, and tells the bytes read. After `None`, a read of the whole frame finds the cause.
+    /// Reads the piece's records, and tells the bytes read. After `None`, a read of the whole frame
+    /// finds the cause.
     pub(super) async fn read(
         &self,
         file: &DiskFile,
@@ -106,10 +107,12 @@ impl Pieces {
         (piece.offsets.from <= offset).then_some(*piece)
     }
 
-    /// Remembers pieces, and forgets those below the `frontier`. Half of the executor's memory stays for read-ahead.
+    /// Remembers pieces, and forgets those below the `frontier`. Half of the executor's memory
+    /// stays for read-ahead.
     pub(super) fn extend(&mut self, pieces: Vec<Piece>, frontier: Offset) {
         self.by_end = self.by_end.split_off(&frontier.plus(1));
-        // A piece of one large record would exceed the largest request to the disk, and saves little.
+        // A piece of one large record would exceed the largest request to the disk, and saves
+        // little.
         let small = pieces
             .into_iter()
             .filter(|one| one.len as usize <= PIECE_BYTES);

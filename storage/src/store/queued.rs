@@ -18,7 +18,8 @@ pub struct AppendedRange {
     pub end: Offset,
 }
 
-/// The assigned offsets, and a receiver that completes when the records are durable (`None` for an empty batch).
+/// The assigned offsets, and a receiver that completes when the records are durable (`None` for an
+/// empty batch).
 pub(crate) type Submission = (
     AppendedRange,
     Option<oneshot::Receiver<Result<(), AppendError>>>,
@@ -53,7 +54,8 @@ pub(crate) fn has_extras(group: &[QueuedAppend]) -> bool {
     group.iter().any(|one| one.batch.encoding().has_extras)
 }
 
-/// The appends that wait for the writer. Their offsets are consecutive, and at most one writer runs.
+/// The appends that wait for the writer. Their offsets are consecutive, and at most one writer
+/// runs.
 #[derive(Debug, Default)]
 pub(crate) struct AppendQueue {
     appends: VecDeque<QueuedAppend>,
@@ -116,7 +118,8 @@ impl AppendQueue {
         !std::mem::replace(&mut self.has_writer, true)
     }
 
-    /// Takes the first append, and further ones up to `max_bytes`. If there is none, the writer has to end.
+    /// Takes the first append, and further ones up to `max_bytes`. If there is none, the writer has
+    /// to end.
     pub(super) fn next_group(&mut self, max_bytes: usize) -> Vec<QueuedAppend> {
         let (mut group, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.appends.front() {

@@ -1,7 +1,9 @@
-//! Reading records below the high-watermark: from the cache at the tail, else in large chunks from the disk.
+//! Reading records below the high-watermark: from the cache at the tail, else in large chunks from
+//! the disk.
 //!
-//! Invariants: nothing at or above the high-watermark is returned. Frames from the disk are verified first; damaged
-//! records are skipped and counted. A read error counts as damage only at the caller's request.
+//! Invariants: nothing at or above the high-watermark is returned. Frames from the disk are
+//! verified first; damaged records are skipped and counted. A read error counts as damage only at
+//! the caller's request.
 
 use super::Store;
 use super::losses::Loss;
@@ -57,14 +59,15 @@ impl ReadBatch {
         to.0.saturating_sub(from.0) - removed
     }
 
-    /// The number of records that a range had before any damage. It is an upper bound if the range ends inside a
-    /// damaged frame of a compacted segment.
+    /// The number of records that a range had before any damage. It is an upper bound if the range
+    /// ends inside a damaged frame of a compacted segment.
     pub fn stored_within(&self, range: OffsetRange) -> u64 {
         let removed = self.losses.iter().map(|loss| loss.removed_within(range));
         self.not_removed(range).saturating_sub(removed.sum())
     }
 
-    /// Passes the offsets before `until` that lie in intact sparse frames. The caller has no record for them.
+    /// Passes the offsets before `until` that lie in intact sparse frames. The caller has no record
+    /// for them.
     fn pass_removed(&mut self, compacted: &[OffsetRange], until: Offset) {
         for frames in compacted {
             let (from, to) = (frames.from.max(self.next), frames.to.min(until));
@@ -210,7 +213,8 @@ impl Store {
                 skip_to(batch, bound);
                 break;
             }
-            // A compacted segment may have taken this one's place, so the caller looks the offset up again.
+            // A compacted segment may have taken this one's place, so the caller looks the offset
+            // up again.
             let Some(file) = self.segment_file(id).await? else {
                 return Ok(());
             };
@@ -235,7 +239,8 @@ impl Store {
         Ok(())
     }
 
-    /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted segments.
+    /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted
+    /// segments.
     async fn count_losses(&self, from: Offset, batch: &mut ReadBatch) {
         let read = OffsetRange {
             from,
@@ -276,8 +281,8 @@ impl Store {
             .saturating_sub(batch.records.len() as u64);
     }
 
-    /// The cheapest reader for the next records of a batch. Only a read that continues another, or asks for much, reads
-    /// ahead.
+    /// The cheapest reader for the next records of a batch. Only a read that continues another, or
+    /// asks for much, reads ahead.
     async fn reader_at(
         &self,
         id: SegmentId,
@@ -312,7 +317,8 @@ impl Store {
         Ok(reader)
     }
 
-    /// A reader that holds the offsets `next..end`, if they lie in one known piece of a large frame.
+    /// A reader that holds the offsets `next..end`, if they lie in one known piece of a large
+    /// frame.
     async fn read_piece(&self, id: SegmentId, next: Offset, end: Offset) -> Option<ReadAhead> {
         let piece = self.state.borrow().pieces.containing(next);
         let piece = piece.filter(|piece| end <= piece.offsets.to && !id.is_compacted())?;
@@ -333,7 +339,8 @@ impl Store {
         self.state.borrow_mut().read_aheads.clear();
     }
 
-    /// Takes a reader that has not passed `next`, and has reached that offset or the position `pos`.
+    /// Takes a reader that has not passed `next`, and has reached that offset or the position
+    /// `pos`.
     fn take_read_ahead(
         &self,
         id: SegmentId,
@@ -363,7 +370,8 @@ impl Store {
         }
     }
 
-    /// First visible offset whose record is at or after `time`; the high-watermark when there is none.
+    /// First visible offset whose record is at or after `time`; the high-watermark when there is
+    /// none.
     pub(crate) async fn offset_at(&self, time: WallMs) -> Result<Offset, StorageError> {
         let (candidate, start, hwm) = {
             let state = self.state.borrow();

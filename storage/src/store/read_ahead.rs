@@ -1,10 +1,11 @@
 //! Read-ahead: requests chunks of a segment before they are needed, and decodes them one at a time.
 //!
-//! A reader of a few records is *narrow*: it requests no more than it expects to need, and nothing ahead.
+//! A reader of a few records is *narrow*: it requests no more than it expects to need, and nothing
+//! ahead.
 //!
-//! Invariants: bytes beyond the durable length are never decoded. Every frame is checked; damaged frames are skipped up
-//! to the next intact one. [`READ_WINDOW_BYTES`] bounds one reader's requests, and [`limit_bytes`] what all
-//! readers of an executor have requested and decoded.
+//! Invariants: bytes beyond the durable length are never decoded. Every frame is checked; damaged
+//! frames are skipped up to the next intact one. [`READ_WINDOW_BYTES`] bounds one reader's
+//! requests, and [`limit_bytes`] what all readers of an executor have requested and decoded.
 
 use super::bad_blocks;
 use super::cache::{BudgetGuard, REQUESTED_BYTES, limit_bytes};
@@ -30,14 +31,15 @@ use std::sync::Arc;
 #[derive(Debug)]
 struct Chunk {
     at: u64,
-    /// The durable length at the time of the request. Bytes beyond it may have been overwritten since.
+    /// The durable length at the time of the request. Bytes beyond it may have been overwritten
+    /// since.
     len: u64,
     read: glommio::Task<Result<ReadResult, StorageError>>,
     bytes: BudgetGuard,
 }
 
-/// One reader's position in a segment: decoded records, then the bytes of an incomplete frame, then the chunks in
-/// flight.
+/// One reader's position in a segment: decoded records, then the bytes of an incomplete frame, then
+/// the chunks in flight.
 #[derive(Debug)]
 pub(crate) struct ReadAhead {
     pub(crate) segment: SegmentId,
@@ -55,7 +57,8 @@ pub(crate) struct ReadAhead {
     pub(crate) compacted: Vec<OffsetRange>,
     /// The pieces of the large frames that a narrow reader has verified.
     pub(super) pieces: Vec<Piece>,
-    /// For a narrow reader: the position up to which it requests at once, and the least length of a request.
+    /// For a narrow reader: the position up to which it requests at once, and the least length of a
+    /// request.
     narrow: Option<(u64, u64)>,
     partial: Vec<u8>,
     /// The length that `partial` must reach before it can be parsed.
@@ -90,20 +93,22 @@ impl ReadAhead {
         }
     }
 
-    /// Makes the reader narrow if its records are expected to end at a position, and lets it read ahead otherwise.
+    /// Makes the reader narrow if its records are expected to end at a position, and lets it read
+    /// ahead otherwise.
     pub(crate) fn expect_end(&mut self, pos: Option<u64>) {
         self.narrow = pos.map(|pos| (pos + NARROW_READ_BYTES, NARROW_READ_BYTES));
     }
 
-    /// Counts what the reader keeps until its next read, and returns whether the executor has room for that.
+    /// Counts what the reader keeps until its next read, and returns whether the executor has room
+    /// for that.
     pub(crate) fn rest(&mut self) -> bool {
         let records = self.records.capacity() * size_of::<(Offset, StoredRecord)>();
         self.resting = BudgetGuard::new((self.bytes + records + self.partial.capacity()) as u64);
         REQUESTED_BYTES.get() <= limit_bytes() as u64
     }
 
-    /// Decodes the next chunk of a file whose durable length is `len` and whose records end at `end`. Returns the bytes
-    /// read.
+    /// Decodes the next chunk of a file whose durable length is `len` and whose records end at
+    /// `end`. Returns the bytes read.
     pub(crate) async fn advance(
         &mut self,
         file: &Rc<DiskFile>,
@@ -149,8 +154,8 @@ impl ReadAhead {
             return Ok(bytes.len());
         }
         if sequential && self.request(file, begin + upto as u64, len, largest) {
-            // Submit at once, so that the disk works while this chunk is decoded, even if all earlier reads have
-            // completed.
+            // Submit at once, so that the disk works while this chunk is decoded, even if all
+            // earlier reads have completed.
             disk::submit().await;
         }
         self.decode(&bytes[skip..upto], begin + upto as u64 >= len, end);
@@ -160,7 +165,8 @@ impl ReadAhead {
         Ok(bytes.len())
     }
 
-    /// Requests chunks ahead of `at`: a small one first, then more and larger ones. Returns whether it made a request.
+    /// Requests chunks ahead of `at`: a small one first, then more and larger ones. Returns whether
+    /// it made a request.
     fn request(&mut self, file: &Rc<DiskFile>, at: u64, len: u64, largest: u64) -> bool {
         let first = (largest / IO_DEPTH as u64).next_multiple_of(PAGE_BYTES);
         if self.chunks.is_empty() {
@@ -235,7 +241,8 @@ impl ReadAhead {
         self.partial = rest[used..].to_vec();
     }
 
-    /// Decodes whole frames and returns the bytes consumed. If the next frame is incomplete, sets `need` to its length.
+    /// Decodes whole frames and returns the bytes consumed. If the next frame is incomplete, sets
+    /// `need` to its length.
     fn frames(&mut self, bytes: &[u8], last: bool, end: Offset) -> usize {
         let mut at = 0;
         while at < bytes.len() {

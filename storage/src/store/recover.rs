@@ -1,8 +1,8 @@
 //! Opens a log and recovers its state from the directory.
 //!
-//! Invariants: the work is bounded by the bytes that the list does not describe. Recovered bytes are synced before they
-//! become visible. A hole below the highest known durable end is damage and stays; a hole at or above it is a torn tail
-//! and is cleared for good.
+//! Invariants: the work is bounded by the bytes that the list does not describe. Recovered bytes
+//! are synced before they become visible. A hole below the highest known durable end is damage and
+//! stays; a hole at or above it is a torn tail and is cleared for good.
 
 use super::installed::InstalledCopy;
 use super::meta::MetaState;
@@ -56,7 +56,8 @@ impl From<InstalledCopy> for DirListing {
     }
 }
 
-/// Lists the directory and checks permissions, so that an unusable file fails the open, by name, and not a later write.
+/// Lists the directory and checks permissions, so that an unusable file fails the open, by name,
+/// and not a later write.
 fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
     let read = |name: &str, limit| {
         let path = dir.join(name);

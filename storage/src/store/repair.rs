@@ -1,16 +1,16 @@
 //! Clears a torn tail for good.
 //!
-//! Invariants: after [`clear_from`] all bytes from the given position read as zeros, also after a power cut. Earlier
-//! bytes never change, and a sector that holds only acked bytes is not written.
+//! Invariants: after [`clear_from`] all bytes from the given position read as zeros, also after a
+//! power cut. Earlier bytes never change, and a sector that holds only acked bytes is not written.
 
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::limits::PAGE_BYTES;
 use std::rc::Rc;
 
-/// Durably clears a file of length `len` from byte `at`, and returns the new length. The rest of that page is
-/// overwritten with zeros and later pages are cut off, because truncating inside a page would make the file system
-/// rewrite the page.
+/// Durably clears a file of length `len` from byte `at`, and returns the new length. The rest of
+/// that page is overwritten with zeros and later pages are cut off, because truncating inside a
+/// page would make the file system rewrite the page.
 pub(crate) async fn clear_from(
     file: &Rc<DiskFile>,
     at: u64,
@@ -22,7 +22,8 @@ pub(crate) async fn clear_from(
     let keep = (at % sector) as usize;
     if keep > 0 {
         let old = file.read(begin - sector, sector as usize).await?;
-        // Every group starts on a fresh sector, so a sector with torn bytes is the torn group's own.
+        // Every group starts on a fresh sector, so a sector with torn bytes is the torn group's
+        // own.
         if old.iter().skip(keep).any(|byte| *byte != 0) {
             begin -= sector;
             bytes.extend_from_slice(&old[..keep]);

@@ -13,8 +13,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
-/// Scans the bytes `from.len..upto` of a file; also returns the bytes read. Unwritten preallocated space is fed as
-/// zeros without a read.
+/// Scans the bytes `from.len..upto` of a file; also returns the bytes read. Unwritten preallocated
+/// space is fed as zeros without a read.
 pub(crate) fn scan_file<'a>(
     file: &'a Rc<DiskFile>,
     ident: SegmentIdent,

@@ -1,8 +1,10 @@
-//! Scrubbing: rereads sealed segments in the background, to find corruption before a consumer or a move does.
+//! Scrubbing: rereads sealed segments in the background, to find corruption before a consumer or a
+//! move does.
 //!
-//! Invariants: a scrub never changes a segment's bytes and stays below the given rate. Its findings replace the
-//! segment's totals (digest, readable and missing records), so that a damaged partition can still move. After a close
-//! it reports and writes nothing, because the files may be deleted or reopened.
+//! Invariants: a scrub never changes a segment's bytes and stays below the given rate. Its findings
+//! replace the segment's totals (digest, readable and missing records), so that a damaged partition
+//! can still move. After a close it reports and writes nothing, because the files may be deleted or
+//! reopened.
 
 use super::Store;
 use super::bad_blocks::read_blocks;

@@ -1,7 +1,8 @@
-//! Preallocation for appends: in advance while space is plentiful, and only the needed bytes otherwise.
+//! Preallocation for appends: in advance while space is plentiful, and only the needed bytes
+//! otherwise.
 //!
-//! Invariants: the disk keeps its reserve. A group without room is refused before any of it is written. Appends that
-//! need the space, sealing and trimming wait for a background preallocation.
+//! Invariants: the disk keeps its reserve. A group without room is refused before any of it is
+//! written. Appends that need the space, sealing and trimming wait for a background preallocation.
 
 use super::append::GroupError;
 use super::group::GroupPosition;
@@ -44,8 +45,8 @@ impl Preallocation {
         self.end + step.min(options.extent_bytes)
     }
 
-    /// Claims the next range to reserve for a segment of `len` bytes, once the unused space is below half of both the
-    /// next extent and the growth so far.
+    /// Claims the next range to reserve for a segment of `len` bytes, once the unused space is
+    /// below half of both the next extent and the growth so far.
     fn claim_next(
         &mut self,
         len: u64,
@@ -142,8 +143,8 @@ impl Store {
         Ok(())
     }
 
-    /// Reserves the next extent in the background, so that no append waits for it. Only the writer calls this, after
-    /// each group.
+    /// Reserves the next extent in the background, so that no append waits for it. Only the writer
+    /// calls this, after each group.
     pub(crate) fn reserve_ahead(self: &Rc<Self>, file: &Rc<DiskFile>) {
         let Some((have, wanted)) = self.state.borrow_mut().next_reservation(&self.options) else {
             return;
@@ -174,8 +175,8 @@ impl Store {
         .await;
     }
 
-    /// Waits until no preallocation or zero-fill is in flight, before sealing or trimming. The caller keeps the writer
-    /// from starting new ones.
+    /// Waits until no preallocation or zero-fill is in flight, before sealing or trimming. The
+    /// caller keeps the writer from starting new ones.
     pub(crate) async fn wait_for_preallocation(self: &Rc<Self>) {
         self.wait_for_reservation().await;
         self.wait_for_fill(u64::MAX).await;

@@ -1,6 +1,7 @@
 //! Waiting for a condition on a store, such as the high-watermark passing an offset.
 //!
-//! Invariants: a dropped waiter leaves no entry behind. A waiter is woken when its condition holds or the log stops.
+//! Invariants: a dropped waiter leaves no entry behind. A waiter is woken when its condition holds
+//! or the log stops.
 
 use super::Store;
 use narad_core::ids::Offset;

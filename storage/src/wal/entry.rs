@@ -1,7 +1,7 @@
 //! The encoding of WAL entries as log records, and the WAL's identity file.
 //!
-//! Invariants: an entry survives the round trip. A WAL that has lost track of its used sequences gets a new identity,
-//! so that new entries are never taken for duplicates.
+//! Invariants: an entry survives the round trip. A WAL that has lost track of its used sequences
+//! gets a new identity, so that new entries are never taken for duplicates.
 
 use super::WalEntry;
 use crate::disk;
@@ -145,8 +145,8 @@ pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
     }
 }
 
-/// Overwrites the identity in place, which works on a full disk. No entry is stored under either identity, so a torn
-/// write only causes another draw.
+/// Overwrites the identity in place, which works on a full disk. No entry is stored under either
+/// identity, so a torn write only causes another draw.
 async fn overwrite(file: &Path, id: WalId) -> Result<(), StorageError> {
     let path = file.to_path_buf();
     disk::blocking("write", file, move || {

@@ -1,8 +1,9 @@
 //! Entries of a WAL that damage has destroyed.
 //!
-//! Invariants: lost entries do not block delivery. Their segment is never deleted, because an operator may still
-//! recover data from it: it moves to `damaged/` in the WAL's directory, where `narad verify` finds it. The segment list
-//! records the loss durably before the frontier passes it, so a restart knows of the loss too.
+//! Invariants: lost entries do not block delivery. Their segment is never deleted, because an
+//! operator may still recover data from it: it moves to `damaged/` in the WAL's directory, where
+//! `narad verify` finds it. The segment list records the loss durably before the frontier passes
+//! it, so a restart knows of the loss too.
 
 use super::Inner;
 use crate::disk;
@@ -75,7 +76,8 @@ impl Inner {
         listed
     }
 
-    /// Deletes a sealed segment whose entries are all done, or moves it to `damaged/` if some were lost.
+    /// Deletes a sealed segment whose entries are all done, or moves it to `damaged/` if some were
+    /// lost.
     pub(super) async fn retire_segment(&self, id: SegmentId) -> Result<(), StorageError> {
         let missing = {
             let state = self.store.state.borrow();

@@ -1,11 +1,13 @@
 //! The ingress WAL of one shard: accepted records that their partition cannot take at the moment.
 //!
-//! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and are never reused
-//! under one WAL identity. A segment at any position is deleted once all its entries are done and none was lost, so an
-//! unreachable partition pins only the segments with its entries.
+//! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and
+//! are never reused under one WAL identity. A segment at any position is deleted once all its
+//! entries are done and none was lost, so an unreachable partition pins only the segments with its
+//! entries.
 //!
-//! The set of done entries is exact while the WAL is open. The disk records only the first pending entry, so a crash
-//! redelivers later entries, and their partitions recognise the duplicates by their marks.
+//! The set of done entries is exact while the WAL is open. The disk records only the first pending
+//! entry, so a crash redelivers later entries, and their partitions recognise the duplicates by
+//! their marks.
 
 mod entry;
 mod lost;
@@ -38,8 +40,8 @@ use std::rc::Rc;
 pub struct WalOptions {
     /// Most bytes on the disk; appends beyond are refused as full.
     pub cap_bytes: u64,
-    /// Bytes above the cap that only [`Wal::append_rerouted`] may use. A few segments' worth, because a segment is
-    /// freed only when all its entries are rerouted.
+    /// Bytes above the cap that only [`Wal::append_rerouted`] may use. A few segments' worth,
+    /// because a segment is freed only when all its entries are rerouted.
     pub reroute_bytes: u64,
     /// Settings of the log underneath.
     pub log: Options,
@@ -169,8 +171,8 @@ impl Wal {
         self.0.id
     }
 
-    /// Appends entries and returns the sequence of the first when they are durable; the others follow
-    /// consecutively. Dropping the future after its first poll does not undo the append.
+    /// Appends entries and returns the sequence of the first when they are durable; the others
+    /// follow consecutively. Dropping the future after its first poll does not undo the append.
     ///
     /// # Errors
     /// [`AppendError`]; `Full` also when the cap is reached.
@@ -178,8 +180,9 @@ impl Wal {
         self.append_within(self.0.cap_bytes, entries).await
     }
 
-    /// As [`Self::append`], for entries of this WAL that are rerouted to another partition. They may exceed the cap a
-    /// little, so that a WAL full of undeliverable entries can drain. The caller then reports the old entries done.
+    /// As [`Self::append`], for entries of this WAL that are rerouted to another partition. They
+    /// may exceed the cap a little, so that a WAL full of undeliverable entries can drain. The
+    /// caller then reports the old entries done.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -194,7 +197,8 @@ impl Wal {
         bytes + state.queue.bytes() as u64
     }
 
-    /// Whether `bytes` more still leave half of the cap and of the queue for records that have no other destination.
+    /// Whether `bytes` more still leave half of the cap and of the queue for records that have no
+    /// other destination.
     pub fn has_spare_room(&self, bytes: u64) -> bool {
         let state = self.0.store.state.borrow();
         state.closed.is_none()
@@ -230,8 +234,8 @@ impl Wal {
         Ok(seq_of(appended.base.0))
     }
 
-    /// Durable entries that are not done, from `from` on, ascending: at most `max_records`, and at most
-    /// `max_bytes` of content but always one.
+    /// Durable entries that are not done, from `from` on, ascending: at most `max_records`, and at
+    /// most `max_bytes` of content but always one.
     pub async fn read(
         &self,
         from: WalSeq,
@@ -246,7 +250,8 @@ impl Wal {
             let want = max_records - out.len();
             let mut batch = self.0.store.read(next, want, room).await?;
             if self.0.skips_pending(next.0, &batch) {
-                // A read error may be transient, so entries count as lost only if a second read misses them too.
+                // A read error may be transient, so entries count as lost only if a second read
+                // misses them too.
                 self.0.store.drop_read_aheads();
                 batch = self.0.store.read(next, want, room).await?;
             }
@@ -287,8 +292,8 @@ impl Wal {
         self.0.is_done(seq.0.saturating_sub(1))
     }
 
-    /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash before that delivers
-    /// them again.
+    /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash
+    /// before that delivers them again.
     pub fn done(&self, seqs: &[WalSeq]) {
         let durable = self.0.store.state.borrow().meta.durable().0;
         {
@@ -319,8 +324,8 @@ impl Wal {
         }
     }
 
-    /// Makes the deliveries so far durable and deletes segments whose entries are all done. A segment with lost entries
-    /// moves to `damaged/` instead, for the operator.
+    /// Makes the deliveries so far durable and deletes segments whose entries are all done. A
+    /// segment with lost entries moves to `damaged/` instead, for the operator.
     ///
     /// # Errors
     /// The disk's error; the call may be repeated.
@@ -338,8 +343,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The background form of [`Self::checkpoint`]. It starts no further step after a close, because the WAL may have
-    /// been reopened.
+    /// The background form of [`Self::checkpoint`]. It starts no further step after a close,
+    /// because the WAL may have been reopened.
     async fn clean(&self) -> Result<(), StorageError> {
         let inner = &self.0;
         let over = || inner.store.state.borrow().closed.is_some();
@@ -396,12 +401,13 @@ impl Wal {
     }
 }
 
-/// Skips the sequences that a torn tail may have used. A corrupt last group looks torn but may have been dispatched,
-/// and partitions would drop new entries with its sequences as duplicates. No group has more entries than the queue has
-/// bytes.
+/// Skips the sequences that a torn tail may have used. A corrupt last group looks torn but may have
+/// been dispatched, and partitions would drop new entries with its sequences as duplicates. No
+/// group has more entries than the queue has bytes.
 async fn skip_sequences(store: &Store) -> Result<(), StorageError> {
     store.state.borrow_mut().seal_active();
-    // List the segment as sealed first, or the gap would count as records lost from the active segment.
+    // List the segment as sealed first, or the gap would count as records lost from the active
+    // segment.
     store.persist_list().await?;
     {
         let mut state = store.state.borrow_mut();

@@ -1,7 +1,7 @@
 //! A set of offsets stored as ranges, for the done entries of a WAL.
 //!
-//! Invariants: ranges never touch, so a pending entry lies between any two of them. The WAL's cap therefore bounds
-//! their number. Only `drop_below` removes offsets.
+//! Invariants: ranges never touch, so a pending entry lies between any two of them. The WAL's cap
+//! therefore bounds their number. Only `drop_below` removes offsets.
 
 use std::collections::BTreeMap;
 

@@ -9,8 +9,8 @@ use std::ops::Range;
 /// When the batches of [`stamped`] were stored: before every due time.
 pub const STORED: WallMs = WallMs(2_000_000);
 
-/// As [`record`], but in each 48 the numbers 12 to 27 have extras, so that a log changes its version both ways. The
-/// saved directory `v2-extras` holds these records.
+/// As [`record`], but in each 48 the numbers 12 to 27 have extras, so that a log changes its
+/// version both ways. The saved directory `v2-extras` holds these records.
 pub fn mixed(n: u64, len: usize) -> Record {
     let plain = record(n, len);
     if !(12..28).contains(&(n % 48)) {
@@ -40,14 +40,16 @@ pub fn stamped(numbers: Range<u64>, len: usize) -> Batch {
     Batch::from(records).stamped(STORED)
 }
 
-/// Asserts that the visible records are exactly these [`mixed`] ones, and that retention knows their due times.
+/// Asserts that the visible records are exactly these [`mixed`] ones, and that retention knows
+/// their due times.
 pub async fn expect_mixed(log: &Log, numbers: Range<u64>, len: usize) {
     let want: Vec<_> = numbers.map(|n| (n, mixed(n, len))).collect();
     assert_eq!(read_all(log).await.0, want);
     expect_spared(log, &want, "");
 }
 
-/// Asserts that retention by age would spare each record up to its due time, and none beyond the latest.
+/// Asserts that retention by age would spare each record up to its due time, and none beyond the
+/// latest.
 pub fn expect_spared(log: &Log, all: &[(u64, Record)], what: &str) {
     log.stamp(STORED);
     let first_kept = |before| log.start().0 + log.expiring(Some(before), None).records;

@@ -1,4 +1,5 @@
-//! Random changes of bytes, for the short runs of fuzz targets in the tests of the storage and of Raft.
+//! Random changes of bytes, for the short runs of fuzz targets in the tests of the storage and of
+//! Raft.
 
 use rand::prelude::{IndexedRandom as _, Rng as _, SeedableRng as _, StdRng};
 use std::fs;
@@ -55,7 +56,8 @@ pub(crate) fn mutate(bytes: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
     bytes.truncate(64 << 10);
 }
 
-/// Runs a target on every file of its corpus, and on so many changed ones. Bytes that make it panic are kept in a file.
+/// Runs a target on every file of its corpus, and on so many changed ones. Bytes that make it panic
+/// are kept in a file.
 pub(crate) fn fuzz_corpus(corpus: &Path, rounds: u64, target: fn(&[u8])) {
     let entries = fs::read_dir(corpus).unwrap();
     let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();

@@ -1,4 +1,5 @@
-//! A simulated power cut: records writes and syncs, and builds the images that a real disk could hold afterwards.
+//! A simulated power cut: records writes and syncs, and builds the images that a real disk could
+//! hold afterwards.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 use narad_storage::fault::{self, Op, Probe};
@@ -47,7 +48,8 @@ pub struct Recorder {
     syncs_only: Option<Range<u64>>,
 }
 
-/// What a flush makes durable: writes that had ended before it began, into sectors that were written and synced before.
+/// What a flush makes durable: writes that had ended before it began, into sectors that were
+/// written and synced before.
 #[derive(Clone, Default)]
 struct Overwrites {
     written: BTreeMap<PathBuf, BTreeSet<u64>>,
@@ -178,7 +180,8 @@ impl Probe for Recorder {
     }
 
     fn after(&mut self, op: &Op<'_>) {
-        // As on ext4 with fast_commit: an overwrite with O_DSYNC syncs no extents, not even those that it lies in.
+        // As on ext4 with fast_commit: an overwrite with O_DSYNC syncs no extents, not even those
+        // that it lies in.
         if let (Op::Sync { path }, Some(range)) = (op, self.syncs_only.take())
             && self.overwrites.was_overwrite(path, range.start)
         {
@@ -276,7 +279,8 @@ pub fn write(files: &mut Files, path: &Path, pos: u64, bytes: &[u8]) {
     file[pos as usize..end].copy_from_slice(bytes);
 }
 
-/// A possible disk image after a power cut that follows `events`: all synced data, and any subset of the other sectors.
+/// A possible disk image after a power cut that follows `events`: all synced data, and any subset
+/// of the other sectors.
 pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
     let mut files = Files::new();
     let mut named: BTreeSet<PathBuf> = BTreeSet::new();

@@ -92,8 +92,9 @@ fn run(command: &mut Command) -> Result<String, String> {
     }
 }
 
-/// Makes the disk refuse the 4096-byte block `nth` of a file, as it does a bad sector: the block is mapped to the end of the
-/// file system, and the device then ends before it. Nothing on the disk may be open.
+/// Makes the disk refuse the 4096-byte block `nth` of a file, as it does a bad sector: the block is
+/// mapped to the end of the file system, and the device then ends before it. Nothing on the disk
+/// may be open.
 pub fn break_block(mount: &Mount, image: &Path, file: &Path, nth: u64) {
     let script = r#"set -e
         # Another test's mount namespace may keep the file system and its cache alive, so a copy is mounted.

@@ -1,4 +1,5 @@
-//! Compaction: kept records outlive power cuts, failures, concurrent reads and moves, and removed ones are no damage.
+//! Compaction: kept records outlive power cuts, failures, concurrent reads and moves, and removed
+//! ones are no damage.
 
 use crate::common::extras::{STORED, expect_spared, mixed};
 use crate::common::power::{Recorder, files_of, image, images, seeded_rng, store};
@@ -66,7 +67,8 @@ async fn compact(log: &Log, spared: usize, every: u64) -> Result<Option<Compacte
         .await
 }
 
-/// Asserts that at least one record in `every` is there as it was, and that nothing is damaged. Returns the number of records.
+/// Asserts that at least one record in `every` is there as it was, and that nothing is damaged.
+/// Returns the number of records.
 async fn expect_kept(log: &Log, every: u64) -> u64 {
     let (all, skipped) = read_all(log).await;
     assert_eq!(

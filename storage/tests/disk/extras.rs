@@ -1,4 +1,5 @@
-//! Format 2: only records with extras bring it about, and what a segment knows of them survives reopening and moves.
+//! Format 2: only records with extras bring it about, and what a segment knows of them survives
+//! reopening and moves.
 
 use crate::common::extras::{STORED, expect_mixed, expect_spared, mixed, stamped};
 use crate::common::*;
@@ -84,7 +85,8 @@ fn plain_records_have_the_bytes_that_release_0_3_wrote() {
         }
         log.close().await.unwrap();
         let saved = dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1-fan-out"));
-        // Positions, lengths and digests depend on the disk's block and on when the segment was made.
+        // Positions, lengths and digests depend on the disk's block and on when the segment was
+        // made.
         let [old, new] = [saved, dir(&root)].map(|dir| {
             let file = &segment_files(&dir)[0];
             let frames: Vec<_> = frames(file).into_iter().map(|frame| frame.1).collect();
@@ -140,7 +142,8 @@ fn the_first_extras_begin_a_segment_of_version_2_however_the_log_is_reopened() {
             let (log, report) = Log::open(&root, copy(1), &options()).await.unwrap();
             assert_eq!(report.damage, [], "{name}");
             expect_mixed(&log, 0..32, LEN).await;
-            // The segment is known to be of version 2, and an earlier time does not lower its latest.
+            // The segment is known to be of version 2, and an earlier time does not lower its
+            // latest.
             let batch = Batch::from(vec![record(32, LEN).at(due(12))]);
             log.append(batch.stamped(STORED), None).await.unwrap();
             log.close().await.unwrap();
@@ -359,7 +362,8 @@ fn a_last_frame_with_an_unknown_flag_is_refused_and_not_cut() {
     });
 }
 
-/// A record of so many bytes, with all the headers that a producer may give and a dead letter's on top.
+/// A record of so many bytes, with all the headers that a producer may give and a dead letter's on
+/// top.
 fn fullest(bytes: usize) -> Record {
     let plain = Record::new(vec![7; bytes - 3]).key("key");
     let full = (0..64).fold(plain, |record, n| {

@@ -1,4 +1,5 @@
-//! Disk faults: a log that cannot make appends durable stops, reports it, keeps serving reads and loses nothing.
+//! Disk faults: a log that cannot make appends durable stops, reports it, keeps serving reads and
+//! loses nothing.
 
 use crate::common::*;
 use narad_core::ids::{MoveId, Offset};

@@ -1,7 +1,7 @@
 //! Directories in the formats 1 and 2, which every later release must open.
 //!
-//! `NARAD_WRITE_FIXTURES=1 cargo test -p narad-storage-tests --test disk fixtures::` writes those of a new version;
-//! existing ones are never written again.
+//! `NARAD_WRITE_FIXTURES=1 cargo test -p narad-storage-tests --test disk fixtures::` writes those
+//! of a new version; existing ones are never written again.
 
 use crate::common::extras::{STORED, expect_mixed, mixed, stamped};
 use crate::common::*;

@@ -1,8 +1,8 @@
 //! The disk operations of a freeze at the target, which are the same for every size of partition.
 //!
-//! Invariants: from the last byte of the capture until the log is open under its new epoch, there are at most three
-//! file syncs, no rename and no read. No cost grows with the partition or its active segment. A copy does not use the
-//! page cache.
+//! Invariants: from the last byte of the capture until the log is open under its new epoch, there
+//! are at most three file syncs, no rename and no read. No cost grows with the partition or its
+//! active segment. A copy does not use the page cache.
 
 use crate::common::{can_share, copy, key, options, records, run};
 use narad_core::ids::{HandoffId, MoveId, Offset};
@@ -100,8 +100,8 @@ fn cached_pages(path: &Path) -> (usize, usize) {
     let len = usize::try_from(file.metadata().unwrap().len()).unwrap();
     let pages = len.div_ceil(4096);
     let mut seen = vec![0u8; pages];
-    // SAFETY: a read-only private mapping of a whole file, unmapped before the file is closed; mincore
-    // writes one byte a page into a buffer of that many.
+    // SAFETY: a read-only private mapping of a whole file, unmapped before the file is closed;
+    // mincore writes one byte a page into a buffer of that many.
     unsafe {
         let (none, fd) = (std::ptr::null_mut(), file.as_raw_fd());
         let at = libc::mmap(none, len, libc::PROT_READ, libc::MAP_PRIVATE, fd, 0);
@@ -168,7 +168,8 @@ fn measure_move(name: &str, options: Options, batches: u64, tail: u64) -> MoveCo
     })
 }
 
-/// Checks that the install's result equals the state on the disk, and that a log opened from it takes appends.
+/// Checks that the install's result equals the state on the disk, and that a log opened from it
+/// takes appends.
 async fn same_without_the_disk(
     root: &Path,
     installed: InstalledCopy,
@@ -290,7 +291,8 @@ fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
             cost_of(crate::common::install(&mut staging, &b, 2, &log.manifest())).await;
         assert!(before.written > 500 << 10, "{before:?}");
         let staged = (staging.progress()[0].id, staging.progress()[0].durable_len);
-        // Groups that are padded to sectors and to pages, copied in one chunk and in several, and written in place.
+        // Groups that are padded to sectors and to pages, copied in one chunk and in several, and
+        // written in place.
         for counts in [&[1][..], &[20], &[1, 80, 1], &[1], &[30; 10]] {
             let known = log.tail_after(staged);
             let group: Vec<_> = counts

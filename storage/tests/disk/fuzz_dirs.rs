@@ -1,7 +1,8 @@
-//! Whole directories with random damage in any file: open, read, append, verify and dump never panic, and reads return
-//! only records that were written.
+//! Whole directories with random damage in any file: open, read, append, verify and dump never
+//! panic, and reads return only records that were written.
 //!
-//! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage-tests --test disk fuzz_dirs::` runs longer.
+//! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage-tests --test disk fuzz_dirs::` runs
+//! longer.
 
 use crate::common::extras::mixed;
 use crate::common::*;
@@ -170,7 +171,8 @@ async fn use_staging(root: PathBuf) -> bool {
     true
 }
 
-/// Runs `attempt` on `count` damaged copies of the fixture directory `below`, each placed at `to` in its own root.
+/// Runs `attempt` on `count` damaged copies of the fixture directory `below`, each placed at `to`
+/// in its own root.
 fn fuzz<F>(name: &'static str, below: &'static str, count: u64, to: &'static str, attempt: F)
 where
     F: AsyncFn(PathBuf, bool) -> bool + Send + 'static,

@@ -1,5 +1,5 @@
-//! The integrity of a move: the freeze handles only the tail, a change of the source below a copied prefix is detected,
-//! and damage moves unchanged and is never hidden by a promotion.
+//! The integrity of a move: the freeze handles only the tail, a change of the source below a copied
+//! prefix is detected, and damage moves unchanged and is never hidden by a promotion.
 
 use crate::common::*;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, RaftIndex};
@@ -29,8 +29,8 @@ fn bytes_of(log: &Log, id: SegmentId, from: u64, to: u64) -> Vec<u8> {
     bytes
 }
 
-/// Copies the manifest's unstaged bytes and returns their number. Refused bytes are sent once more after the source has
-/// declared its damage.
+/// Copies the manifest's unstaged bytes and returns their number. Refused bytes are sent once more
+/// after the source has declared its damage.
 async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) -> u64 {
     let have = |staging: &Staging, id| {
         let staged = staging.progress().into_iter().find(|have| have.id == id);
@@ -83,8 +83,8 @@ impl Probe for Reads {
     }
 }
 
-/// Moves a log of `count` records and copies a tail of ten in the freeze. Returns the bytes read from the freeze until
-/// the new owner's first append, the bytes of the tail, and the total bytes.
+/// Moves a log of `count` records and copies a tail of ten in the freeze. Returns the bytes read
+/// from the freeze until the new owner's first append, the bytes of the tail, and the total bytes.
 async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
     let (a, b) = (root.join("a"), root.join("b"));
     let log = source(&a, count).await;
@@ -236,7 +236,8 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
     });
 }
 
-/// Promotes a copy of a log with a damaged frame at `at`, and compares the new owner with the source.
+/// Promotes a copy of a log with a damaged frame at `at`, and compares the new owner with the
+/// source.
 async fn promoted_with_damage(root: &Path, at: u64) {
     let (a, b) = (root.join("a"), root.join("b"));
     let log = corrupt_and_reopen(&a, source(&a, 120).await, at).await;

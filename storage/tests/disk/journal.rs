@@ -1,4 +1,5 @@
-//! The journal of a lease table: what is saved is found again, and nothing that is lost of it costs a record.
+//! The journal of a lease table: what is saved is found again, and nothing that is lost of it costs
+//! a record.
 
 use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;

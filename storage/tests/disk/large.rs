@@ -1,8 +1,8 @@
 //! Large batches, which are written in place, mixed with small ones, which are copied.
 //!
-//! Invariants: a large batch is one page-aligned request. The log's digest is that of the file. Every mixture reads
-//! back from memory and from the disk. A power cut keeps all acked records and invents none. A reader keeps no more
-//! memory than it asked for.
+//! Invariants: a large batch is one page-aligned request. The log's digest is that of the file.
+//! Every mixture reads back from memory and from the disk. A power cut keeps all acked records and
+//! invents none. A reader keeps no more memory than it asked for.
 
 use crate::common::power::{Event, Recorder, acked, image, store};
 use crate::common::*;
@@ -23,8 +23,8 @@ fn roomy() -> Options {
     }
 }
 
-/// Each round appends all kinds at once: small batches first and last, consecutive large ones, and a single large
-/// record. Returns the number of records.
+/// Each round appends all kinds at once: small batches first and last, consecutive large ones, and
+/// a single large record. Returns the number of records.
 async fn work(log: &Log, rounds: u64, mut acked: impl FnMut(u64)) -> u64 {
     let mut next = log.next().0;
     for round in 0..rounds {

@@ -135,7 +135,8 @@ struct CopyProbe(Rc<Cell<u32>>);
 impl Probe for CopyProbe {
     fn before(&mut self, op: &Op<'_>) -> io::Result<()> {
         if matches!(op, Op::Write { .. }) {
-            // Work earns wait budget. An overlong wait on a stalled machine needs more work to pay it off.
+            // Work earns wait budget. An overlong wait on a stalled machine needs more work to pay
+            // it off.
             let waited = (0..1_000).any(|_| {
                 std::thread::sleep(Duration::from_millis(1));
                 wait_for_priority_writes() > Duration::ZERO

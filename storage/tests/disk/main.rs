@@ -1,4 +1,5 @@
-//! Storage on real files. The tests share one program because each program compiles the executor again.
+//! Storage on real files. The tests share one program because each program compiles the executor
+//! again.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,4 +1,5 @@
-//! A directory moves between disks with blocks of 512 and of 4096 bytes, and stays readable and writable.
+//! A directory moves between disks with blocks of 512 and of 4096 bytes, and stays readable and
+//! writable.
 
 use crate::common::*;
 use narad_core::ids::{Offset, PartitionIndex, TopicId};

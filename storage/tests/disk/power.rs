@@ -1,5 +1,5 @@
-//! Power cuts: every image that a disk could hold after a cut recovers to a log with every acked record
-//! and none that was not sent.
+//! Power cuts: every image that a disk could hold after a cut recovers to a log with every acked
+//! record and none that was not sent.
 
 use crate::common::extras::{expect_spared, mixed, stamped};
 use crate::common::power::{
@@ -22,7 +22,8 @@ fn small() -> Options {
     }
 }
 
-/// Works on a log for a while: groups of different sizes, meta, retention of nothing, sealing, extras.
+/// Works on a log for a while: groups of different sizes, meta, retention of nothing, sealing,
+/// extras.
 async fn work(root: &Path, events: &Recorder, from: u64, rounds: u64) -> u64 {
     let mut next = from;
     let (log, _) = Log::open(root, copy(1), &small()).await.unwrap();

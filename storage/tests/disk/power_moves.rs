@@ -1,5 +1,6 @@
-//! Power cuts at the target of a move. After a cut during staging, install, finish or rollback, the disk holds one copy
-//! of the partition in one place, with all data confirmed as durable, and the move can resume.
+//! Power cuts at the target of a move. After a cut during staging, install, finish or rollback, the
+//! disk holds one copy of the partition in one place, with all data confirmed as durable, and the
+//! move can resume.
 
 use crate::common::extras::{expect_mixed, stamped};
 use crate::common::power::{Event, Recorder, acked, image, images, seeded_rng, store};
@@ -191,7 +192,8 @@ fn claims_capture(dir: &Path) -> bool {
         .is_captured()
 }
 
-/// Cuts the power within `window` of a move with so many records in its tail. Returns how often a mark did not count.
+/// Cuts the power within `window` of a move with so many records in its tail. Returns how often a
+/// mark did not count.
 fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usize>) -> u64 {
     run("power-move", move |root| async move {
         let (log, early) = source(&root.join("source"), tail).await;

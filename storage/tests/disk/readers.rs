@@ -1,5 +1,5 @@
-//! Decoders under random bytes and randomly damaged files: they never panic or invent a record, and a scan does not
-//! depend on the chunk size.
+//! Decoders under random bytes and randomly damaged files: they never panic or invent a record, and
+//! a scan does not depend on the chunk size.
 
 use crate::common::extras::stamped;
 use crate::common::*;

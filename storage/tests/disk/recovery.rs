@@ -417,7 +417,8 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
                 active += 1;
                 if log.stats().segments > before {
                     active = 1;
-                    // Wait for the list, so that it is written before the new segment grows past one page.
+                    // Wait for the list, so that it is written before the new segment grows past
+                    // one page.
                     if before > 0 {
                         wait_len(&log.dir().join("segments.list"), 64 + 96 * before as u64).await;
                     }

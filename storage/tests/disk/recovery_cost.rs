@@ -18,8 +18,8 @@ fn large() -> Options {
     }
 }
 
-/// Writes `count` records of 100 kB and drops the log as a crash would. Returns the bytes written and the segment's
-/// path.
+/// Writes `count` records of 100 kB and drops the log as a crash would. Returns the bytes written
+/// and the segment's path.
 async fn crashed(root: &Path, count: u64) -> (u64, PathBuf) {
     let log = Log::create(root, copy(1), &large()).await.unwrap();
     for n in 0..count {
@@ -103,7 +103,8 @@ fn frames_beyond_unwritten_space_are_found() {
         assert_eq!((report.cut, report.damage.len()), (None, 0), "{report:?}");
         expect_numbers(&log, 0..101, 100_000).await;
 
-        // This frame says that all earlier records were durable, so they are damage and nothing is cut.
+        // This frame says that all earlier records were durable, so they are damage and nothing is
+        // cut.
         let lost = root.join("lost");
         let (written, file) = crashed(&lost, 100).await;
         let far = (written + 6 * MIB).next_multiple_of(4096);

@@ -1,4 +1,5 @@
-//! Retention by age and size, pins, paced deletion that blocks no append, and the cost of a consumer at the tail.
+//! Retention by age and size, pins, paced deletion that blocks no append, and the cost of a
+//! consumer at the tail.
 
 use crate::common::*;
 use futures::future::{Either, select};
@@ -407,7 +408,8 @@ fn a_closed_log_deletes_nothing() {
             matches!(outcome, Err(StorageError::Closed { .. })),
             "{outcome:?}"
         );
-        // The first retention either finished before the close or was refused; its result must match the disk.
+        // The first retention either finished before the close or was refused; its result must
+        // match the disk.
         match first.await {
             Ok(gone) => assert_eq!(gone, start.0),
             Err(error) => assert!(matches!(error, StorageError::Closed { .. }), "{error}"),

@@ -46,7 +46,8 @@ fn a_gap_between_segments_is_reported_even_without_a_list() {
 fn of_offsets_that_two_segments_have_the_later_segment_counts() {
     run("order-overlap", |root| async move {
         let big = options();
-        // Two logs: in one, epoch 1 ends at offset 30; in the other it ends at 10, and epoch 2 continues.
+        // Two logs: in one, epoch 1 ends at offset 30; in the other it ends at 10, and epoch 2
+        // continues.
         let long = root.join("long");
         let log = Log::create(&long, copy(1), &big).await.unwrap();
         log.append(records(0, 30, LEN), None).await.unwrap();

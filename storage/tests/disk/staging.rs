@@ -579,8 +579,8 @@ fn hold_lock(copy_lock: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
     }
 }
 
-/// Other requests wait for a copy's queued and cached writes. At low priority a copy therefore writes and flushes in
-/// pieces, and writes none while another copy of the node uses the disk.
+/// Other requests wait for a copy's queued and cached writes. At low priority a copy therefore
+/// writes and flushes in pieces, and writes none while another copy of the node uses the disk.
 #[test]
 fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
     run("low-priority", |root| async move {

@@ -207,7 +207,8 @@ const DAMAGED_AT: u64 = 512 * 5 + 100;
 /// The number of entries in the damaged WAL.
 const COUNT: u64 = 300;
 
-/// A WAL with several sealed segments and one damaged entry. Also returns the damaged file and its original bytes.
+/// A WAL with several sealed segments and one damaged entry. Also returns the damaged file and its
+/// original bytes.
 async fn damaged(root: &Path) -> (Wal, PathBuf, Vec<u8>) {
     let dir = root.join("shards/0/wal");
     std::fs::create_dir_all(dir.parent().unwrap()).unwrap();

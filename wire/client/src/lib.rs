@@ -23,9 +23,11 @@ pub use narad_wire::client::{
 pub use narad_wire::error::{ErrorCode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
 
-/// The single-threaded client with the full API, which runs on the background thread; see [`Client::with`].
+/// The single-threaded client with the full API, which runs on the background thread; see
+/// [`Client::with`].
 pub type Local = narad_wire::client::Client<Tokio>;
-/// One result per lease, in order. An ended lease gives [`ErrorCode::StaleLease`]; its record may be redelivered.
+/// One result per lease, in order. An ended lease gives [`ErrorCode::StaleLease`]; its record may
+/// be redelivered.
 pub type Settled = Result<Vec<Result<(), WireFault>>, WireError>;
 
 /// Maximum calls in flight. Further calls wait.
@@ -81,7 +83,8 @@ fn millis(time: Duration) -> u32 {
 }
 
 impl Client {
-    /// A client of the cluster that any of these `host:port` belongs to. It connects at the first call.
+    /// A client of the cluster that any of these `host:port` belongs to. It connects at the first
+    /// call.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -111,7 +114,8 @@ impl Client {
     }
 
     /// Tells the nodes that their answers have arrived, and ends the connections of all clones; see
-    /// [`narad_wire::client::Client::close`]. Dropping the last clone does the same, but the process may end first.
+    /// [`narad_wire::client::Client::close`]. Dropping the last clone does the same, but the
+    /// process may end first.
     pub async fn close(&self) {
         let (done, closed) = oneshot::channel::<()>();
         // Closing takes no call permit, because long polls may hold them all.
@@ -124,7 +128,8 @@ impl Client {
         let _ = closed.await;
     }
 
-    /// Runs `work` on the client's thread. It gets the reply channel, so it can detect that its caller was cancelled.
+    /// Runs `work` on the client's thread. It gets the reply channel, so it can detect that its
+    /// caller was cancelled.
     async fn run<T: Send + 'static, F: Future<Output = ()> + 'static>(
         &self,
         work: impl FnOnce(Rc<State>, oneshot::Sender<Result<T, WireError>>) -> F + Send + 'static,
@@ -144,7 +149,8 @@ impl Client {
         })
     }
 
-    /// Runs any call of the full client API: `client.with(|c| async move { c.list_topics().await })`.
+    /// Runs any call of the full client API: `client.with(|c| async move { c.list_topics().await
+    /// })`.
     ///
     /// # Errors
     /// The call's own error.
@@ -156,8 +162,8 @@ impl Client {
             .await
     }
 
-    /// Stores a record durably, retrying through partition moves and restarts. Concurrently produced records are
-    /// batched.
+    /// Stores a record durably, retrying through partition moves and restarts. Concurrently
+    /// produced records are batched.
     ///
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
@@ -167,7 +173,8 @@ impl Client {
             .map(Produced::from)
     }
 
-    /// As [`Self::produce`], for a record with headers, a due time or a dedup id: `Record::new("…").header("trace", "7")`.
+    /// As [`Self::produce`], for a record with headers, a due time or a dedup id:
+    /// `Record::new("…").header("trace", "7")`.
     ///
     /// # Errors
     /// As [`Self::produce`].
@@ -180,8 +187,8 @@ impl Client {
         .await
     }
 
-    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this future is dropped,
-    /// what it has leased goes back, and that delivery does not count.
+    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this
+    /// future is dropped, what it has leased goes back, and that delivery does not count.
     pub async fn consume(
         &self,
         topic: &str,
@@ -212,7 +219,8 @@ impl Client {
         self.settle(topic, leases, Settle::Ack).await
     }
 
-    /// The records are delivered again after `delay`; zero leaves that to the topic's retry backoff.
+    /// The records are delivered again after `delay`; zero leaves that to the topic's retry
+    /// backoff.
     pub async fn nack(&self, topic: &str, leases: &[Lease], delay: Duration) -> Settled {
         self.settle(
             topic,
@@ -248,14 +256,16 @@ impl Client {
             .await
     }
 
-    /// Dead-letters the records at once. Without a dead-letter topic, each is refused and its lease stays valid.
+    /// Dead-letters the records at once. Without a dead-letter topic, each is refused and its lease
+    /// stays valid.
     pub async fn reject(&self, topic: &str, leases: &[Lease], reason: &str) -> Settled {
         let (topic, leases, reason) = (topic.to_owned(), leases.to_vec(), reason.to_owned());
         self.with(async move |client| client.reject(&topic, &leases, &reason).await)
             .await
     }
 
-    /// Cancels the unfinished record with this dedup id and key, and frees the id. The topic needs `dedup_until_done`.
+    /// Cancels the unfinished record with this dedup id and key, and frees the id. The topic needs
+    /// `dedup_until_done`.
     ///
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
@@ -270,7 +280,8 @@ impl Client {
             .await
     }
 
-    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its partitions and settings.
+    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its
+    /// partitions and settings.
     ///
     /// # Errors
     /// [`WireError`]; calling again is harmless.

@@ -1,5 +1,5 @@
-//! The worker loop. It runs on the client's thread and its handlers on the caller's runtime, so a handler that blocks
-//! loses no lease.
+//! The worker loop. It runs on the client's thread and its handlers on the caller's runtime, so a
+//! handler that blocks loses no lease.
 
 use crate::{Client, Failure, Task, WireError, WorkerOptions, WorkerStats};
 use std::future::poll_fn;
@@ -9,10 +9,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 impl Client {
-    /// Runs `handler` as a task for each record, until `stop` completes. The worker extends the lease meanwhile, acks
-    /// on `Ok`, and nacks after an error or a panic. Dropping this future stops the worker in the background.
+    /// Runs `handler` as a task for each record, until `stop` completes. The worker extends the
+    /// lease meanwhile, acks on `Ok`, and nacks after an error or a panic. Dropping this future
+    /// stops the worker in the background.
     ///
-    /// `topics` is one topic, or a list: `urgent,normal` in strict order, `urgent=3,normal=1` by weight.
+    /// `topics` is one topic, or a list: `urgent,normal` in strict order, `urgent=3,normal=1` by
+    /// weight.
     ///
     /// # Errors
     /// A permanent [`WireError`], such as an unknown topic. Outages are retried.
@@ -30,7 +32,8 @@ impl Client {
         let runtime = tokio::runtime::Handle::current();
         let spawn = async move |task: Task| {
             let handler = handler.clone();
-            // A `JoinSet` aborts the handler's task when dropped, as at the end of the grace period.
+            // A `JoinSet` aborts the handler's task when dropped, as at the end of the grace
+            // period.
             let mut one = JoinSet::new();
             // An abort cannot stop a handler that blocks its thread.
             let slot = task.hold_slot();

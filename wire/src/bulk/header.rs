@@ -63,8 +63,8 @@ pub struct RangeRequest {
     /// Bytes wanted; a multiple of 512, at least 512, at most
     /// [`RANGE_MAX_BYTES`](crate::limits::RANGE_MAX_BYTES).
     pub len: u64,
-    /// Whether the range is the final part of a moving partition whose writes are frozen. Appends wait for these
-    /// bytes, so no rate limit applies.
+    /// Whether the range is the final part of a moving partition whose writes are frozen. Appends
+    /// wait for these bytes, so no rate limit applies.
     pub drain: bool,
 }
 

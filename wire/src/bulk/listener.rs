@@ -1,5 +1,5 @@
-//! The bulk channel's server, which sends segments during a move: an accept thread and a bounded number of serving
-//! threads.
+//! The bulk channel's server, which sends segments during a move: an accept thread and a bounded
+//! number of serving threads.
 //!
 //! Invariants: no executor waits for a disk or socket of the bulk channel; the threads may run on
 //! any core of the process, whichever thread started them; every thread ends when the server stops.
@@ -34,8 +34,8 @@ pub struct BulkOptions {
     pub max_streams: usize,
     /// A stream ends after this long without a request, or without the receiver reading.
     pub idle: Duration,
-    /// Serializes disk reads with the node's other copy I/O on the same disk, while copies are throttled to protect
-    /// client latency.
+    /// Serializes disk reads with the node's other copy I/O on the same disk, while copies are
+    /// throttled to protect client latency.
     pub disk_lock: Arc<Mutex<()>>,
     /// Runs each read made under `disk_lock`, after waiting a few milliseconds at most for more
     /// urgent I/O on that disk.
@@ -108,8 +108,8 @@ impl BulkServer {
     ) -> io::Result<Self> {
         let pipes = SplicePipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
-        // Use the main thread's CPU affinity mask, which is the operator's choice; the calling executor may be
-        // pinned.
+        // Use the main thread's CPU affinity mask, which is the operator's choice; the calling
+        // executor may be pinned.
         let cpus = sched_getaffinity(Pid::this())?;
         listener.set_nonblocking(false)?;
         let listener = Arc::new(listener);
@@ -150,7 +150,8 @@ impl BulkServer {
         self.shared.path
     }
 
-    /// The size of the largest requested byte range that was being sent since the last call of this method.
+    /// The size of the largest requested byte range that was being sent since the last call of this
+    /// method.
     pub fn take_longest_range_bytes(&self) -> u64 {
         self.shared.longest_range_bytes.swap(0, Ordering::Relaxed)
     }
@@ -171,15 +172,15 @@ impl BulkServer {
         self.shared.sessions.pacer.set_rate(bytes_per_s);
     }
 
-    /// Limits the bytes that all streams read from disk at once; a single larger chunk is still admitted. There is no
-    /// limit before the first call, and none for a frozen partition's tail. With `protects_foreground`, each read also
-    /// takes the [disk lock](BulkOptions::disk_lock).
+    /// Limits the bytes that all streams read from disk at once; a single larger chunk is still
+    /// admitted. There is no limit before the first call, and none for a frozen partition's tail.
+    /// With `protects_foreground`, each read also takes the [disk lock](BulkOptions::disk_lock).
     pub fn set_read_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.shared.reads.set_limit(max_bytes, protects_foreground);
     }
 
-    /// Sets whether serving threads run at low CPU priority. A frozen partition's tail is always sent at normal
-    /// priority.
+    /// Sets whether serving threads run at low CPU priority. A frozen partition's tail is always
+    /// sent at normal priority.
     pub fn set_low_priority(&self, low_priority: bool) {
         self.shared
             .low_priority

@@ -46,7 +46,8 @@ impl LowWaterReader {
         }
     }
 
-    /// Whether `error` is a timeout during which bytes arrived, but fewer than the socket's low-water mark.
+    /// Whether `error` is a timeout during which bytes arrived, but fewer than the socket's
+    /// low-water mark.
     fn trickles(&self, error: &io::Error) -> bool {
         let Stream::Clear(stream) = &self.stream else {
             return false;
@@ -59,8 +60,8 @@ impl LowWaterReader {
 
     /// Sets the socket's low-water mark. If the kernel refuses, the reader merely wakes more often.
     fn wake_at(&mut self, bytes: usize) {
-        // Under TLS some of the awaited bytes may be buffered already, and the socket's low-water mark would never be
-        // reached.
+        // Under TLS some of the awaited bytes may be buffered already, and the socket's low-water
+        // mark would never be reached.
         let Stream::Clear(stream) = &self.stream else {
             return;
         };
@@ -69,8 +70,8 @@ impl LowWaterReader {
         }
         let mark = c_int::try_from(bytes).unwrap_or(c_int::MAX);
         let (socket, len) = (stream.as_raw_fd(), size_of::<c_int>() as libc::socklen_t);
-        // SAFETY: the descriptor belongs to the stream, and the option is a number that lives until the call ends. (The
-        // nix crate does not name this option.)
+        // SAFETY: the descriptor belongs to the stream, and the option is a number that lives until
+        // the call ends. (The nix crate does not name this option.)
         let done = unsafe {
             libc::setsockopt(
                 socket,

@@ -2,8 +2,8 @@
 //!
 //! Invariants: bytes are paid for before they are sent, so a range of any size takes as long as on
 //! a link of that speed; a pause between ranges earns at most [`BULK_BURST_US`] of credit, and a
-//! late wake-up inside a range at most [`BULK_OVERSLEEP_CREDIT_US`]; a changed or lifted limit applies
-//! immediately.
+//! late wake-up inside a range at most [`BULK_OVERSLEEP_CREDIT_US`]; a changed or lifted limit
+//! applies immediately.
 //!
 //! [`BULK_BURST_US`]: crate::limits::BULK_BURST_US
 //! [`BULK_OVERSLEEP_CREDIT_US`]: crate::limits::BULK_OVERSLEEP_CREDIT_US
@@ -23,7 +23,8 @@ pub(super) struct SendRateLimiter {
 }
 
 impl SendRateLimiter {
-    /// How many bytes to send per wait for the rate limit, at most `len`. A lower rate uses smaller pieces.
+    /// How many bytes to send per wait for the rate limit, at most `len`. A lower rate uses smaller
+    /// pieces.
     pub(super) fn chunk_bytes(&self, len: usize) -> usize {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
@@ -35,8 +36,8 @@ impl SendRateLimiter {
         len.min(piece)
     }
 
-    /// Waits until the rate limit allows `bytes` more, the limit changes, or the sender `is_released`. `mid_range`: the
-    /// bytes continue a range.
+    /// Waits until the rate limit allows `bytes` more, the limit changes, or the sender
+    /// `is_released`. `mid_range`: the bytes continue a range.
     pub(super) fn wait_for_rate_limit(
         &self,
         bytes: usize,
@@ -97,8 +98,9 @@ impl SendRateLimiter {
     }
 }
 
-/// The time at which the rate limit allows a send that uses `cost` of its time. Up to `saved` of unused time is
-/// credited, so that gaps between passes and late wake-ups on a busy machine do not lower the rate.
+/// The time at which the rate limit allows a send that uses `cost` of its time. Up to `saved` of
+/// unused time is credited, so that gaps between passes and late wake-ups on a busy machine do not
+/// lower the rate.
 fn due(paid_at: Option<Instant>, now: Instant, cost: Duration, saved: Duration) -> Instant {
     let earliest = now.checked_sub(saved).unwrap_or(now);
     paid_at.map_or(now, |at| at.max(earliest)) + cost

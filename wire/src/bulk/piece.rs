@@ -1,8 +1,9 @@
 //! The answer to a request for pieces (kind 2), by which a target follows a growing log.
 //!
-//! Such a request names a range of the *log*: positions begin at the named segment and go on through the later ones,
-//! each of which begins at the next multiple of 4096. The range may lie beyond the durable end. The source answers it
-//! with pieces as the bytes become durable, and with an empty piece while it waits.
+//! Such a request names a range of the *log*: positions begin at the named segment and go on
+//! through the later ones, each of which begins at the next multiple of 4096. The range may lie
+//! beyond the durable end. The source answers it with pieces as the bytes become durable, and with
+//! an empty piece while it waits.
 //!
 //! A target may ask the source to name its high-watermark. A piece then says whether all its
 //! records lie below it, and so names the end of each frame that arrives whole. It gives no number

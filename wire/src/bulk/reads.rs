@@ -1,8 +1,8 @@
 //! Limits the bytes that all streams of a sending node read from disk at once.
 //!
-//! Invariants: only a single chunk may exceed the limit; no stream holds a permit while it sends; reads of a frozen
-//! partition's tail never wait; while client latency is being protected, no read overlaps a write of the node's copies
-//! or a sync of records.
+//! Invariants: only a single chunk may exceed the limit; no stream holds a permit while it sends;
+//! reads of a frozen partition's tail never wait; while client latency is being protected, no read
+//! overlaps a write of the node's copies or a sync of records.
 //!
 //! A disk with sixteen large reads queued serves them before a later small durable write, and some
 //! schedulers prefer reads outright. One or two reads keep the disk just as busy.
@@ -20,9 +20,11 @@ pub type ReadScheduler = fn(&mut dyn FnMut());
 pub(super) struct DiskReadLimiter {
     max_bytes: AtomicU64,
     protects_foreground: AtomicBool,
-    /// Serializes reads with other copy I/O on the disk; see [`disk_lock`](super::listener::BulkOptions::disk_lock).
+    /// Serializes reads with other copy I/O on the disk; see
+    /// [`disk_lock`](super::listener::BulkOptions::disk_lock).
     disk_lock: Arc<Mutex<()>>,
-    /// Lets urgent disk I/O go before a read; see [`schedule_read`](super::listener::BulkOptions::schedule_read).
+    /// Lets urgent disk I/O go before a read; see
+    /// [`schedule_read`](super::listener::BulkOptions::schedule_read).
     schedule_read: ReadScheduler,
     state: Mutex<State>,
 }
@@ -46,7 +48,8 @@ struct Waiter {
 pub(super) struct DiskReadPermit<'a> {
     gate: &'a DiskReadLimiter,
     bytes: u64,
-    /// The disk lock. It is released before the permit's bytes, because the next admitted reader needs it.
+    /// The disk lock. It is released before the permit's bytes, because the next admitted reader
+    /// needs it.
     disk_guard: Option<MutexGuard<'a, ()>>,
 }
 
@@ -82,7 +85,8 @@ impl DiskReadLimiter {
         }
     }
 
-    /// Sets the limit on bytes being read at once, effective immediately, and whether reads take the disk lock.
+    /// Sets the limit on bytes being read at once, effective immediately, and whether reads take
+    /// the disk lock.
     pub(super) fn set_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.protects_foreground
             .store(protects_foreground, Ordering::Relaxed);
@@ -96,8 +100,8 @@ impl DiskReadLimiter {
         len.min(disk_request_bytes(self.max_bytes.load(Ordering::Relaxed)))
     }
 
-    /// Waits for a read permit, and for the disk lock if client latency is being protected. A stopping server ends the
-    /// wait.
+    /// Waits for a read permit, and for the disk lock if client latency is being protected. A
+    /// stopping server ends the wait.
     pub(super) fn acquire(&self, bytes: usize, stopping: &AtomicBool) -> DiskReadPermit<'_> {
         let mut permit = self.acquire_bytes(bytes as u64, stopping);
         if self.protects_foreground.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {

@@ -1,8 +1,8 @@
 //! Serves one bulk connection's requests for byte ranges of segments, at a move's source.
 //!
-//! Invariants: a request gets one response header, or one for each piece; an `Ok` header is followed by exactly the
-//! bytes that it announces, or the connection ends; a refusal ends its request; the session is checked before each
-//! chunk, so closing it stops a range in progress.
+//! Invariants: a request gets one response header, or one for each piece; an `Ok` header is
+//! followed by exactly the bytes that it announces, or the connection ends; a refusal ends its
+//! request; the session is checked before each chunk, so closing it stops a range in progress.
 
 use super::CopyPath;
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, RequestKind, Response};
@@ -110,8 +110,8 @@ struct ServedStream<'a> {
 struct Backlog {
     /// The bytes follow earlier ones without a pause.
     continues: bool,
-    /// The request has had to wait for its bytes. Those are few, and a freeze may soon wait for them, so they do not
-    /// give way to clients. The rate limit still applies.
+    /// The request has had to wait for its bytes. Those are few, and a freeze may soon wait for
+    /// them, so they do not give way to clients. The rate limit still applies.
     is_caught_up: bool,
 }
 
@@ -139,7 +139,8 @@ pub(super) fn serve_range_requests(
             Ok(None) => break Ok(()),
             Err(error) => break Err(error.into()),
         };
-        // After an error the splice pipe may still hold bytes, so it is dropped instead of returned to the pool.
+        // After an error the splice pipe may still hold bytes, so it is dropped instead of returned
+        // to the pool.
         if !served.answer(&header)? {
             break Ok(());
         }

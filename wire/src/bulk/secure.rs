@@ -18,7 +18,8 @@ use tokio_util::compat::TokioAsyncReadCompatExt;
 
 /// Most concurrent handshakes. A further one aborts the oldest.
 const HANDSHAKES_MAX: usize = 256;
-/// Bytes that are encrypted or read at once: few system calls, and still within the processor's cache.
+/// Bytes that are encrypted or read at once: few system calls, and still within the processor's
+/// cache.
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 
 /// A node's TLS settings for the bulk channel.

@@ -73,7 +73,8 @@ impl SplicePipePool {
             match fcntl(&write, FcntlArg::F_SETPIPE_SZ(size)) {
                 Ok(got) => break usize::try_from(got).unwrap_or(want).min(want),
                 Err(_) if want > limits::PIPE_MIN_BYTES => want /= 2,
-                // Keep the default pipe size, which is at least two pages even beyond the user's limit.
+                // Keep the default pipe size, which is at least two pages even beyond the user's
+                // limit.
                 Err(_) => {
                     let got = fcntl(&write, FcntlArg::F_GETPIPE_SZ)?;
                     break usize::try_from(got).unwrap_or(limits::PIPE_MIN_BYTES);
@@ -133,9 +134,11 @@ impl AlignedBuf {
             return Err(io::Error::last_os_error());
         }
         let begin = map.cast::<u8>();
-        // SAFETY: the aligned address is less than one huge page into the mapping, which is two huge pages long.
+        // SAFETY: the aligned address is less than one huge page into the mapping, which is two
+        // huge pages long.
         let at = unsafe { begin.add(begin.align_offset(HUGE_BYTES)) };
-        // Ask for a huge page before the memory is first touched. If it fails, the buffer just uses small pages.
+        // Ask for a huge page before the memory is first touched. If it fails, the buffer just uses
+        // small pages.
         // SAFETY: one huge page from `at` on is inside the mapping.
         unsafe { libc::madvise(at.cast(), HUGE_BYTES, libc::MADV_HUGEPAGE) };
         match (NonNull::new(map), NonNull::new(at)) {
@@ -145,15 +148,16 @@ impl AlignedBuf {
     }
 
     fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: a chunk fits behind `at` in the mapping, which is zeros at first and borrowed through
-        // `self` alone.
+        // SAFETY: a chunk fits behind `at` in the mapping, which is zeros at first and borrowed
+        // through `self` alone.
         unsafe { std::slice::from_raw_parts_mut(self.at.as_ptr(), limits::BULK_CHUNK_BYTES) }
     }
 }
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        // SAFETY: mapped in `new` at this length and not unmapped before; no borrow outlives `self`.
+        // SAFETY: mapped in `new` at this length and not unmapped before; no borrow outlives
+        // `self`.
         unsafe { nix::libc::munmap(self.map.as_ptr(), MAP_BYTES) };
     }
 }
@@ -165,8 +169,8 @@ unsafe impl Send for AlignedBuf {}
 pub(super) struct DiskReadLimits<'a> {
     /// Most bytes in one read.
     pub(super) piece: usize,
-    /// The disk read limiter, and the stop flag that ends a wait there; `None` never waits. The permit is held until
-    /// all pieces are read, but not during the send.
+    /// The disk read limiter, and the stop flag that ends a wait there; `None` never waits. The
+    /// permit is held until all pieces are read, but not during the send.
     pub(super) gate: Option<(&'a DiskReadLimiter, &'a AtomicBool)>,
     pub(super) times: &'a SendTimes,
 }
@@ -238,8 +242,8 @@ impl FileRangeSender {
         }
     }
 
-    /// How many of `len` bytes one [`FileRangeSender::send`] can move when they are read in pieces of
-    /// `piece`.
+    /// How many of `len` bytes one [`FileRangeSender::send`] can move when they are read in pieces
+    /// of `piece`.
     pub(super) fn bytes_per_send(&self, len: usize, piece: usize) -> usize {
         match self {
             // Splicing into a full pipe blocks, and only this thread drains the pipe. A piece
@@ -282,7 +286,8 @@ impl FileRangeSender {
         }
     }
 
-    /// Returns the splice pipe to the pool, after a connection that ended with no transfer in progress.
+    /// Returns the splice pipe to the pool, after a connection that ended with no transfer in
+    /// progress.
     pub(super) fn return_pipe(self, pipes: &SplicePipePool) {
         if let Self::Splice(pipe) = self {
             pipes.put(pipe);
@@ -324,7 +329,8 @@ pub(super) fn send_partial_block(
     Ok(end - skip)
 }
 
-/// Whether sending a byte range failed at the disk or at the socket. The connection is unusable after either.
+/// Whether sending a byte range failed at the disk or at the socket. The connection is unusable
+/// after either.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RangeSendError {
     #[error("reading the segment: {0}")]

@@ -3,8 +3,8 @@
 //! The shards own the sessions and share the table with the serving threads.
 //!
 //! Invariants: a range is granted only while its session is open, with the right token, and below
-//! the last published durable length; a segment's published length never shrinks, and is final once a later segment
-//! is published.
+//! the last published durable length; a segment's published length never shrinks, and is final once
+//! a later segment is published.
 
 use super::header::{BulkStatus, RangeRequest};
 use super::pacer::SendRateLimiter;
@@ -220,7 +220,8 @@ impl SessionTable {
         true
     }
 
-    /// Publishes the new durable length of the log's last segment, after a group. `path` is asked for a new segment.
+    /// Publishes the new durable length of the log's last segment, after a group. `path` is asked
+    /// for a new segment.
     pub fn extend(
         &self,
         key: PartitionKey,
@@ -250,8 +251,8 @@ impl SessionTable {
         }
     }
 
-    /// Says whether the partition is frozen. Its bytes are then exempt from all limits, also those that were asked for
-    /// earlier.
+    /// Says whether the partition is frozen. Its bytes are then exempt from all limits, also those
+    /// that were asked for earlier.
     pub fn set_frozen(&self, key: PartitionKey, move_id: MoveId, is_frozen: bool) {
         if let Some(session) = self.lock().get(&(key, move_id)) {
             session
@@ -262,22 +263,23 @@ impl SessionTable {
         self.pacer.wake_waiters();
     }
 
-    /// Wakes all threads that wait for bytes or for the rate limit, so that they notice a stopping server.
+    /// Wakes all threads that wait for bytes or for the rate limit, so that they notice a stopping
+    /// server.
     pub(super) fn wake_senders(&self) {
         self.lock().values_mut().for_each(Session::wake_senders);
         self.pacer.wake_waiters();
     }
 
-    /// Marks a segment as having unreadable disk blocks, which its owner treats as zeros. The segment is then sent
-    /// block by block, with the same zeros.
+    /// Marks a segment as having unreadable disk blocks, which its owner treats as zeros. The
+    /// segment is then sent block by block, with the same zeros.
     pub fn declare_unreadable(&self, key: PartitionKey, move_id: MoveId, segment: SegmentId) {
         if let Some(session) = self.lock().get_mut(&(key, move_id)) {
             session.unreadable.insert(segment);
         }
     }
 
-    /// Ends a copy session. Later requests for its bytes are refused, and a transfer in progress stops at its next
-    /// chunk.
+    /// Ends a copy session. Later requests for its bytes are refused, and a transfer in progress
+    /// stops at its next chunk.
     pub fn close(&self, key: PartitionKey, move_id: MoveId) {
         self.lock().remove(&(key, move_id));
     }
@@ -319,8 +321,8 @@ impl SessionTable {
         })
     }
 
-    /// Finds what lies `skipped` positions into a request for pieces. If nothing does yet, it waits for a change, at
-    /// most `patience`.
+    /// Finds what lies `skipped` positions into a request for pieces. If nothing does yet, it waits
+    /// for a change, at most `patience`.
     pub(super) fn locate(
         &self,
         request: &RangeRequest,

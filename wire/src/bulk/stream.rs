@@ -1,4 +1,5 @@
-//! The bulk channel's client, with which a move's target downloads byte ranges of segments. Runs on glommio.
+//! The bulk channel's client, with which a move's target downloads byte ranges of segments. Runs on
+//! glommio.
 //!
 //! Invariants: bytes are returned in request order, and one read never spans two ranges; every
 //! returned byte was announced by a response to exactly the request at the head of the queue;
@@ -57,8 +58,8 @@ pub enum BulkError {
         /// A description of the violation.
         message: String,
     },
-    /// Too many requests are outstanding ([`BULK_PIPELINE`](crate::limits::BULK_PIPELINE)); read their responses
-    /// first.
+    /// Too many requests are outstanding ([`BULK_PIPELINE`](crate::limits::BULK_PIPELINE)); read
+    /// their responses first.
     #[error("too many ranges are asked for already; read them first")]
     PipelineFull,
     /// The stream broke before; connect again.
@@ -100,8 +101,8 @@ struct PendingRange {
     received: u64,
 }
 
-/// A connection that downloads byte ranges of segments from a move's source. Not `Send`; lives on the executor that
-/// connected it.
+/// A connection that downloads byte ranges of segments from a move's source. Not `Send`; lives on
+/// the executor that connected it.
 pub struct BulkStream {
     reader: LowWaterReader,
     pending: VecDeque<PendingRange>,
@@ -190,9 +191,9 @@ impl BulkStream {
         self.send_request(request, RequestKind::Range).await
     }
 
-    /// Like [`Self::request`], for a range that is answered in pieces as it becomes durable. Its positions go on through
-    /// later segments. A source older than 0.15.0 ends the connection. One older than 0.17.0 never
-    /// sets [`Piece::is_below_hwm`].
+    /// Like [`Self::request`], for a range that is answered in pieces as it becomes durable. Its
+    /// positions go on through later segments. A source older than 0.15.0 ends the connection. One
+    /// older than 0.17.0 never sets [`Piece::is_below_hwm`].
     ///
     /// # Errors
     /// As [`Self::request`].
@@ -271,8 +272,8 @@ impl BulkStream {
         Ok(0)
     }
 
-    /// The unread part of the current piece, or else the next piece; `None` if nothing is requested. Dropping the future
-    /// breaks the stream.
+    /// The unread part of the current piece, or else the next piece; `None` if nothing is
+    /// requested. Dropping the future breaks the stream.
     ///
     /// # Errors
     /// As [`Self::read_into`].
@@ -304,8 +305,9 @@ impl BulkStream {
         Ok(head.piece)
     }
 
-    /// Fills `buf` from the piece that [`Self::next_piece`] has returned. With the piece's last byte come the source's
-    /// times, unless the range was requested whole. An empty piece is read with an empty `buf`.
+    /// Fills `buf` from the piece that [`Self::next_piece`] has returned. With the piece's last
+    /// byte come the source's times, unless the range was requested whole. An empty piece is read
+    /// with an empty `buf`.
     ///
     /// # Errors
     /// As [`Self::read_into`].

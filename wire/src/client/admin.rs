@@ -1,7 +1,7 @@
 //! The client's admin queries and commands for topics, members and partition moves.
 //!
-//! Invariants: a query is retried on another node when one does not respond; a command is not retried if it may have
-//! taken effect.
+//! Invariants: a query is retried on another node when one does not respond; a command is not
+//! retried if it may have taken effect.
 
 use super::handle::Client;
 use super::handle::answer;
@@ -35,8 +35,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Creates a topic. Its partitions avoid the nodes of `parent`, but it gets none of the parent's records; for
-    /// that, see [`Client::create_child`].
+    /// Creates a topic. Its partitions avoid the nodes of `parent`, but it gets none of the
+    /// parent's records; for that, see [`Client::create_child`].
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].
@@ -76,7 +76,8 @@ impl<R: Runtime> Client<R> {
         check_settings_applied(settings, &created).map(|()| created)
     }
 
-    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its partitions and settings.
+    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its
+    /// partitions and settings.
     ///
     /// # Errors
     /// [`WireError`]; calling again is harmless.
@@ -173,9 +174,10 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// The check before salvaging the disk of `node`: whether the cluster has removed the node, and which topics
-    /// exist, both confirmed by a leader. `line` is the cluster id and latest quorum replacement recorded on the disk;
-    /// with it, the response also says whether the node's membership was lost in a quorum replacement.
+    /// The check before salvaging the disk of `node`: whether the cluster has removed the node, and
+    /// which topics exist, both confirmed by a leader. `line` is the cluster id and latest quorum
+    /// replacement recorded on the disk; with it, the response also says whether the node's
+    /// membership was lost in a quorum replacement.
     ///
     /// # Errors
     /// [`WireError`]; the node's status is then unknown.
@@ -208,8 +210,8 @@ impl<R: Runtime> Client<R> {
         self.describe(name, Retention::default()).await
     }
 
-    /// Confirms that the clock of the node at `addr` is correct after a jump. Returns the node's time in ms since
-    /// 1970.
+    /// Confirms that the clock of the node at `addr` is correct after a jump. Returns the node's
+    /// time in ms since 1970.
     pub async fn confirm_clock(&self, addr: &str) -> Result<u64, WireError> {
         let request = self.pool().node(addr).await?.confirm_clock_request();
         call_on(
@@ -224,7 +226,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// As [`Self::describe_topic`]; each partition also says what this retention would delete. Nothing is changed.
+    /// As [`Self::describe_topic`]; each partition also says what this retention would delete.
+    /// Nothing is changed.
     pub async fn preview_retention(
         &self,
         name: &str,
@@ -340,7 +343,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Drains and removes a node. `cancel` stops a drain; `dry_run` only lists the partitions that would move.
+    /// Drains and removes a node. `cancel` stops a drain; `dry_run` only lists the partitions that
+    /// would move.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::members`].
@@ -369,21 +373,22 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// The fixed copy rate limit of a node in bytes/s, 0 for none; `Some` sets it first (0: unlimited).
+    /// The fixed copy rate limit of a node in bytes/s, 0 for none; `Some` sets it first (0:
+    /// unlimited).
     pub async fn throttle(&self, set_bytes_per_s: Option<u64>) -> Result<u64, WireError> {
         let set = set_bytes_per_s.map(|rate| (rate, false));
         Ok(self.copy_limit(set).await?.0)
     }
 
-    /// The throttle on partition moves: a rate in bytes/s (0: no fixed limit), and whether each node adapts it to its
-    /// own produce latency. `Some` sets it first.
+    /// The throttle on partition moves: a rate in bytes/s (0: no fixed limit), and whether each
+    /// node adapts it to its own produce latency. `Some` sets it first.
     pub async fn copy_limit(&self, set: Option<(u64, bool)>) -> Result<(u64, bool), WireError> {
         let (bytes_per_s, adaptive, _) = self.call_throttle(set).await?;
         Ok((bytes_per_s, adaptive))
     }
 
-    /// The fixed copy rate limit in bytes/s (0: none), and the move id above which moves have begun under the present
-    /// throttle. A node before release 0.13.0 gives the id 0.
+    /// The fixed copy rate limit in bytes/s (0: none), and the move id above which moves have begun
+    /// under the present throttle. A node before release 0.13.0 gives the id 0.
     pub async fn copy_limit_since(&self) -> Result<(u64, u64), WireError> {
         let (bytes_per_s, _, since_move_id) = self.call_throttle(None).await?;
         Ok((bytes_per_s, since_move_id))
@@ -424,8 +429,9 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Lists the data lost by permanently removing a dead node. With `accept_loss` the node is removed, and the
-    /// returned flag says so. `deaths` is [`LossView::deaths`] of the list being accepted; 0 accepts the current list.
+    /// Lists the data lost by permanently removing a dead node. With `accept_loss` the node is
+    /// removed, and the returned flag says so. `deaths` is [`LossView::deaths`] of the list being
+    /// accepted; 0 accepts the current list.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::members`].

@@ -1,9 +1,9 @@
-//! Single RPC calls to one node, without retries. The client is built on them, and programs with their own retry
-//! policy can use them directly.
+//! Single RPC calls to one node, without retries. The client is built on them, and programs with
+//! their own retry policy can use them directly.
 //!
-//! Invariants: every call has a deadline and returns owned data; a node's typed error is [`WireError::Fault`].
-//! Dropping a call's future cancels its handler on the node at an unknown point. What a dropped
-//! consume has leased goes back uncounted.
+//! Invariants: every call has a deadline and returns owned data; a node's typed error is
+//! [`WireError::Fault`]. Dropping a call's future cancels its handler on the node at an unknown
+//! point. What a dropped consume has leased goes back uncounted.
 
 use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
@@ -27,7 +27,8 @@ pub struct ConsumeRequest {
     pub max_records: u32,
     /// Maximum total size of the records, in bytes.
     pub max_bytes: u32,
-    /// How long the node waits for a record (long poll), in ms; at most [`WAIT_MAX_MS`](crate::limits::WAIT_MAX_MS).
+    /// How long the node waits for a record (long poll), in ms; at most
+    /// [`WAIT_MAX_MS`](crate::limits::WAIT_MAX_MS).
     pub wait_ms: u32,
     /// How long the records stay invisible to others, in ms; 0: the topic's setting.
     pub visibility_ms: u32,
@@ -143,12 +144,12 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     })
 }
 
-/// Leases records at one node. Each delivery records `addr` as its node. The request's long-poll time is added to the
-/// deadline.
+/// Leases records at one node. Each delivery records `addr` as its node. The request's long-poll
+/// time is added to the deadline.
 ///
 /// # Errors
-/// [`WireError`]. If the response is lost, its records are redelivered when their leases expire, or at once if the
-/// connection was lost too.
+/// [`WireError`]. If the response is lost, its records are redelivered when their leases expire, or
+/// at once if the connection was lost too.
 pub async fn consume<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -161,9 +162,9 @@ pub async fn consume<R: Runtime>(
     Ok(model::strip_record_metadata(leased.records))
 }
 
-/// As [`consume`], and acks finished jobs in the same call, as workers do. Returns one result per ack, and the
-/// records. An ack must be [sent again](settle) if its result is `notOwner`, or if there are no results, as from a
-/// node before 0.9.0.
+/// As [`consume`], and acks finished jobs in the same call, as workers do. Returns one result per
+/// ack, and the records. An ack must be [sent again](settle) if its result is `notOwner`, or if
+/// there are no results, as from a node before 0.9.0.
 ///
 /// # Errors
 /// As [`consume`].
@@ -183,7 +184,8 @@ pub async fn ack_and_consume<R: Runtime>(
 /// The answer to a consume call.
 pub(super) struct ConsumeResponse {
     pub(super) records: Vec<Delivery<FullRecord>>,
-    /// Whether the single record may be crashing its workers, and so must run while the consumer holds no other lease.
+    /// Whether the single record may be crashing its workers, and so must run while the consumer
+    /// holds no other lease.
     pub(super) alone: bool,
     /// One result for each ack of the call; none from a node before 0.9.0.
     pub(super) acked: Vec<Result<(), WireFault>>,
@@ -309,7 +311,8 @@ fn read_settled(
         .collect()
 }
 
-/// Completes and sends a request that settles leases. These requests have the same fields in different types.
+/// Completes and sends a request that settles leases. These requests have the same fields in
+/// different types.
 macro_rules! send_leases {
     ($runtime:ident, $deadline:ident, $request:ident, $topic:ident, $leases:ident) => {{
         $request.get().set_topic($topic);
@@ -351,8 +354,8 @@ pub async fn settle<R: Runtime>(
     }
 }
 
-/// Nacks records. `failure` is the retry delay in ms and the reason; with `None` the records are returned unprocessed
-/// and at once, and their delivery is not counted.
+/// Nacks records. `failure` is the retry delay in ms and the reason; with `None` the records are
+/// returned unprocessed and at once, and their delivery is not counted.
 pub(super) async fn nack<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -408,7 +411,8 @@ pub struct ReplayRequest {
     pub partition: PartitionIndex,
     /// The first offset to read.
     pub from: Offset,
-    /// Skips ahead from `from` to the first record with this timestamp or a later one; 0 skips nothing.
+    /// Skips ahead from `from` to the first record with this timestamp or a later one; 0 skips
+    /// nothing.
     pub from_time: WallMs,
     /// The offset before which the replay stops; `Offset(u64::MAX)` reads to the end.
     pub to: Offset,

@@ -1,5 +1,5 @@
-//! Client calls that attach and detach child topics, which receive a copy of their parent's records, and that add
-//! partitions. [`Client::describe_topic`] lists a parent's children.
+//! Client calls that attach and detach child topics, which receive a copy of their parent's
+//! records, and that add partitions. [`Client::describe_topic`] lists a parent's children.
 
 use super::handle::{Client, answer};
 use crate::convert::{read_attached, read_topic, write_attach, write_settings_view};
@@ -8,7 +8,8 @@ use crate::runtime::Runtime;
 use crate::view::{Attach, AttachedView, Settings, TopicSettingsView, TopicView};
 
 impl<R: Runtime> Client<R> {
-    /// Atomically creates a topic and attaches it to a parent. With 0 `partitions` it gets as many as its parent has.
+    /// Atomically creates a topic and attaches it to a parent. With 0 `partitions` it gets as many
+    /// as its parent has.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].
@@ -23,7 +24,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Creates and attaches a child topic like [`Self::create_child`], but accepts every topic setting.
+    /// Creates and attaches a child topic like [`Self::create_child`], but accepts every topic
+    /// setting.
     ///
     /// # Errors
     /// As [`Self::create_topic_with`].
@@ -47,7 +49,8 @@ impl<R: Runtime> Client<R> {
         super::settings_check::check_settings_applied(settings, &created.topic).map(|()| created)
     }
 
-    /// Attaches a topic as a child, which receives every record that the parent commits from now on.
+    /// Attaches a topic as a child, which receives every record that the parent commits from now
+    /// on.
     ///
     /// # Errors
     /// As [`Self::create_child`].
@@ -65,8 +68,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Stops copying the parent's records to a child topic. The child keeps its records, and never gets those not
-    /// copied yet.
+    /// Stops copying the parent's records to a child topic. The child keeps its records, and never
+    /// gets those not copied yet.
     ///
     /// # Errors
     /// As [`Self::create_child`].

@@ -1,9 +1,11 @@
-//! The consumer, which long-polls every partition owner, and retries acks and nacks through moves and restarts.
+//! The consumer, which long-polls every partition owner, and retries acks and nacks through moves
+//! and restarts.
 //!
-//! Invariants: the application gets only records whose leases have time left. The prefetch is limited to what it
-//! processes in a fraction of the visibility timeout; a batch that waited longer has its leases renewed, and loses
-//! those that expired. A move, a lost connection or a stale lease is no error, since the records are redelivered.
-//! While a record that must run alone is prefetched or processed, no other lease is held.
+//! Invariants: the application gets only records whose leases have time left. The prefetch is
+//! limited to what it processes in a fraction of the visibility timeout; a batch that waited longer
+//! has its leases renewed, and loses those that expired. A move, a lost connection or a stale lease
+//! is no error, since the records are redelivered. While a record that must run alone is prefetched
+//! or processed, no other lease is held.
 
 mod poll;
 mod prefetch;
@@ -30,8 +32,8 @@ use tokio::sync::{Notify, Semaphore};
 /// The batch size and timeouts of a [`Consumer`].
 #[derive(Clone, Copy, Debug)]
 pub struct ConsumerOptions {
-    /// Maximum records per batch. The consumer requests fewer while the application is slow, so that prefetched leases
-    /// do not expire.
+    /// Maximum records per batch. The consumer requests fewer while the application is slow, so
+    /// that prefetched leases do not expire.
     pub max_records: u32,
     /// Most bytes of a batch.
     pub max_bytes: u32,
@@ -59,8 +61,8 @@ pub enum Settled {
     Done,
     /// The lease had been settled, or its record given to another consumer.
     Stale,
-    /// The partition's owner is unavailable. An ack or a nack is retried in the background; at worst the record is
-    /// redelivered.
+    /// The partition's owner is unavailable. An ack or a nack is retried in the background; at
+    /// worst the record is redelivered.
     Unknown,
 }
 
@@ -82,10 +84,11 @@ struct Shared<R: Runtime> {
     /// A permanent error, kept until it is returned to the application.
     error: RefCell<Option<WireError>>,
     pace: Cell<PrefetchEstimator>,
-    /// The application is processing a suspected poison record, so the consumer may hold no other lease.
+    /// The application is processing a suspected poison record, so the consumer may hold no other
+    /// lease.
     runs_alone: Cell<bool>,
-    /// A suspected poison record, which must run alone, has arrived, and the other prefetched records are being
-    /// returned.
+    /// A suspected poison record, which must run alone, has arrived, and the other prefetched
+    /// records are being returned.
     clearing: Cell<bool>,
     /// Whether the application is waiting in [`Consumer::next`].
     wanted: Cell<bool>,
@@ -128,8 +131,8 @@ impl<R: Runtime> Shared<R> {
         Duration::from_millis(self.visibility_ms().into())
     }
 
-    /// How long an ack or nack waits for an unavailable partition owner. The application's other leases keep expiring
-    /// meanwhile.
+    /// How long an ack or nack waits for an unavailable partition owner. The application's other
+    /// leases keep expiring meanwhile.
     fn patience(&self) -> Duration {
         self.locator
             .client()
@@ -169,13 +172,13 @@ impl<R: Runtime> Shared<R> {
     }
 }
 
-/// Consumes one topic. Not `Send`. Dropping it stops its polls and returns the prefetched records in the background;
-/// [`Consumer::close`] waits for that.
+/// Consumes one topic. Not `Send`. Dropping it stops its polls and returns the prefetched records
+/// in the background; [`Consumer::close`] waits for that.
 ///
-/// Leases keep running while the application processes a batch. The consumer measures the time per record and
-/// prefetches only what fits in a fraction of the visibility timeout. If records take long or vary a lot,
-/// [`Consumer::extend`] them during processing, or raise the timeout. A [`Consumer::nack`] counts as a delivery, as an
-/// expired lease does.
+/// Leases keep running while the application processes a batch. The consumer measures the time per
+/// record and prefetches only what fits in a fraction of the visibility timeout. If records take
+/// long or vary a lot, [`Consumer::extend`] them during processing, or raise the timeout. A
+/// [`Consumer::nack`] counts as a delivery, as an expired lease does.
 pub struct Consumer<R: Runtime> {
     shared: Rc<Shared<R>>,
     /// When the application took its last batch, and that batch's record count.
@@ -275,16 +278,17 @@ impl<R: Runtime> Consumer<R> {
         }
     }
 
-    /// Whether the last batch is a single suspected poison record, which may be crashing its workers. An application
-    /// that processes batches concurrently should finish the others first, and this one before it calls [`Self::next`]
-    /// again. Then only that record becomes a dead letter.
+    /// Whether the last batch is a single suspected poison record, which may be crashing its
+    /// workers. An application that processes batches concurrently should finish the others first,
+    /// and this one before it calls [`Self::next`] again. Then only that record becomes a dead
+    /// letter.
     pub fn runs_alone(&self) -> bool {
         self.shared.runs_alone.get()
     }
 
-    /// Extends the leases of prefetched batches that might expire during processing, and drops records whose extension
-    /// fails; those are redelivered. This runs only when the application asks for a batch, so a stalled application
-    /// keeps no leases.
+    /// Extends the leases of prefetched batches that might expire during processing, and drops
+    /// records whose extension fails; those are redelivered. This runs only when the application
+    /// asks for a batch, so a stalled application keeps no leases.
     async fn renew(&self) {
         let now = self.shared.now();
         let (pace, most) = (self.shared.pace.get(), self.shared.visibility());
@@ -326,7 +330,8 @@ impl<R: Runtime> Consumer<R> {
         self.settle(deliveries, Settle::Ack).await
     }
 
-    /// Gives records back for delivery after `delay_ms`; 0 leaves that to the topic's retry backoff.
+    /// Gives records back for delivery after `delay_ms`; 0 leaves that to the topic's retry
+    /// backoff.
     pub async fn nack<T>(&self, deliveries: &[Delivery<T>], delay_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Nack { delay_ms }).await
     }
@@ -368,7 +373,8 @@ impl<R: Runtime> Consumer<R> {
             .await
     }
 
-    /// Settles leases through any node. A refusal is returned as an error, because [`Settled`] has no variant for it.
+    /// Settles leases through any node. A refusal is returned as an error, because [`Settled`] has
+    /// no variant for it.
     async fn try_settle<T>(
         &self,
         deliveries: &[Delivery<T>],
@@ -407,15 +413,15 @@ impl<R: Runtime> Consumer<R> {
             .await
     }
 
-    /// Acks, nacks or extends leases at the nodes that granted them, with concurrent calls. While an owner is
-    /// unavailable, it retries as [`Client::settle_once`] does. Returns one result per delivery, in order; none is
-    /// fatal to the consumer.
+    /// Acks, nacks or extends leases at the nodes that granted them, with concurrent calls. While
+    /// an owner is unavailable, it retries as [`Client::settle_once`] does. Returns one result per
+    /// delivery, in order; none is fatal to the consumer.
     pub async fn settle<T>(&self, deliveries: &[Delivery<T>], how: Settle) -> Vec<Settled> {
         settle_all(&self.shared, &held(deliveries), SettleAction::Settle(how)).await
     }
 
-    /// Stops fetching and returns the prefetched records, so that other consumers get them at once. Polls in flight
-    /// end by themselves.
+    /// Stops fetching and returns the prefetched records, so that other consumers get them at once.
+    /// Polls in flight end by themselves.
     pub async fn close(self) {
         self.shared.end();
         let waiting = self.shared.waiting.take();

@@ -1,7 +1,8 @@
 //! The client handle, with its choice of node and its failover.
 //!
-//! Invariants: a query is retried on one node after another until one responds or the deadline passes; a command is
-//! retried only if it certainly had no effect. Time spent connecting counts towards the deadline.
+//! Invariants: a query is retried on one node after another until one responds or the deadline
+//! passes; a command is retried only if it certainly had no effect. Time spent connecting counts
+//! towards the deadline.
 
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
@@ -102,12 +103,14 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Confirms received responses to the nodes, and closes the connections. Call it before the executor ends, because
-    /// a node revokes the leases of an unconfirmed response. Waits at most one second for unresponsive nodes.
+    /// Confirms received responses to the nodes, and closes the connections. Call it before the
+    /// executor ends, because a node revokes the leases of an unconfirmed response. Waits at most
+    /// one second for unresponsive nodes.
     ///
-    /// It closes every clone, and closing again does no harm. Later calls fail with [`ErrorCode::Invalid`]. Calls in
-    /// flight are not waited for: they may fail with an unknown outcome, and what they lease is given back. So flush
-    /// producers, close consumers and stop workers first.
+    /// It closes every clone, and closing again does no harm. Later calls fail with
+    /// [`ErrorCode::Invalid`]. Calls in flight are not waited for: they may fail with an unknown
+    /// outcome, and what they lease is given back. So flush producers, close consumers and stop
+    /// workers first.
     pub async fn close(&self) {
         self.inner.pool.close().await;
     }
@@ -148,8 +151,8 @@ impl<R: Runtime> Client<R> {
         self.inner.roster.borrow_mut()
     }
 
-    /// Connects to the node at `addr`, waiting at most `time`. After a timeout the attempt continues for the next
-    /// caller.
+    /// Connects to the node at `addr`, waiting at most `time`. After a timeout the attempt
+    /// continues for the next caller.
     ///
     /// # Errors
     /// [`WireError::Connect`], or the refusal of the login.
@@ -166,7 +169,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Runs a query with failover from node to node. `op` gets the node, its address and the attempt's timeout.
+    /// Runs a query with failover from node to node. `op` gets the node, its address and the
+    /// attempt's timeout.
     pub(super) async fn call_idempotent<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
@@ -175,7 +179,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Sends a command to one node, and retries on another only if the command certainly had no effect.
+    /// Sends a command to one node, and retries on another only if the command certainly had no
+    /// effect.
     pub(super) async fn call_non_idempotent<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
@@ -210,8 +215,8 @@ impl<R: Runtime> Client<R> {
             };
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
-                    // Switch the preferred node only after a failover, or a finished long poll would switch back to a
-                    // node that other calls have abandoned.
+                    // Switch the preferred node only after a failover, or a finished long poll
+                    // would switch back to a node that other calls have abandoned.
                     if is_in_turn && tried > 0 {
                         self.known_nodes().set_preferred_address(&addr);
                     }
@@ -240,7 +245,8 @@ impl<R: Runtime> Client<R> {
             last = Some(match (error, last) {
                 // Keep the earlier error, which is more informative than a timeout.
                 (WireError::Timeout { .. }, Some(told)) => told,
-                // Behind a proxy, members' advertised addresses are always unreachable, so keep the earlier error.
+                // Behind a proxy, members' advertised addresses are always unreachable, so keep the
+                // earlier error.
                 (WireError::Connect { .. }, Some(told))
                     if !self.known_nodes().is_bootstrap_address(&addr) =>
                 {

@@ -1,7 +1,7 @@
 //! The client's cache of which node owns each partition of a topic.
 //!
-//! Invariants: at most one lookup is in flight, and lookups keep a minimum interval however many callers find the
-//! cache stale. A stale cache costs an extra hop, never a record.
+//! Invariants: at most one lookup is in flight, and lookups keep a minimum interval however many
+//! callers find the cache stale. A stale cache costs an extra hop, never a record.
 
 use super::handle::Client;
 use crate::duration::parse_backoff;
@@ -63,7 +63,8 @@ struct State {
     /// When the partition owners were last looked up.
     asked: Option<Instant>,
     stale: bool,
-    /// The partition whose owner currently gets keyless records, and the bytes sent to it in this turn.
+    /// The partition whose owner currently gets keyless records, and the bytes sent to it in this
+    /// turn.
     turn: usize,
     taken_bytes: usize,
 }
@@ -96,7 +97,8 @@ impl<R: Runtime> PartitionOwnerCache<R> {
                 placement: Rc::default(),
                 asked: None,
                 stale: true,
-                // Start at a random partition, so that low-volume producers do not all use the same owner.
+                // Start at a random partition, so that low-volume producers do not all use the same
+                // owner.
                 turn: rand::random::<u16>().into(),
                 taken_bytes: 0,
             })),
@@ -117,13 +119,14 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         self.state.borrow().placement.clone()
     }
 
-    /// Marks the cached owners as stale, so that the next [`PartitionOwnerCache::get_or_refresh`] looks them up again.
+    /// Marks the cached owners as stale, so that the next [`PartitionOwnerCache::get_or_refresh`]
+    /// looks them up again.
     pub(super) fn mark_stale(&self) {
         self.state.borrow_mut().stale = true;
     }
 
-    /// Picks the node for `bytes` of keyless records. It rotates to the next partition after `turn_bytes`, so each
-    /// node's share is proportional to its partitions.
+    /// Picks the node for `bytes` of keyless records. It rotates to the next partition after
+    /// `turn_bytes`, so each node's share is proportional to its partitions.
     pub(super) fn owner_for_unkeyed(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<str>> {
         let State {
             placement,
@@ -160,7 +163,8 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         nodes.has_dead_members() && placement.distinct.iter().any(|owner| nodes.is_dead(owner))
     }
 
-    /// The partition owners, looked up again if the cache has expired, or is marked stale and was not just refreshed.
+    /// The partition owners, looked up again if the cache has expired, or is marked stale and was
+    /// not just refreshed.
     pub(super) async fn get_or_refresh(&self) -> Result<Rc<TopicRoutingTable>, WireError> {
         if !self.due() {
             return Ok(self.cached_routing_table());

@@ -7,8 +7,8 @@ use crate::runtime::Runtime;
 use narad_schema::client_capnp::backup;
 use std::time::Duration;
 
-/// A practically unlimited timeout for calls that wait for disk work. If the node dies, the lost connection ends the
-/// call.
+/// A practically unlimited timeout for calls that wait for disk work. If the node dies, the lost
+/// connection ends the call.
 const DISK_WORK: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// A backup in progress on a node. Dropping the handle aborts the backup.
@@ -29,7 +29,8 @@ pub struct BackupView {
 }
 
 impl<R: Runtime> Client<R> {
-    /// Deletes the acknowledged records of a topic on the node at `addr`; answers their number and bytes.
+    /// Deletes the acknowledged records of a topic on the node at `addr`; answers their number and
+    /// bytes.
     ///
     /// # Errors
     /// [`WireError`]; doing it again is harmless.
@@ -60,8 +61,8 @@ impl<R: Runtime> Client<R> {
         answer!(self, DISK_WORK, request, |r| Ok(Backup(r.get_backup()?)))
     }
 
-    /// Fixes the backup's point in time, then copies and verifies the data. For a cluster, begin the backup on every
-    /// node first.
+    /// Fixes the backup's point in time, then copies and verifies the data. For a cluster, begin
+    /// the backup on every node first.
     ///
     /// # Errors
     /// [`WireError`]; the node then discards the partial backup.

@@ -1,4 +1,5 @@
-//! Refreshes a client's list of cluster members, so that the client keeps working after its bootstrap nodes are gone.
+//! Refreshes a client's list of cluster members, so that the client keeps working after its
+//! bootstrap nodes are gone.
 
 use super::handle::{CallIdempotency, Client, answer};
 use crate::convert::read_member;
@@ -10,8 +11,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 impl<R: Runtime> Client<R> {
-    /// Starts a task that refreshes the member list periodically, even while the client is idle. The task ends with
-    /// the client, or after a permanent error; the next successful call restarts it.
+    /// Starts a task that refreshes the member list periodically, even while the client is idle.
+    /// The task ends with the client, or after a permanent error; the next successful call restarts
+    /// it.
     pub(super) fn spawn_member_list_refresh(&self) {
         if self.inner.is_watching.replace(true) {
             return;
@@ -35,8 +37,8 @@ impl<R: Runtime> Client<R> {
         self.runtime().spawn(watching.boxed_local());
     }
 
-    /// Refreshes the member list. Returns whether the node responded from its own metadata; nodes before 0.10.0 ask
-    /// the leader.
+    /// Refreshes the member list. Returns whether the node responded from its own metadata; nodes
+    /// before 0.10.0 ask the leader.
     async fn learn_members(&self) -> Result<bool, WireError> {
         let ask = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.members_request();

@@ -15,18 +15,20 @@ pub enum Produced {
         /// The record's offset.
         offset: Offset,
     },
-    /// The record is in the called node's ingress WAL, and will be forwarded to its partition's owner.
+    /// The record is in the called node's ingress WAL, and will be forwarded to its partition's
+    /// owner.
     Accepted,
 }
 
-/// The result of producing a record: its location ([`Produced`]), and whether its dedup id made it a duplicate.
+/// The result of producing a record: its location ([`Produced`]), and whether its dedup id made it
+/// a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stored {
     /// Where the record is stored; for a duplicate, where the original is.
     pub place: Produced,
-    /// Whether the record was dropped as a duplicate. A record that is only [`Produced::Accepted`] is deduplicated
-    /// later.
+    /// Whether the record was dropped as a duplicate. A record that is only [`Produced::Accepted`]
+    /// is deduplicated later.
     pub is_duplicate: bool,
 }
 

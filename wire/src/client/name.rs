@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 
 static NAME: OnceLock<String> = OnceLock::new();
 
-/// Names this process in `narad topic consumers`. Returns false, and changes nothing, if the process has already
-/// consumed or been named.
+/// Names this process in `narad topic consumers`. Returns false, and changes nothing, if the
+/// process has already consumed or been named.
 ///
 /// The default is `NARAD_CONSUMER`, or else as in `mailer@host:4711`.
 pub fn set_consumer_name(name: &str) -> bool {

@@ -10,8 +10,8 @@ impl<R: Runtime> Client<R> {
     /// Lists the topics and records that [`Client::delete_topic`] would affect. Nothing is changed.
     ///
     /// # Errors
-    /// The [`WireError`] that the delete would return. A node too old for this call does not check the permission to
-    /// delete.
+    /// The [`WireError`] that the delete would return. A node too old for this call does not check
+    /// the permission to delete.
     pub async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireError> {
         if let Some(touches) = self.preview(name, false).await? {
             return Ok(touches);

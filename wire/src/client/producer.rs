@@ -1,8 +1,9 @@
 //! The producer, which batches records and pipelines the batches directly to the partition owners.
 //!
-//! Invariants: every queued record gets exactly one result; a record whose call has an unknown outcome is sent again,
-//! so it may be stored twice but is not lost; the buffer is bounded in bytes. Batches of one partition may be
-//! reordered, except in an ordered topic, where each partition has one batch in flight.
+//! Invariants: every queued record gets exactly one result; a record whose call has an unknown
+//! outcome is sent again, so it may be stored twice but is not lost; the buffer is bounded in
+//! bytes. Batches of one partition may be reordered, except in an ordered topic, where each
+//! partition has one batch in flight.
 
 mod deliver;
 
@@ -37,8 +38,8 @@ pub struct ProducerOptions {
     /// Bytes after which a batch is sent; at most [`BATCH_MAX_BYTES`](limits::BATCH_MAX_BYTES). A
     /// larger record goes alone.
     pub batch_bytes: usize,
-    /// How long a partial batch waits for more records. With zero, the default, the producer only yields to ready
-    /// tasks, whose records then share the batch.
+    /// How long a partial batch waits for more records. With zero, the default, the producer only
+    /// yields to ready tasks, whose records then share the batch.
     pub linger: Duration,
     /// Maximum batches in flight.
     pub in_flight: usize,
@@ -93,11 +94,13 @@ struct Route {
     /// The destination node's address; `None` for any node.
     owner: Option<Rc<str>>,
     partition: Option<PartitionIndex>,
-    /// Whether each batch waits until the previous one is stored or has failed, which keeps records in order.
+    /// Whether each batch waits until the previous one is stored or has failed, which keeps records
+    /// in order.
     is_serial: bool,
 }
 
-/// The destination under which keyed records are queued until the producer knows whether the topic is ordered.
+/// The destination under which keyed records are queued until the producer knows whether the topic
+/// is ordered.
 const BLIND: Route = Route {
     owner: None,
     partition: None,
@@ -167,7 +170,8 @@ impl<R: Runtime> Client<R> {
 }
 
 impl<R: Runtime> Producer<R> {
-    /// Gives each record that has no dedup id a random one, so that this producer's own retries store nothing twice.
+    /// Gives each record that has no dedup id a random one, so that this producer's own retries
+    /// store nothing twice.
     #[must_use]
     pub fn with_dedup_ids(self) -> Self {
         Self {
@@ -176,8 +180,8 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Queues a record, waiting for buffer space, and returns a future for its result. Without `partition`, the key
-    /// selects the partition, and keyless records are spread.
+    /// Queues a record, waiting for buffer space, and returns a future for its result. Without
+    /// `partition`, the key selects the partition, and keyless records are spread.
     ///
     /// # Errors
     /// [`WireError::Fault`] with `tooLarge` for a record that no batch can carry.
@@ -231,8 +235,8 @@ impl<R: Runtime> Producer<R> {
             is_serial: false,
         };
         let route = match (partition.or(home), key) {
-            // The owner is looked up per batch, so that a partition's records stay in one send queue when the
-            // partition moves.
+            // The owner is looked up per batch, so that a partition's records stay in one send
+            // queue when the partition moves.
             (Some(index), _) if placement.is_ordered => {
                 self.until_blind_ones_are_sent().await;
                 Route {
@@ -265,8 +269,8 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Picks the node for a keyless record. The choice rotates after a full batch's worth of records, however many
-    /// calls carry them.
+    /// Picks the node for a keyless record. The choice rotates after a full batch's worth of
+    /// records, however many calls carry them.
     fn unkeyed(&self, bytes: usize) -> Option<Rc<str>> {
         let ProducerOptions {
             batch_bytes,
@@ -303,7 +307,8 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Sends all queued records and waits for their results, including those of records queued meanwhile.
+    /// Sends all queued records and waits for their results, including those of records queued
+    /// meanwhile.
     pub async fn flush(&self) {
         let shared = &self.shared;
         shared.flushing.set(shared.flushing.get() + 1);

@@ -1,4 +1,5 @@
-//! Client calls that administer a queue: purge, pause, list consumers, and list, cancel or settle single jobs.
+//! Client calls that administer a queue: purge, pause, list consumers, and list, cancel or settle
+//! single jobs.
 
 use super::handle::{Client, answer};
 use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record, text};
@@ -21,8 +22,8 @@ fn read_job(job: job::Reader<'_>) -> Result<FullJobView<FullRecord>, WireError> 
 }
 
 impl<R: Runtime> Client<R> {
-    /// Acks every record that was confirmed to its producer before this call; a dry run only counts them. Check
-    /// [`PurgeView::unreached`].
+    /// Acks every record that was confirmed to its producer before this call; a dry run only counts
+    /// them. Check [`PurgeView::unreached`].
     ///
     /// # Errors
     /// [`WireError`]. A retry also purges the records produced in between.
@@ -58,10 +59,12 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Cancels the unfinished job with this dedup id and key, and frees the id. The topic needs `dedup_until_done`.
+    /// Cancels the unfinished job with this dedup id and key, and frees the id. The topic needs
+    /// `dedup_until_done`.
     ///
     /// # Errors
-    /// [`WireError`]. After an unknown outcome it is not repeated, since that could end a later job with the id.
+    /// [`WireError`]. After an unknown outcome it is not repeated, since that could end a later job
+    /// with the id.
     pub async fn cancel(
         &self,
         topic: &str,
@@ -130,7 +133,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Lists unfinished records with their delivery counts, consumers and due times, without leasing them.
+    /// Lists unfinished records with their delivery counts, consumers and due times, without
+    /// leasing them.
     pub async fn jobs(
         &self,
         topic: &str,
@@ -169,7 +173,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Requeues, dead-letters or discards one record for an operator, even if a consumer has leased it.
+    /// Requeues, dead-letters or discards one record for an operator, even if a consumer has leased
+    /// it.
     ///
     /// # Errors
     /// [`WireError`]; `refused` if the record is done or cannot take that action.
@@ -192,11 +197,12 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Sends one record of a dead-letter topic back to the topic that it came from, and returns that topic's name.
+    /// Sends one record of a dead-letter topic back to the topic that it came from, and returns
+    /// that topic's name.
     ///
     /// # Errors
-    /// [`WireError`]; `refused` if the record is done, is in flight or has no source. After an unknown outcome it may be
-    /// in both topics.
+    /// [`WireError`]; `refused` if the record is done, is in flight or has no source. After an
+    /// unknown outcome it may be in both topics.
     pub async fn redrive_job(
         &self,
         topic: &str,

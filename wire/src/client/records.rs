@@ -1,5 +1,5 @@
-//! One-shot produce, consume, peek and replay calls through any node. Each has a `_full` variant for records with
-//! headers and due times.
+//! One-shot produce, consume, peek and replay calls through any node. Each has a `_full` variant
+//! for records with headers and due times.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
 use super::handle::{CallIdempotency, Client};
@@ -14,8 +14,9 @@ use std::time::Duration;
 pub(super) type ProduceResults<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
 
 impl<R: Runtime> Client<R> {
-    /// Produces one batch through any node. Records for partitions that the node does not own go through its ingress
-    /// WAL. Another node is tried only if the call certainly had no effect. For throughput, use the producer.
+    /// Produces one batch through any node. Records for partitions that the node does not own go
+    /// through its ingress WAL. Another node is tried only if the call certainly had no effect. For
+    /// throughput, use the producer.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, some or all records may be stored: sending them
@@ -45,8 +46,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// As [`Self::produce_once`], for records recovered from a former member's disk. Even a child topic with a delay
-    /// accepts them, if the user may alter that topic.
+    /// As [`Self::produce_once`], for records recovered from a former member's disk. Even a child
+    /// topic with a delay accepts them, if the user may alter that topic.
     ///
     /// # Errors
     /// As [`Self::produce_once`].
@@ -61,8 +62,8 @@ impl<R: Runtime> Client<R> {
             .map(model::without_duplicate_flags)
     }
 
-    /// As [`Self::produce_salvaged`], with headers and due times. Reserved `narad.` headers are accepted if the user may also
-    /// consume the topic.
+    /// As [`Self::produce_salvaged`], with headers and due times. Reserved `narad.` headers are
+    /// accepted if the user may also consume the topic.
     ///
     /// # Errors
     /// As [`Self::produce_once`].
@@ -98,8 +99,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Leases one batch of records through any node, which fetches them from the partition owners. For throughput, use
-    /// the consumer.
+    /// Leases one batch of records through any node, which fetches them from the partition owners.
+    /// For throughput, use the consumer.
     pub async fn consume_once(
         &self,
         topic: &str,
@@ -119,8 +120,8 @@ impl<R: Runtime> Client<R> {
         Ok(self.consume_via_any_node(topic, ask).await?.records)
     }
 
-    /// As [`Self::consume_once_full`], for a redrive, which only moves records to another topic. A `max_leases` below
-    /// the default does not apply, except on nodes before 0.10.0.
+    /// As [`Self::consume_once_full`], for a redrive, which only moves records to another topic. A
+    /// `max_leases` below the default does not apply, except on nodes before 0.10.0.
     pub async fn consume_to_redrive(
         &self,
         topic: &str,

@@ -1,7 +1,7 @@
 //! Replay: a partition's records from an offset, without leases, batch after batch.
 //!
-//! Invariants: offsets increase without gaps, except for records that retention has deleted or the owner cannot read,
-//! and both cases are reported. A partition move during a replay is transparent.
+//! Invariants: offsets increase without gaps, except for records that retention has deleted or the
+//! owner cannot read, and both cases are reported. A partition move during a replay is transparent.
 
 use super::calls::{self, ReplayRequest};
 use super::handle::Client;
@@ -22,7 +22,8 @@ pub struct Replay<R: Runtime> {
 }
 
 impl<R: Runtime> Client<R> {
-    /// Replays a partition from `from` up to `to` or, with `None`, until it catches up with the high-watermark.
+    /// Replays a partition from `from` up to `to` or, with `None`, until it catches up with the
+    /// high-watermark.
     pub fn replay(
         &self,
         topic: &str,
@@ -107,8 +108,8 @@ impl<R: Runtime> Replay<R> {
         self.skipped
     }
 
-    /// Tries once to read from the partition's owner. On `None` the caller falls back to any node, which forwards the
-    /// read.
+    /// Tries once to read from the partition's owner. On `None` the caller falls back to any node,
+    /// which forwards the read.
     async fn at_owner(&self) -> Option<ReplayBatch<FullRecord>> {
         let placement = self.locator.get_or_refresh().await.ok()?;
         let addr = placement.owner_of_partition(self.ask.partition)?;

@@ -4,7 +4,8 @@ use crate::duration::parse_backoff;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::view::{Settings, TopicView};
 
-/// Checks that a new topic has the requested settings, because an older node ignores settings that it does not know.
+/// Checks that a new topic has the requested settings, because an older node ignores settings that
+/// it does not know.
 pub(super) fn check_settings_applied(
     wanted: &Settings,
     created: &TopicView,

@@ -1,7 +1,8 @@
-//! Sends acks, nacks and lease extensions through any node, and retries while the partition's owner is unavailable.
+//! Sends acks, nacks and lease extensions through any node, and retries while the partition's owner
+//! is unavailable.
 //!
-//! Invariants: a lease is retried until it is settled or stale, or the timeout passes. Settling twice is harmless,
-//! because the second call finds the lease stale.
+//! Invariants: a lease is retried until it is settled or stale, or the timeout passes. Settling
+//! twice is harmless, because the second call finds the lease stale.
 
 use super::calls::{self, Settle};
 use super::handle::{CallIdempotency, Client};
@@ -72,10 +73,10 @@ pub(super) fn is_retryable(result: &Result<(), WireFault>) -> bool {
 }
 
 impl<R: Runtime> Client<R> {
-    /// Acks, nacks or extends leases through any node, which forwards them to the owners. While an owner is
-    /// unavailable, the call retries until the client's deadline. After that an ack or a nack is retried in the
-    /// background for two minutes. Meanwhile further calls try only once before they move to the background, so one
-    /// dead owner does not stall a worker.
+    /// Acks, nacks or extends leases through any node, which forwards them to the owners. While an
+    /// owner is unavailable, the call retries until the client's deadline. After that an ack or a
+    /// nack is retried in the background for two minutes. Meanwhile further calls try only once
+    /// before they move to the background, so one dead owner does not stall a worker.
     ///
     /// # Errors
     /// [`WireError`]; at worst the records are redelivered.
@@ -94,7 +95,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Nacks as [`Self::settle_once`] does, and says why. A record's dead letter has the reason of its last delivery.
+    /// Nacks as [`Self::settle_once`] does, and says why. A record's dead letter has the reason of
+    /// its last delivery.
     ///
     /// # Errors
     /// As [`Self::settle_once`].
@@ -110,7 +112,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Returns records that the application never saw. They are due at once, and their delivery does not count.
+    /// Returns records that the application never saw. They are due at once, and their delivery
+    /// does not count.
     ///
     /// # Errors
     /// As [`Self::settle_once`].
@@ -124,7 +127,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Gives records back for delivery after `delay_ms`, at most 12 h. Unlike a nack, it uses up no delivery.
+    /// Gives records back for delivery after `delay_ms`, at most 12 h. Unlike a nack, it uses up no
+    /// delivery.
     ///
     /// # Errors
     /// As [`Self::settle_once`]; `unsupported` while a member is of a release before 0.12.0.
@@ -139,8 +143,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Dead-letters records at once. If the topic has no dead-letter topic, each result is `refused` and the leases
-    /// stay valid.
+    /// Dead-letters records at once. If the topic has no dead-letter topic, each result is
+    /// `refused` and the leases stay valid.
     ///
     /// # Errors
     /// As [`Self::postpone`].
@@ -230,7 +234,8 @@ impl<R: Runtime> Client<R> {
                 return Ok(results);
             }
             self.runtime().sleep(pause).await;
-            // Retry through another node, since only this node may be cut off from the partition's owner.
+            // Retry through another node, since only this node may be cut off from the partition's
+            // owner.
             self.prefer_next_node();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
             let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();

@@ -1,6 +1,8 @@
-//! Load-balances whole batches over a topic's partition owners, for callers that do their own batching and retries.
+//! Load-balances whole batches over a topic's partition owners, for callers that do their own
+//! batching and retries.
 //!
-//! Invariants: a batch falls back to the client's preferred node only if the owner has certainly not stored it.
+//! Invariants: a batch falls back to the client's preferred node only if the owner has certainly
+//! not stored it.
 
 use super::calls;
 use super::handle::Client;
@@ -35,8 +37,8 @@ impl<R: Runtime> Client<R> {
 }
 
 impl<R: Runtime> RoundRobinProducer<R> {
-    /// As [`Client::produce_once_full`]. Batches without keys and dedup ids rotate over the partitions' owners, one
-    /// MiB each, from a random start.
+    /// As [`Client::produce_once_full`]. Batches without keys and dedup ids rotate over the
+    /// partitions' owners, one MiB each, from a random start.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
@@ -83,7 +85,8 @@ impl<R: Runtime> RoundRobinProducer<R> {
             .unwrap_or_else(|_| self.locator.cached_routing_table());
         let bytes = records.iter().map(FullRecord::bytes).sum();
         let owner = self.locator.owner_for_unkeyed(bytes, PRODUCER_BATCH_BYTES);
-        // With one owner there is nothing to spread, and a change of route would let records overtake others.
+        // With one owner there is nothing to spread, and a change of route would let records
+        // overtake others.
         owner.filter(|_| placement.distinct_owner_addresses().len() > 1)
     }
 

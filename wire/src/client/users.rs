@@ -96,7 +96,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Sets how many partitions the topics that a user creates may have together; 0 lifts the quota.
+    /// Sets how many partitions the topics that a user creates may have together; 0 lifts the
+    /// quota.
     pub async fn set_quota(&self, name: &str, partitions: u32) -> Result<UserView, WireError> {
         self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_quota_request();
@@ -107,7 +108,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Replaces a password or token, which ends the logins made with it. Answers the new token, if one was asked for.
+    /// Replaces a password or token, which ends the logins made with it. Answers the new token, if
+    /// one was asked for.
     pub async fn set_secret(&self, name: &str, secret: &NewSecret) -> Result<Secret, WireError> {
         self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_secret_request();
@@ -120,7 +122,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Makes an access key, which replaces the user's password, token or key. With `grants`, the user is added.
+    /// Makes an access key, which replaces the user's password, token or key. With `grants`, the
+    /// user is added.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, make another key.

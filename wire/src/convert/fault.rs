@@ -4,8 +4,8 @@ use super::text;
 use crate::error::{ErrorCode, WireError, WireFault};
 use narad_schema::common_capnp::error;
 
-/// Decodes an error response. An unknown error code from a newer peer becomes `internal`, which means that the call
-/// may or may not have taken effect.
+/// Decodes an error response. An unknown error code from a newer peer becomes `internal`, which
+/// means that the call may or may not have taken effect.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid error struct.

@@ -1,7 +1,7 @@
 //! Copies fields that have the same name in a view and in its Cap'n Proto struct.
 //!
-//! In a list of fields, `name` is a number or text, `name[]` a list of those, `name(x)` a struct that `read_x` and
-//! `write_x` of this module convert, and `name[x]` a list of such structs.
+//! In a list of fields, `name` is a number or text, `name[]` a list of those, `name(x)` a struct
+//! that `read_x` and `write_x` of this module convert, and `name[x]` a list of such structs.
 
 use crate::error::WireError;
 use capnp::{primitive_list, struct_list, text, text_list};
@@ -75,8 +75,8 @@ pub fn write_each<O: capnp::traits::OwnedStruct, T>(
     }
 }
 
-/// `read_fields!(reader, View; fields)` decodes the listed fields of a Cap'n Proto struct into the Rust struct `View`,
-/// with defaults for its other fields.
+/// `read_fields!(reader, View; fields)` decodes the listed fields of a Cap'n Proto struct into the
+/// Rust struct `View`, with defaults for its other fields.
 #[macro_export]
 macro_rules! read_fields {
     (@ $got:expr, $([])?) => { $crate::convert::FromWire::from_wire($got)? };
@@ -94,7 +94,8 @@ macro_rules! read_fields {
     }};
 }
 
-/// `write_fields!(builder, view; fields)` encodes the listed fields of a Rust struct into a Cap'n Proto struct.
+/// `write_fields!(builder, view; fields)` encodes the listed fields of a Rust struct into a Cap'n
+/// Proto struct.
 #[macro_export]
 macro_rules! write_fields {
     (@ $to:ident, $view:ident, $field:ident) => {
@@ -118,7 +119,8 @@ macro_rules! write_fields {
     }};
 }
 
-/// `mirror!(x, wire_module, View; fields)` defines `read_x` and `write_x`. It must name every field of the view.
+/// `mirror!(x, wire_module, View; fields)` defines `read_x` and `write_x`. It must name every field
+/// of the view.
 macro_rules! mirror {
     ($name:ident, $wire:ident, $view:ident; $($field:ident $(($one:ident))? $([$($each:ident)?])?),*) => {
         pastey::paste! {

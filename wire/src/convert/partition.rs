@@ -199,8 +199,8 @@ pub fn write_copy_manifest(mut builder: manifest::Builder<'_>, copy: &CopyManife
 /// Decodes a partition's manifest: its segments, offsets and ack state.
 ///
 /// # Errors
-/// [`WireError::Protocol`] when the bytes are no valid manifest, its segments are not in order, or their
-/// lengths cannot be added up.
+/// [`WireError::Protocol`] when the bytes are no valid manifest, its segments are not in order, or
+/// their lengths cannot be added up.
 pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError> {
     let segments: Vec<SegmentState> = reader.get_segments()?.iter().map(read_segment).collect();
     let ordered = segments

@@ -71,8 +71,8 @@ pub fn read_full_record(reader: record::Reader<'_>) -> Result<FullRecord, WireEr
     })
 }
 
-/// Borrows records without copying their keys and values. Their headers, due times and dedup ids are encoded in
-/// `buffer`.
+/// Borrows records without copying their keys and values. Their headers, due times and dedup ids
+/// are encoded in `buffer`.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid list.
@@ -108,7 +108,8 @@ pub fn write_record<'a>(mut builder: record::Builder<'_>, record: impl Into<Full
 
 fn write_extras(mut builder: record::Builder<'_>, extras: ExtrasRef<'_>) {
     let (fields, headers) = (extras.fields(), extras.raw_headers());
-    // On the wire 0 means "no due time", so the Unix epoch is sent as 1 ms to let the node reject it.
+    // On the wire 0 means "no due time", so the Unix epoch is sent as 1 ms to let the node reject
+    // it.
     builder.set_at_ms(fields.at.map_or(0, |at| at.0.max(1)));
     builder.set_delay_ms(fields.delay_ms);
     if let Some(id) = fields.dedup_id {

@@ -35,7 +35,8 @@ mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
 mirror!(loss, loss, LossView;
     partitions[lost_partition], inbound, undispatched, told, copies[lost_copy], deaths, notes[]);
 
-/// `both_ways!(x, Enum; variants)` defines `x_to_wire` and `x_from_wire` for an enum of the same name in the schema.
+/// `both_ways!(x, Enum; variants)` defines `x_to_wire` and `x_from_wire` for an enum of the same
+/// name in the schema.
 macro_rules! both_ways {
     ($name:ident, $enum:ident; $($variant:ident),*) => {
         pastey::paste! {
@@ -141,7 +142,8 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     if let Some(expiring) = view.expiring {
         super::write_expiring(builder.reborrow().init_expiring(), expiring);
     }
-    // Omit an empty failure and an empty backlog: most partitions have neither, and a response lists up to 100,000.
+    // Omit an empty failure and an empty backlog: most partitions have neither, and a response
+    // lists up to 100,000.
     if !view.failure.is_empty() {
         builder.set_failure(&view.failure);
     }

@@ -1,8 +1,9 @@
 //! A client's list of node addresses, and the check that each node belongs to the client's cluster.
 //!
-//! Invariants: a bootstrap address is never forgotten. A discovered address is used only if its node reports the
-//! cluster's id or, before release 0.10.0, a member's incarnation. Behind a tunnel, or after a node has left, such an
-//! address can lead to another cluster with the same node and topic names.
+//! Invariants: a bootstrap address is never forgotten. A discovered address is used only if its
+//! node reports the cluster's id or, before release 0.10.0, a member's incarnation. Behind a
+//! tunnel, or after a node has left, such an address can lead to another cluster with the same node
+//! and topic names.
 
 use crate::limits::CLIENT_MAX_SERVERS;
 use crate::view::{MemberView, NodeView};
@@ -112,14 +113,15 @@ impl KnownNodes {
         self.list_servers();
     }
 
-    /// Whether the client may use the node that responded at `addr`. `cluster` is the cluster id that it reported, or
-    /// 0.
+    /// Whether the client may use the node that responded at `addr`. `cluster` is the cluster id
+    /// that it reported, or 0.
     pub(crate) fn verify_membership(&mut self, addr: &str, node: &NodeView, cluster: u64) -> bool {
         let is_ours = self.is_ours(addr, node, cluster);
         let Some(at) = self.given.iter().position(|one| *one.addr == *addr) else {
             return is_ours;
         };
-        // A bootstrap address defines which cluster the client uses, unless its node has left that cluster.
+        // A bootstrap address defines which cluster the client uses, unless its node has left that
+        // cluster.
         let has_left = |id: &String| self.is_whole && self.members.iter().all(|one| one.id != *id);
         if !is_ours && self.cluster != 0 && self.given[at].node.as_ref().is_some_and(has_left) {
             return false;

@@ -1,4 +1,5 @@
-//! The connection pool's state for each address: connected, connecting, or backing off after a failure.
+//! The connection pool's state for each address: connected, connecting, or backing off after a
+//! failure.
 
 use super::KnownNodes;
 use super::connection::{Dialler, Outcome, PoolOptions, PooledConnection, establish, message_of};
@@ -55,13 +56,15 @@ impl<R: Runtime> Clone for NodePool<R> {
     }
 }
 
-/// The backoff after `failures` consecutive failed attempts; `draw` is a random number for the jitter.
+/// The backoff after `failures` consecutive failed attempts; `draw` is a random number for the
+/// jitter.
 fn backoff(options: &PoolOptions, failures: u32, draw: u64) -> Duration {
     let doubled = options
         .backoff_min
         .saturating_mul(1u32 << failures.saturating_sub(1).min(16));
     let full = doubled.min(options.backoff_max);
-    // Jitter between half and all of the backoff, so that nodes that lost the same peer do not reconnect together.
+    // Jitter between half and all of the backoff, so that nodes that lost the same peer do not
+    // reconnect together.
     full / 2 + (full / 2).mul_f64((draw % 1_024) as f64 / 1_024.0)
 }
 
@@ -123,8 +126,8 @@ impl<R: Runtime> NodePool<R> {
         &self.inner.dialler.options
     }
 
-    /// The client interface of whichever node is at `addr`. Dropping the future leaves the connection attempt running
-    /// for the next caller.
+    /// The client interface of whichever node is at `addr`. Dropping the future leaves the
+    /// connection attempt running for the next caller.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
@@ -187,8 +190,8 @@ impl<R: Runtime> NodePool<R> {
         }
     }
 
-    /// Discards a connection that a caller found broken, so that the next caller reconnects. A very new connection
-    /// that is still open is kept, because the caller saw its predecessor fail.
+    /// Discards a connection that a caller found broken, so that the next caller reconnects. A very
+    /// new connection that is still open is kept, because the caller saw its predecessor fail.
     pub fn failed(&self, addr: &str) {
         let young = Duration::from_millis(limits::NEW_CONNECTION_GRACE_MS);
         let removed = {
@@ -235,8 +238,9 @@ impl<R: Runtime> NodePool<R> {
         live.collect()
     }
 
-    /// Pings every connection, and returns a bounded wait for the responses. A node reads in order, so a response
-    /// proves that it has seen the client confirm all earlier deliveries (by releasing their receipts).
+    /// Pings every connection, and returns a bounded wait for the responses. A node reads in order,
+    /// so a response proves that it has seen the client confirm all earlier deliveries (by
+    /// releasing their receipts).
     pub(crate) fn confirm_received_responses(&self) -> impl Future<Output = ()> {
         let grace = Duration::from_millis(limits::CLOSE_GRACE_MS);
         let ask = |conn: Rc<PooledConnection>| {
@@ -249,8 +253,8 @@ impl<R: Runtime> NodePool<R> {
         join_all(self.connections().into_iter().map(ask)).map(drop)
     }
 
-    /// Shuts the pool down: confirms to the nodes only the responses received so far, closes every connection, and
-    /// refuses new ones.
+    /// Shuts the pool down: confirms to the nodes only the responses received so far, closes every
+    /// connection, and refuses new ones.
     pub(crate) async fn close(&self) {
         self.inner.is_closed.set(true);
         let confirmed = self.confirm_received_responses();

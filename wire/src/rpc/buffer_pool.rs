@@ -1,9 +1,10 @@
 //! A per-thread pool of reusable buffers for incoming messages.
 //!
-//! A buffer must be initialized before a socket read. A used buffer already is, so it is not zeroed again.
+//! A buffer must be initialized before a socket read. A used buffer already is, so it is not zeroed
+//! again.
 //!
-//! Invariants: a buffer's user exposes only the bytes that it has read, never those of an earlier message; each
-//! thread's pool is bounded.
+//! Invariants: a buffer's user exposes only the bytes that it has read, never those of an earlier
+//! message; each thread's pool is bounded.
 
 use crate::limits;
 use capnp::Word;
@@ -20,8 +21,8 @@ struct Kept {
 }
 
 impl Kept {
-    /// Evicts buffers from size classes that hold more memory than this one, so that sizes no longer in use do not
-    /// crowd out those in demand.
+    /// Evicts buffers from size classes that hold more memory than this one, so that sizes no
+    /// longer in use do not crowd out those in demand.
     fn make_room(&mut self, size: usize, len: usize) {
         while self.bytes + len > limits::MESSAGES_KEPT_BYTES {
             let held = |of: usize| self.by_size[of].len() * (limits::RPC_READ_BUFFER_BYTES << of);

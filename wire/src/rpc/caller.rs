@@ -1,8 +1,9 @@
-//! The client's RPC message loop. A client only sends calls and serves none, so it needs no Cap'n Proto answer table.
+//! The client's RPC message loop. A client only sends calls and serves none, so it needs no Cap'n
+//! Proto answer table.
 //!
-//! Invariants: the messages of one loop iteration leave in one write. None is held back for a later call, because a
-//! disconnect would redeliver jobs whose receipt was still unsent. When the loop ends or is dropped, every waiting
-//! call fails.
+//! Invariants: the messages of one loop iteration leave in one write. None is held back for a later
+//! call, because a disconnect would redeliver jobs whose receipt was still unsent. When the loop
+//! ends or is dropped, every waiting call fails.
 
 mod capability;
 mod questions;
@@ -24,8 +25,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-/// The future that reads and writes a client connection's RPC messages. It resolves to the reason why the connection
-/// ended.
+/// The future that reads and writes a client connection's RPC messages. It resolves to the reason
+/// why the connection ended.
 pub(super) struct ClientMessageLoop<S> {
     incoming: MessageReader<CoalescingWriter<S>>,
     questions: Rc<RefCell<OutstandingCalls>>,

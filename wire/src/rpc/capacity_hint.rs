@@ -1,8 +1,8 @@
-//! Capacity hints for outgoing Cap'n Proto messages. A message that outgrows its first segment needs more segments and
-//! far pointers; code that knows a batch's size avoids that.
+//! Capacity hints for outgoing Cap'n Proto messages. A message that outgrows its first segment
+//! needs more segments and far pointers; code that knows a batch's size avoids that.
 //!
-//! Invariants: a hint applies only to the one message created inside [`with_message_capacity`], and is capped at the largest
-//! message size.
+//! Invariants: a hint applies only to the one message created inside [`with_message_capacity`], and
+//! is capped at the largest message size.
 
 use crate::limits;
 use std::cell::Cell;
@@ -11,7 +11,8 @@ thread_local! {
     static WORDS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Estimates the size of a message with `records` records whose keys and values total `bytes`, including its envelope.
+/// Estimates the size of a message with `records` records whose keys and values total `bytes`,
+/// including its envelope.
 pub const fn records_message_bytes(records: usize, bytes: usize) -> usize {
     limits::MESSAGE_ENVELOPE_BYTES + records * limits::RECORD_WIRE_BYTES + bytes
 }
@@ -26,8 +27,8 @@ pub const fn results_message_bytes(records: usize) -> usize {
     limits::MESSAGE_ENVELOPE_BYTES + records * limits::OUTCOME_WIRE_BYTES
 }
 
-/// Runs `make`, which creates a request or first accesses a response, and gives that message a first segment of
-/// `bytes`. The message can still grow.
+/// Runs `make`, which creates a request or first accesses a response, and gives that message a
+/// first segment of `bytes`. The message can still grow.
 pub fn with_message_capacity<T>(bytes: usize, make: impl FnOnce() -> T) -> T {
     /// Clears the capacity hint on drop, even in a panic, so that no other message uses it.
     struct Cleared;

@@ -1,8 +1,9 @@
 //! The state of a connection, shared with the code that serves it.
 //!
-//! Invariants: a capability that the peer releases is dropped while the connection is marked open, and one lost in a
-//! disconnect after it is marked ended, so a destructor can tell the two apart. Queued bytes are counted until they
-//! are written, so a peer that sends requests without reading responses is noticed.
+//! Invariants: a capability that the peer releases is dropped while the connection is marked open,
+//! and one lost in a disconnect after it is marked ended, so a destructor can tell the two apart.
+//! Queued bytes are counted until they are written, so a peer that sends requests without reading
+//! responses is noticed.
 
 mod meter;
 
@@ -40,14 +41,16 @@ struct ConnectionShared {
     allowance: Cell<Option<usize>>,
     /// Calls that were read and have no answer yet.
     unanswered: Cell<usize>,
-    /// The number of outstanding receipts: capabilities that the peer releases to confirm that it got a response.
+    /// The number of outstanding receipts: capabilities that the peer releases to confirm that it
+    /// got a response.
     receipts: Cell<usize>,
     closing: Cell<bool>,
     goodbye: Cell<bool>,
-    /// While the connection is closing, wakes waiters whenever `unanswered`, `receipts`, `closing` or `goodbye`
-    /// changes.
+    /// While the connection is closing, wakes waiters whenever `unanswered`, `receipts`, `closing`
+    /// or `goodbye` changes.
     closing_changed: Notify,
-    /// The servers of the capabilities to drop. A weak pointer keeps their addresses from being reused meanwhile.
+    /// The servers of the capabilities to drop. A weak pointer keeps their addresses from being
+    /// reused meanwhile.
     retired: RefCell<Vec<(Weak<dyn Any>, Retire)>>,
     /// Wakes the message loop, so that it sends the shutdown notice or drops retired capabilities.
     server: RefCell<Option<Waker>>,
@@ -79,8 +82,9 @@ impl ConnectionState {
         self.0.left_unread.set(true);
     }
 
-    /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them waits for the calls before it,
-    /// and ends the connection unless one of those has lifted the limit. `None` lifts the limit.
+    /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them waits for
+    /// the calls before it, and ends the connection unless one of those has lifted the limit.
+    /// `None` lifts the limit.
     pub fn set_unauthenticated_byte_limit(&self, bytes: Option<usize>) {
         self.0.allowance.set(bytes);
     }
@@ -120,8 +124,8 @@ impl ConnectionState {
         self.0.closing_changed.notify_waiters();
     }
 
-    /// Whether [`Self::begin_closing`] was called. New calls should then be refused, so that the connection can close
-    /// soon.
+    /// Whether [`Self::begin_closing`] was called. New calls should then be refused, so that the
+    /// connection can close soon.
     pub fn is_closing(&self) -> bool {
         self.0.closing.get()
     }
@@ -148,7 +152,8 @@ impl ConnectionState {
         }
     }
 
-    /// Ends the connection with [`GOODBYE`](crate::error::GOODBYE) as soon as no call is left unanswered.
+    /// Ends the connection with [`GOODBYE`](crate::error::GOODBYE) as soon as no call is left
+    /// unanswered.
     pub fn say_goodbye(&self) {
         self.0.goodbye.set(true);
         self.begin_closing();
@@ -166,8 +171,8 @@ impl ConnectionState {
         self.0.goodbye.get() && self.0.unanswered.get() == 0
     }
 
-    /// Counts a receipt: a capability sent with a response, which the peer releases to confirm that the response
-    /// arrived.
+    /// Counts a receipt: a capability sent with a response, which the peer releases to confirm that
+    /// the response arrived.
     pub fn receipt_sent(&self) {
         self.0.receipts.update(|receipts| receipts + 1);
     }
@@ -177,8 +182,9 @@ impl ConnectionState {
         self.count_down(&self.0.receipts);
     }
 
-    /// Drops a capability as if the peer had released it. The peer's own release is still accepted. `server` is what
-    /// [`new_shared_client`](super::new_shared_client) was given, and must be the only capability of its answer.
+    /// Drops a capability as if the peer had released it. The peer's own release is still accepted.
+    /// `server` is what [`new_shared_client`](super::new_shared_client) was given, and must be the
+    /// only capability of its answer.
     pub fn retire_capability(&self, server: Weak<dyn Any>, when: Retire) {
         self.0.retired.borrow_mut().push((server, when));
         self.0.server.take().into_iter().for_each(Waker::wake);
@@ -246,7 +252,8 @@ pub struct MonitoredStream<S> {
 }
 
 impl<S> MonitoredStream<S> {
-    /// Wraps a stream, so that its written bytes and its end are recorded in the connection state `line`.
+    /// Wraps a stream, so that its written bytes and its end are recorded in the connection state
+    /// `line`.
     pub fn new(stream: S, line: ConnectionState) -> Self {
         Self { stream, line }
     }

@@ -20,7 +20,8 @@ pub enum Endpoint {
     /// The accepting shard, which serves the client interface and the whole peer interface.
     #[default]
     Shard,
-    /// The node's Raft thread (control core), which serves only its own part of the node-to-node interface.
+    /// The node's Raft thread (control core), which serves only its own part of the node-to-node
+    /// interface.
     Control,
 }
 

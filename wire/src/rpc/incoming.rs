@@ -1,11 +1,11 @@
 //! Reads messages off a stream.
 //!
-//! A message that fills most of the read buffer keeps that buffer, which is reused afterwards; small messages are
-//! copied out. A read asks for slightly more than the expected message, so a short read shows that the socket is
-//! empty.
+//! A message that fills most of the read buffer keeps that buffer, which is reused afterwards;
+//! small messages are copied out. A read asks for slightly more than the expected message, so a
+//! short read shows that the socket is empty.
 //!
-//! Invariants: no message exceeds its reader's limit; a received message takes at most twice its length in memory, and
-//! exposes only its own bytes; an idle connection holds no buffer.
+//! Invariants: no message exceeds its reader's limit; a received message takes at most twice its
+//! length in memory, and exposes only its own bytes; an idle connection holds no buffer.
 //!
 //! The format is that of a stream of Cap'n Proto messages (capnproto.org/encoding.html,
 //! "Serialization over a stream"): the count of segments less one and the length of each in words,
@@ -26,7 +26,8 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Cap'n Proto's size and nesting limits for incoming messages: requests on a server, responses on a client.
+/// Cap'n Proto's size and nesting limits for incoming messages: requests on a server, responses on
+/// a client.
 pub fn reader_options(side: Side) -> ReaderOptions {
     let limit = match side {
         Side::Server => limits::CALL_LIMIT_WORDS,
@@ -103,8 +104,8 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
             limits::MESSAGE_MAX_SEGMENTS
         )));
     }
-    // The segment table's first word holds the segment count and the first length; each further word holds two
-    // lengths.
+    // The segment table's first word holds the segment count and the first length; each further
+    // word holds two lengths.
     let table = (count / 2 + 1) * 8;
     if bytes.len() < table {
         return Ok(Head::Short(table));
@@ -144,7 +145,8 @@ pub(super) struct MessageReader<R> {
     pub(super) line: super::ConnectionState,
     /// The next message's reservation in the memory budget, made once its length is known.
     charge: Option<MemoryReservation>,
-    /// The pending wait for the next message's memory reservation, during which the socket is not read.
+    /// The pending wait for the next message's memory reservation, during which the socket is not
+    /// read.
     charging: Option<LocalBoxFuture<'static, MemoryReservation>>,
 }
 
@@ -194,7 +196,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     ) -> Poll<Result<Option<Reader<ReceivedSegments>>>> {
         let next = ready!(self.poll_message(cx));
         if next.is_err() {
-            // Free the buffer now: no budget counts it any more, and the connection may linger to send its Abort.
+            // Free the buffer now: no budget counts it any more, and the connection may linger to
+            // send its Abort.
             self.at = self.filled;
             self.rest();
         }
@@ -215,7 +218,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             let (head, read_len) = (head(read, &self.options)?, read.len());
             let needed = match head {
                 Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
-                    // A running login may lift the limit. The message loop reads again after every answer.
+                    // A running login may lift the limit. The message loop reads again after every
+                    // answer.
                     if self.line.has_unanswered_calls() {
                         return Poll::Pending;
                     }
@@ -287,7 +291,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         }
     }
 
-    /// Grows the read buffer to hold a message of `needed` bytes; only gradually if memory is short.
+    /// Grows the read buffer to hold a message of `needed` bytes; only gradually if memory is
+    /// short.
     fn make_room(&mut self, needed: usize) {
         let space = self.words.len() * 8;
         let read = self.filled - self.at;
@@ -300,8 +305,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             }
             return;
         }
-        // Allocate slightly more than the previous message, so that a short read shows that the socket is empty. Skip
-        // this for sizes that the buffer pool does not keep.
+        // Allocate slightly more than the previous message, so that a short read shows that the
+        // socket is empty. Skip this for sizes that the buffer pool does not keep.
         let want = self.last + 8;
         let wanted = read == 0 && want <= limits::MESSAGE_KEPT_BYTES;
         self.move_to(buffer_pool::take_or_allocate(if wanted {

@@ -22,8 +22,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A client stream that ignores writes to a closed socket. The next read then returns the node's shutdown notice if
-/// there is one, and fails otherwise.
+/// A client stream that ignores writes to a closed socket. The next read then returns the node's
+/// shutdown notice if there is one, and fails otherwise.
 struct ReaderReports<W>(W);
 
 impl<W: AsyncRead + Unpin> AsyncRead for ReaderReports<W> {
@@ -72,7 +72,8 @@ fn unless_closed<T>(result: io::Result<T>, as_if: T) -> io::Result<T> {
     })
 }
 
-/// Marks the connection as closed when its I/O task ends, or is dropped by an executor that shuts down.
+/// Marks the connection as closed when its I/O task ends, or is dropped by an executor that shuts
+/// down.
 struct ClosedFlag(Rc<Cell<bool>>);
 
 impl Drop for ClosedFlag {
@@ -136,8 +137,8 @@ impl Link {
         )
     }
 
-    /// The connection's I/O task runs the message loop to its end, or passes the loop to `end` when the link is
-    /// dropped.
+    /// The connection's I/O task runs the message loop to its end, or passes the loop to `end` when
+    /// the link is dropped.
     fn driven<L: Future<Output: Debug> + Unpin + 'static, F: Future + 'static>(
         runtime: impl Runtime,
         (node, line): (node::Client, ConnectionState),
@@ -178,8 +179,8 @@ impl Link {
         self.closed.get()
     }
 
-    /// Stops sending, except for messages already queued. Even the final `Abort` is suppressed, because the node would
-    /// take it as confirming responses that the application never read.
+    /// Stops sending, except for messages already queued. Even the final `Abort` is suppressed,
+    /// because the node would take it as confirming responses that the application never read.
     pub(crate) fn stop_sending(&self) {
         self.line.stop_sending();
     }

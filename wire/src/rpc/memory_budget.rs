@@ -1,7 +1,7 @@
 //! The memory budget of one thread's connections, counted by purpose (share) and by user (account).
 //!
-//! Invariants: bytes are counted for exactly as long as their [`MemoryReservation`] lives. Whether more is admitted is
-//! [`MemoryShareUsage`]'s decision.
+//! Invariants: bytes are counted for exactly as long as their [`MemoryReservation`] lives. Whether
+//! more is admitted is [`MemoryShareUsage`]'s decision.
 
 use narad_core::budget::{MemoryShareUsage, MemoryShares};
 use std::cell::Cell;
@@ -39,8 +39,8 @@ pub struct Pool {
     shortages: Counts,
     /// Notifies the task that manages the pool when memory is short.
     pub short: Notify,
-    /// Signalled by the managing task to make waiters retry. Freeing memory does not signal it, which would wake all
-    /// waiters each time.
+    /// Signalled by the managing task to make waiters retry. Freeing memory does not signal it,
+    /// which would wake all waiters each time.
     pub retry: Notify,
     /// How many waits for memory have begun since the managing task last reset the count.
     pub waiters: Cell<u32>,
@@ -85,7 +85,8 @@ impl Pool {
 pub struct MemoryAccount {
     pool: Rc<Pool>,
     held: Counts,
-    /// Whether the account belongs to a node or an operator; see [`MemoryShareUsage::is_privileged`].
+    /// Whether the account belongs to a node or an operator; see
+    /// [`MemoryShareUsage::is_privileged`].
     pub is_privileged: Cell<bool>,
 }
 
@@ -117,8 +118,8 @@ impl MemoryAccount {
             held: self.held(share),
             is_privileged: self.is_privileged.get(),
         };
-        // Judge a huge request as half of the share, so that it is admitted when the share is nearly empty and does
-        // not wait for ever.
+        // Judge a huge request as half of the share, so that it is admitted when the share is
+        // nearly empty and does not wait for ever.
         standing.may_reserve(bytes.min(limit / 2))
     }
 

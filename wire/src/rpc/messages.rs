@@ -35,7 +35,8 @@ pub(super) fn build_abort_message(error: &Error) -> MessageBuilder {
     })
 }
 
-/// Builds the Unimplemented reply, which echoes a message of an unsupported kind as the protocol requires.
+/// Builds the Unimplemented reply, which echoes a message of an unsupported kind as the protocol
+/// requires.
 pub(super) fn build_unimplemented_reply(unknown: message::Reader<'_>) -> Result<MessageBuilder> {
     if unknown.total_size()?.word_count > UNKNOWN_MESSAGE_MAX_WORDS {
         return Err(protocol_violation_error(
@@ -60,14 +61,15 @@ pub(super) fn write_exception(mut exception: exception::Builder<'_>, error: &Err
         ErrorKind::Overloaded => exception::Type::Overloaded,
         ErrorKind::Disconnected => exception::Type::Disconnected,
         ErrorKind::Unimplemented => exception::Type::Unimplemented,
-        // The remaining error kinds are decoding errors, for which the RPC protocol has no exception type.
+        // The remaining error kinds are decoding errors, for which the RPC protocol has no
+        // exception type.
         _ => return exception.set_reason(error.to_string()),
     });
     exception.set_reason(&error.extra);
 }
 
-/// Decodes a peer's exception. The text gets capnp-rpc's prefix, by which `WireError` tells remote errors from local
-/// ones.
+/// Decodes a peer's exception. The text gets capnp-rpc's prefix, by which `WireError` tells remote
+/// errors from local ones.
 pub(super) fn read_exception(exception: exception::Reader<'_>) -> Error {
     let reason = exception.get_reason().map_or(&[][..], |text| text.0);
     Error {

@@ -1,5 +1,5 @@
-//! A transport for the capnp-rpc crate's message loop, used for calls that a node makes and by its control core. The
-//! library implements the protocol; this crate reads and writes the bytes.
+//! A transport for the capnp-rpc crate's message loop, used for calls that a node makes and by its
+//! control core. The library implements the protocol; this crate reads and writes the bytes.
 
 use super::capacity_hint;
 use super::connection_state::ConnectionState;
@@ -21,8 +21,8 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::rc::Rc;
 
-/// Holds the socket's reading half between reads. Each read takes ownership of it, so that the socket closes with the
-/// connection even if unanswered calls keep capnp-rpc's state alive.
+/// Holds the socket's reading half between reads. Each read takes ownership of it, so that the
+/// socket closes with the connection even if unanswered calls keep capnp-rpc's state alive.
 type Resting<R> = Rc<RefCell<Option<MessageReader<R>>>>;
 
 /// The transport through which capnp-rpc reads and writes the messages of one stream.
@@ -117,8 +117,8 @@ impl IncomingMessage for Message {
     }
 }
 
-/// A guard that disconnects capnp-rpc's RPC system on drop. Running calls and the system's state form a reference
-/// cycle, so dropping the system alone would leak both.
+/// A guard that disconnects capnp-rpc's RPC system on drop. Running calls and the system's state
+/// form a reference cycle, so dropping the system alone would leak both.
 struct DisconnectGuard(CatchCapnpRpcPanic<capnp_rpc::Disconnector<Side>>);
 
 impl Drop for DisconnectGuard {
@@ -127,8 +127,9 @@ impl Drop for DisconnectGuard {
     }
 }
 
-/// As [`serve_over`](super::serve_over), with capnp-rpc's message loop. Only the byte limit for unauthenticated
-/// clients applies: responses are not counted against the memory budget, and no shutdown notice is sent.
+/// As [`serve_over`](super::serve_over), with capnp-rpc's message loop. Only the byte limit for
+/// unauthenticated clients applies: responses are not counted against the memory budget, and no
+/// shutdown notice is sent.
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol.
@@ -154,8 +155,8 @@ fn serve_network(
         let disconnector = system.get_disconnector();
         let mut system = CatchCapnpRpcPanic::new(system);
         let _disconnect = DisconnectGuard(CatchCapnpRpcPanic::new(disconnector));
-        // The RPC library panics on some impossible messages, which would take the whole executor down.
-        // `CatchCapnpRpcPanic` confines the damage to this peer's connection.
+        // The RPC library panics on some impossible messages, which would take the whole executor
+        // down. `CatchCapnpRpcPanic` confines the damage to this peer's connection.
         match (&mut system).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),

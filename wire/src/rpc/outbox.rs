@@ -1,4 +1,5 @@
-//! A connection's queue of outgoing messages. Those of one loop iteration share a flush, and so a system call.
+//! A connection's queue of outgoing messages. Those of one loop iteration share a flush, and so a
+//! system call.
 
 use super::messages::MessageBuilder;
 use futures::io::AsyncWrite;
@@ -12,7 +13,8 @@ const KEPT_MESSAGES: usize = 64;
 
 pub(super) struct OutgoingMessageQueue<M> {
     queue: VecDeque<M>,
-    /// The segment table of the first queued message, and how many bytes of that message are written.
+    /// The segment table of the first queued message, and how many bytes of that message are
+    /// written.
     table: Vec<u8>,
     written_bytes: usize,
     needs_flush: bool,
@@ -39,7 +41,8 @@ impl<M> OutgoingMessageQueue<M> {
         !self.needs_flush
     }
 
-    /// Writes all queued messages to the stream, in order. `built` gets the message from a queue entry.
+    /// Writes all queued messages to the stream, in order. `built` gets the message from a queue
+    /// entry.
     pub(super) fn poll_flush(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,9 +1,9 @@
-//! A buffered writer for RPC messages. Small writes are coalesced; a large one is sent without copying, in a vectored
-//! write with the buffered bytes.
+//! A buffered writer for RPC messages. Small writes are coalesced; a large one is sent without
+//! copying, in a vectored write with the buffered bytes.
 //!
-//! Invariants: bytes keep their order; a message of one large segment is one write if the stream supports vectored
-//! writes, and otherwise only the first such message has its header written separately; an idle connection holds
-//! little memory.
+//! Invariants: bytes keep their order; a message of one large segment is one write if the stream
+//! supports vectored writes, and otherwise only the first such message has its header written
+//! separately; an idle connection holds little memory.
 
 use crate::limits;
 use futures::io::{AsyncRead, AsyncWrite};
@@ -70,7 +70,8 @@ impl<W: AsyncWrite + Unpin> CoalescingWriter<W> {
         }
     }
 
-    /// Writes the buffer and `bytes` in a vectored write, and returns how many of `bytes` were written.
+    /// Writes the buffer and `bytes` in a vectored write, and returns how many of `bytes` were
+    /// written.
     fn poll_both(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             let rest = &self.gathered[self.written..];
@@ -87,14 +88,16 @@ impl<W: AsyncWrite + Unpin> CoalescingWriter<W> {
                 self.clear();
                 return Poll::Ready(Ok(wrote - ahead));
             }
-            // If the stream took only the first slice, fill the buffer before later writes, to avoid tiny ones.
+            // If the stream took only the first slice, fill the buffer before later writes, to
+            // avoid tiny ones.
             self.one_by_one |= wrote == ahead;
             self.written += wrote;
         }
     }
 }
 
-/// Reads go straight to the inner stream, so that a message loop can read and write without splitting it under a lock.
+/// Reads go straight to the inner stream, so that a message loop can read and write without
+/// splitting it under a lock.
 impl<W: AsyncRead + Unpin> AsyncRead for CoalescingWriter<W> {
     fn poll_read(
         mut self: Pin<&mut Self>,

@@ -1,8 +1,9 @@
-//! Isolates panics of capnp-rpc, which panics on some malformed messages. Such a panic closes only that peer's
-//! connection.
+//! Isolates panics of capnp-rpc, which panics on some malformed messages. Such a panic closes only
+//! that peer's connection.
 //!
-//! Invariants: a panic is attributed to the library only while library code runs. Narad's handlers and destructors,
-//! which the library calls, are marked, so that a bug in them is never mistaken for bad input from a peer.
+//! Invariants: a panic is attributed to the library only while library code runs. Narad's handlers
+//! and destructors, which the library calls, are marked, so that a bug in them is never mistaken
+//! for bad input from a peer.
 
 use capnp::any_pointer;
 use capnp::capability::{
@@ -22,8 +23,8 @@ thread_local! {
     static LIBRARY_RUNS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// For panic hooks: whether a panic on this thread now would come from the RPC library, be caught, and close only one
-/// connection.
+/// For panic hooks: whether a panic on this thread now would come from the RPC library, be caught,
+/// and close only one connection.
 pub fn panic_is_caught() -> bool {
     // A thread whose thread-locals are already destroyed runs no connection.
     LIBRARY_RUNS.try_with(Cell::get).unwrap_or(false)
@@ -186,13 +187,14 @@ impl<S, C: FromServer<S>> FromServer<S> for OwnClient<C> {
     }
 }
 
-/// Creates a capability served by `server`, whose panics count as Narad's bugs and not the RPC library's. A node
-/// creates all its capabilities this way.
+/// Creates a capability served by `server`, whose panics count as Narad's bugs and not the RPC
+/// library's. A node creates all its capabilities this way.
 pub fn new_client<C: FromServer<S>, S>(server: S) -> C {
     new_shared_client(Rc::new(server))
 }
 
-/// As [`new_client`], for a server that others refer to. A connection exports all capabilities of one server as one.
+/// As [`new_client`], for a server that others refer to. A connection exports all capabilities of
+/// one server as one.
 pub fn new_shared_client<C: FromServer<S>, S>(server: Rc<S>) -> C {
     capnp_rpc::new_client_from_rc::<OwnClient<C>, S>(server).0
 }

@@ -1,11 +1,12 @@
-//! The message loop that serves clients. No method takes a capability and a node never calls its client, so the loop
-//! needs only the answering half of the protocol.
+//! The message loop that serves clients. No method takes a capability and a node never calls its
+//! client, so the loop needs only the answering half of the protocol.
 //!
-//! Invariants: each loop iteration flushes once; the shutdown notice follows the last Return; unless the peer closed
-//! cleanly, the connection is marked as ended before the peer's capabilities are dropped, so a receipt can tell a lost
-//! response from a received one.
+//! Invariants: each loop iteration flushes once; the shutdown notice follows the last Return;
+//! unless the peer closed cleanly, the connection is marked as ended before the peer's capabilities
+//! are dropped, so a receipt can tell a lost response from a received one.
 //!
-//! A connection that is at rest can be suspended, and resumed on another thread. Its peer notices nothing.
+//! A connection that is at rest can be suspended, and resumed on another thread. Its peer notices
+//! nothing.
 
 mod answers;
 mod exports;
@@ -26,7 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
-/// The most bytes that a suspended connection has read ahead. They are copied, and counted by no budget meanwhile.
+/// The most bytes that a suspended connection has read ahead. They are copied, and counted by no
+/// budget meanwhile.
 const SUSPENDED_UNREAD_MAX_BYTES: usize = 64 << 10;
 
 /// The serving side of one connection.
@@ -38,7 +40,8 @@ pub struct RpcServer<S> {
     pause: Option<LocalBoxFuture<'static, ()>>,
 }
 
-/// The protocol state of a connection at rest. It names capabilities by the addresses of their servers.
+/// The protocol state of a connection at rest. It names capabilities by the addresses of their
+/// servers.
 pub struct SuspendedRpc {
     table: SuspendedCallTable,
     unread: Vec<u8>,
@@ -75,7 +78,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
         }
     }
 
-    /// Makes a new connection continue a suspended one. `successors` replaces each of its capabilities, by address.
+    /// Makes a new connection continue a suspended one. `successors` replaces each of its
+    /// capabilities, by address.
     ///
     /// # Panics
     /// When a capability has no successor.
@@ -85,8 +89,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
         self.incoming.put_back(&rpc.unread);
     }
 
-    /// Serves until the connection ends, or `suspend` returns a plan. It is asked between two messages, when no call
-    /// runs, no receipt is out and nothing is unsent. Its second argument lists the capabilities that the peer holds.
+    /// Serves until the connection ends, or `suspend` returns a plan. It is asked between two
+    /// messages, when no call runs, no receipt is out and nothing is unsent. Its second argument
+    /// lists the capabilities that the peer holds.
     ///
     /// # Errors
     /// [`WireError`] when the connection broke or the peer broke the protocol.
@@ -166,10 +171,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
         // Ignore errors while closing, since the peer may have disconnected already.
         let _ = poll_fn(|cx| self.answers.poll_flush(cx, stream)).await;
         if self.line.is_closing() {
-            // Closing a socket with unread input resets it, which could discard the shutdown notice.
+            // Closing a socket with unread input resets it, which could discard the shutdown
+            // notice.
             let _ = futures::io::copy(stream, &mut futures::io::sink()).await;
         } else if self.line.unauthenticated_bytes_left().is_some() && stream.close().await.is_ok() {
-            // The same holds for the refusal of a login, behind which the client may still be sending a batch.
+            // The same holds for the refusal of a login, behind which the client may still be
+            // sending a batch.
             let batch = stream.take(MESSAGE_PREALLOCATION_MAX_BYTES as u64);
             let _ = futures::io::copy(batch, &mut futures::io::sink()).await;
         }

@@ -9,7 +9,8 @@ thread_local! {
     static SCHEDULER_STATS: Option<File> = File::open("/proc/thread-self/schedstat").ok();
 }
 
-/// The time that this thread has run or waited for a core. A kernel without scheduler statistics tells only the first.
+/// The time that this thread has run or waited for a core. A kernel without scheduler statistics
+/// tells only the first.
 pub fn thread_busy_time() -> Duration {
     let running =
         clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from);

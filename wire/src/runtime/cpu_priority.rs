@@ -1,14 +1,14 @@
-//! CPU scheduling: short time slices for latency-sensitive threads, and lower priority for threads that copy
-//! partitions.
+//! CPU scheduling: short time slices for latency-sensitive threads, and lower priority for threads
+//! that copy partitions.
 //!
-//! Invariants: a refusal by the kernel is never an error. A thread keeps the scheduling policy that the process
-//! started with. Only copy threads lower their priority, and only if they can restore it: an unprivileged thread
-//! cannot undo a higher nice value or the idle class.
+//! Invariants: a refusal by the kernel is never an error. A thread keeps the scheduling policy that
+//! the process started with. Only copy threads lower their priority, and only if they can restore
+//! it: an unprivileged thread cannot undo a higher nice value or the idle class.
 //!
-//! A copy thread runs for milliseconds at a time, so a request on the same CPU would wait for the end of its slice (3
-//! ms by default). A thread with a short slice preempts it on wake-up, but only within its fair share. Beside a dozen
-//! copy threads that share is small, so copy threads lower their priority while they could delay requests. Threads on
-//! dedicated CPUs are unaffected.
+//! A copy thread runs for milliseconds at a time, so a request on the same CPU would wait for the
+//! end of its slice (3 ms by default). A thread with a short slice preempts it on wake-up, but only
+//! within its fair share. Beside a dozen copy threads that share is small, so copy threads lower
+//! their priority while they could delay requests. Threads on dedicated CPUs are unaffected.
 
 use nix::libc::{self, SYS_sched_getattr, SYS_sched_setattr, c_int, sched_attr};
 use std::cell::Cell;
@@ -18,8 +18,9 @@ use std::sync::OnceLock;
 /// The requested scheduler time slice, in µs: enough for a few calls. The kernel's minimum is 100.
 pub const SHORT_SLICE_US: u64 = 200;
 
-/// Asks for short time slices for the calling thread. Linux 6.12 or newer grants it to threads of the normal policy,
-/// without privileges (`sched_runtime` in sched_setattr(2)); older ones take no notice.
+/// Asks for short time slices for the calling thread. Linux 6.12 or newer grants it to threads of
+/// the normal policy, without privileges (`sched_runtime` in sched_setattr(2)); older ones take no
+/// notice.
 pub fn request_short_time_slices() {
     if let Err(error) = ask(SHORT_SLICE_US) {
         tracing::debug!(%error, "time slices stay as they are");
@@ -46,12 +47,14 @@ impl PriorityReduction {
 }
 
 thread_local! {
-    /// While this thread's priority is lowered: its original nice value, and how far it was lowered.
+    /// While this thread's priority is lowered: its original nice value, and how far it was
+    /// lowered.
     static BEFORE: Cell<Option<(c_int, PriorityReduction)>> = const { Cell::new(None) };
 }
 
-/// Lowers the calling thread's CPU priority, or restores it with `None`. Copy threads call this between chunks. If the
-/// process could not restore the priority, the thread only yields once instead.
+/// Lowers the calling thread's CPU priority, or restores it with `None`. Copy threads call this
+/// between chunks. If the process could not restore the priority, the thread only yields once
+/// instead.
 pub fn set_priority_reduction(behind: Option<PriorityReduction>) {
     match (behind, BEFORE.get()) {
         (None, None) => {}
@@ -116,8 +119,9 @@ fn set_priority(thread: libc::id_t, priority: c_int) -> io::Result<()> {
     }
 }
 
-/// Restores the priority of this thread's io_uring kernel workers. They inherit the priority at their creation and
-/// live for seconds, so an urgent fsync could otherwise run at low priority. Takes a few hundred µs.
+/// Restores the priority of this thread's io_uring kernel workers. They inherit the priority at
+/// their creation and live for seconds, so an urgent fsync could otherwise run at low priority.
+/// Takes a few hundred µs.
 fn bring_helpers(priority: c_int) {
     let name = format!("iou-wrk-{}", nix::unistd::gettid());
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else {
@@ -147,7 +151,8 @@ const SIZE: u32 = size_of::<sched_attr>() as u32;
 fn current() -> io::Result<sched_attr> {
     // SAFETY: all fields of the struct are integers, so all zeros is a valid value.
     let mut attr: sched_attr = unsafe { std::mem::zeroed() };
-    // SAFETY: 0 is the calling thread; the structure is as long as its size says and lives until the call ends.
+    // SAFETY: 0 is the calling thread; the structure is as long as its size says and lives until
+    // the call ends.
     let done = unsafe { libc::syscall(SYS_sched_getattr, 0, &raw mut attr, SIZE, 0) };
     match done {
         0 => Ok(attr),
@@ -158,7 +163,8 @@ fn current() -> io::Result<sched_attr> {
 fn ask(slice_us: u64) -> io::Result<()> {
     let mut attr = current()?;
     if !normal(&attr) {
-        // Only threads of the normal scheduling policy have an adjustable time slice; real-time threads do not.
+        // Only threads of the normal scheduling policy have an adjustable time slice; real-time
+        // threads do not.
         return Ok(());
     }
     attr.sched_runtime = slice_us * 1_000;

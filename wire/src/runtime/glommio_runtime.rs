@@ -33,7 +33,8 @@ impl Runtime for Glommio {
     }
 }
 
-/// Resolves `host:port`. An IP address is parsed directly; a DNS lookup runs on the executor's blocking thread.
+/// Resolves `host:port`. An IP address is parsed directly; a DNS lookup runs on the executor's
+/// blocking thread.
 async fn resolve(addr: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(addr) = addr.parse() {
         return Ok(vec![addr]);

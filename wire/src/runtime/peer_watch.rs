@@ -1,7 +1,9 @@
-//! Ends an accepted connection whose peer has vanished, and keeps one whose peer only does not read.
+//! Ends an accepted connection whose peer has vanished, and keeps one whose peer only does not
+//! read.
 //!
-//! `TCP_USER_TIMEOUT` cannot tell the two apart: it also ends a connection whose peer answers every probe with a full
-//! receive window. So the timeout is lifted, and a task reads from `TCP_INFO` whether the peer's kernel still answers.
+//! `TCP_USER_TIMEOUT` cannot tell the two apart: it also ends a connection whose peer answers every
+//! probe with a full receive window. So the timeout is lifted, and a task reads from `TCP_INFO`
+//! whether the peer's kernel still answers.
 
 use crate::limits::{TCP_BACKOFF_MAX_MS, TCP_USER_TIMEOUT_MS};
 use futures::future::{AbortHandle, FutureExt, abortable};
@@ -12,9 +14,11 @@ use std::net::Shutdown;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::time::Duration;
 
-/// The socket option that caps the interval of retransmissions and window probes, from Linux 6.15 on.
+/// The socket option that caps the interval of retransmissions and window probes, from Linux 6.15
+/// on.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
-/// The shortest pause between two looks at a socket, and the time that a retransmission gets for its answer.
+/// The shortest pause between two looks at a socket, and the time that a retransmission gets for
+/// its answer.
 const LOOK_MIN_MS: u32 = 500;
 
 /// Watches a socket until it is dropped.
@@ -55,7 +59,8 @@ async fn watch(socket: BorrowedFd<'_>) {
         if left_ms == 0 && (info.tcpi_probes > 1 || is_data_unanswered) {
             tracing::debug!(silent_ms, "a connection is ended: its peer has vanished");
             let socket = SockRef::from(&socket);
-            // Discard the unsent bytes at the close. Both calls fail only if the connection has ended already.
+            // Discard the unsent bytes at the close. Both calls fail only if the connection has
+            // ended already.
             let _ = socket.set_linger(Some(Duration::ZERO));
             let _ = socket.shutdown(Shutdown::Both);
             return;
@@ -77,7 +82,8 @@ fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
     }
 }
 
-/// An older kernel refuses the option, and probes a full window at intervals that grow to two minutes.
+/// An older kernel refuses the option, and probes a full window at intervals that grow to two
+/// minutes.
 fn cap_backoff(socket: BorrowedFd<'_>) {
     let (fd, ms) = (socket.as_raw_fd(), TCP_BACKOFF_MAX_MS);
     let (from, len) = ((&raw const ms).cast(), size_of_val(&ms) as libc::socklen_t);

@@ -1,7 +1,7 @@
 //! Adds vectored writes to glommio's TCP stream.
 //!
-//! Invariants: all other behaviour is that of glommio's stream. Vectored writes bypass glommio's write timeout, which
-//! these connections do not set.
+//! Invariants: all other behaviour is that of glommio's stream. Vectored writes bypass glommio's
+//! write timeout, which these connections do not set.
 
 use super::peer_watch::PeerWatch;
 use futures::io::{AsyncRead, AsyncWrite};
@@ -22,8 +22,8 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Wraps an accepted connection, enables TCP_NODELAY, and ends the connection if its peer vanishes. A peer that
-    /// lives may leave its data unread for any time.
+    /// Wraps an accepted connection, enables TCP_NODELAY, and ends the connection if its peer
+    /// vanishes. A peer that lives may leave its data unread for any time.
     ///
     /// # Errors
     /// If a socket option cannot be set.
@@ -78,7 +78,8 @@ impl AsyncWrite for Socket {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         match sendmsg::<()>(self.stream.as_raw_fd(), from, &[], flags, None) {
             Ok(bytes) => Poll::Ready(Ok(bytes)),
-            // The socket is full: write the first slice through glommio, which waits until it is writable.
+            // The socket is full: write the first slice through glommio, which waits until it is
+            // writable.
             Err(Errno::EAGAIN | Errno::EINTR) => {
                 let first = from.iter().find(|piece| !piece.is_empty());
                 let first = first.map_or(&[][..], |piece| piece);

@@ -1,4 +1,5 @@
-//! Builds rustls configurations from a certificate directory, and reloads them when the files change.
+//! Builds rustls configurations from a certificate directory, and reloads them when the files
+//! change.
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
@@ -14,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A handshake reloads the certificate files if they were last read this long ago. A node reloads them sooner, outside
-/// its executors.
+/// A handshake reloads the certificate files if they were last read this long ago. A node reloads
+/// them sooner, outside its executors.
 const FRESH: Duration = Duration::from_secs(3);
 
 /// The certificates and rustls configurations from one load of the directory.
@@ -32,8 +33,8 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Checks that nodes accept this certificate for client authentication. A node without peers works even if they do
-    /// not.
+    /// Checks that nodes accept this certificate for client authentication. A node without peers
+    /// works even if they do not.
     ///
     /// # Errors
     /// The reason why nodes would reject the certificate.
@@ -48,8 +49,8 @@ impl Certificates {
     }
 }
 
-/// A non-fatal check of certificates. Files that fail it are loaded at the start, but never replace files that pass
-/// it.
+/// A non-fatal check of certificates. Files that fail it are loaded at the start, but never replace
+/// files that pass it.
 pub type Check = fn(&Certificates) -> Result<(), String>;
 
 /// The certificates of one process.
@@ -228,7 +229,8 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
                 .expect("ring has TLS 1.3")
                 .with_client_cert_verifier(callers)
                 .with_cert_resolver(identity.clone());
-            // Disable TLS session resumption, which would skip verifying the peer's certificate again.
+            // Disable TLS session resumption, which would skip verifying the peer's certificate
+            // again.
             config.send_tls13_tickets = 0;
             config.ignore_client_order = true;
             server = Some(Arc::new(config));

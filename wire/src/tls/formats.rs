@@ -1,4 +1,5 @@
-//! Certificates and keys as tools and editors save them: PEM in any encoding, with text around it, or DER.
+//! Certificates and keys as tools and editors save them: PEM in any encoding, with text around it,
+//! or DER.
 
 use super::TlsError;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};

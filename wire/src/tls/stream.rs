@@ -12,7 +12,8 @@ use std::task::{Context, Poll};
 
 /// rustls reads 4 KiB at a time. A buffer of two records below it saves most system calls.
 const READ_BUFFER_BYTES: usize = 33 << 10;
-/// The first bytes of a TLS handshake. No valid Cap'n Proto message starts with them: it would have too many segments.
+/// The first bytes of a TLS handshake. No valid Cap'n Proto message starts with them: it would have
+/// too many segments.
 const HELLO: [u8; 2] = [0x16, 0x03];
 const _: () = assert!(u16::from_le_bytes(HELLO) as usize >= crate::limits::MESSAGE_MAX_SEGMENTS);
 
@@ -21,7 +22,8 @@ pub fn is_hello(first: &[u8]) -> Option<bool> {
     (first != &HELLO[..1]).then(|| first.starts_with(&HELLO))
 }
 
-/// Peeks at an accepted connection, and applies [`is_hello`] to see whether it starts a TLS handshake.
+/// Peeks at an accepted connection, and applies [`is_hello`] to see whether it starts a TLS
+/// handshake.
 ///
 /// # Errors
 /// The socket's error.
@@ -78,7 +80,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// Performs the server's TLS handshake.
     ///
     /// # Errors
-    /// The handshake error and the stream. Closing the stream at once could lose the TLS alert for the client.
+    /// The handshake error and the stream. Closing the stream at once could lose the TLS alert for
+    /// the client.
     pub async fn accept(tls: &Tls, stream: S) -> Result<Self, (io::Error, S)> {
         let Some(config) = tls.current().server.clone() else {
             return Err((io::Error::other("no certificate of a node"), stream));
@@ -106,7 +109,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         matches!(self, Self::Tls(stream) if !stream.get_ref().0.buffer().is_empty())
     }
 
-    /// Continues a server's TLS session, which [`Self::into_socket_and_session`] has returned, on another stream.
+    /// Continues a server's TLS session, which [`Self::into_socket_and_session`] has returned, on
+    /// another stream.
     ///
     /// # Errors
     /// The stream's error.
@@ -122,8 +126,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         Ok(Self::Tls(Box::new(resumed.await?.into())))
     }
 
-    /// Splits into the underlying stream and the TLS session. No input may be [buffered](Self::has_buffered_input),
-    /// and no output unsent.
+    /// Splits into the underlying stream and the TLS session. No input may be
+    /// [buffered](Self::has_buffered_input), and no output unsent.
     pub fn into_socket_and_session(self) -> (S, Option<rustls::Connection>) {
         let stream = match self {
             Self::Clear(stream) => return (stream, None),
@@ -158,8 +162,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
         match self.get_mut() {
             Self::Clear(stream) => Pin::new(stream).poll_read(cx, into),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, into).map(|read| match read {
-                // Treat a missing TLS close_notify as a normal end: the protocols on top frame their messages, and so
-                // detect truncation.
+                // Treat a missing TLS close_notify as a normal end: the protocols on top frame
+                // their messages, and so detect truncation.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(0),
                 read => read.map_err(explain_tls_error),
             }),

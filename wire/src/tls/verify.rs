@@ -7,7 +7,8 @@ use webpki::{EndEntityCert, Error, KeyUsage};
 
 /// The identifier of RSA-PSS, 1.2.840.113549.1.1.10, in DER.
 const RSA_PSS: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
-/// The X.509 extensions (OID 2.5.29.N, listed by N) that webpki rejects if they are marked critical.
+/// The X.509 extensions (OID 2.5.29.N, listed by N) that webpki rejects if they are marked
+/// critical.
 const UNSUPPORTED_EXTENSIONS: [(u8, &str); 7] = [
     (14, "subjectKeyIdentifier"),
     (18, "issuerAltName"),
@@ -18,8 +19,8 @@ const UNSUPPORTED_EXTENSIONS: [(u8, &str); 7] = [
     (54, "inhibitAnyPolicy"),
 ];
 
-/// Names a certificate's unsupported critical extension, which webpki's error does not. Only a message depends on it,
-/// so a search for the identifier and the flag does in place of a parser.
+/// Names a certificate's unsupported critical extension, which webpki's error does not. Only a
+/// message depends on it, so a search for the identifier and the flag does in place of a parser.
 fn critical_extension(der: &CertificateDer<'_>) -> Option<&'static str> {
     let is_critical = |number| {
         let start = [0x06, 0x03, 0x55, 0x1d, number, 0x01, 0x01, 0xff];
@@ -59,7 +60,8 @@ impl CertificateRejection {
         )
     }
 
-    /// Whether peers reject the certificate even if they trust other authorities, or their clock is ahead.
+    /// Whether peers reject the certificate even if they trust other authorities, or their clock is
+    /// ahead.
     pub(super) fn applies_to_all_peers(&self) -> bool {
         self.in_leaf && !matches!(self.error, Error::CertNotValidYet { .. })
     }
@@ -182,7 +184,8 @@ pub fn verify(
     Ok(())
 }
 
-/// Moves the certificate of `who` to the front of a chain, since tools export chains in either order.
+/// Moves the certificate of `who` to the front of a chain, since tools export chains in either
+/// order.
 pub(super) fn move_leaf_to_front(
     chain: &mut [CertificateDer<'_>],
     who: &Principal,

@@ -22,10 +22,11 @@ pub struct AttachedView {
     pub topic: TopicView,
     /// The id of this link between the child topic and its parent.
     pub epoch: u64,
-    /// The first offset that is copied from each partition of the parent; empty when copying from the start.
+    /// The first offset that is copied from each partition of the parent; empty when copying from
+    /// the start.
     pub begins: Vec<u64>,
-    /// Parent partitions whose owners did not respond. They are copied from a minute before the attach, regardless of
-    /// `begins`.
+    /// Parent partitions whose owners did not respond. They are copied from a minute before the
+    /// attach, regardless of `begins`.
     pub unanswered: Vec<u64>,
 }
 
@@ -48,7 +49,8 @@ pub struct ChildView {
     pub lag_bytes: u64,
     /// How long the oldest record that the child lacks has been due, in ms.
     pub lag_ms: u64,
-    /// Records lost to retention or damage before they were copied, since the parent's logs were opened.
+    /// Records lost to retention or damage before they were copied, since the parent's logs were
+    /// opened.
     pub dropped_records: u64,
     /// Whether every partition owner responded; otherwise the lag figures are lower bounds.
     pub lag_complete: bool,

@@ -9,7 +9,8 @@ use std::ops::Deref;
 pub struct FullJobView<R> {
     /// The record with its delivery state.
     pub job: JobView<R>,
-    /// Why the last delivery failed, in its consumer's words. Nodes before release 0.16.0 send none.
+    /// Why the last delivery failed, in its consumer's words. Nodes before release 0.16.0 send
+    /// none.
     pub reason: Option<String>,
     /// Whether there was a reason that the record's owner had no room to keep.
     pub reason_lost: bool,

@@ -16,12 +16,13 @@ pub struct FullMemberView {
     /// The member's addresses, role and figures.
     #[serde(flatten)]
     pub member: MemberView,
-    /// Why the node's disk can lose acknowledged records; absent if no reason is known. It takes release 0.16.0 on
-    /// the node, and on the leader unless the node itself is asked.
+    /// Why the node's disk can lose acknowledged records; absent if no reason is known. It takes
+    /// release 0.16.0 on the node, and on the leader unless the node itself is asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,
-    /// Whether the node is alive but its disk ends no writes, so that it is not ready and refuses produce. It takes
-    /// release 0.17.0 on the node, and on the leader unless the node itself is asked.
+    /// Whether the node is alive but its disk ends no writes, so that it is not ready and refuses
+    /// produce. It takes release 0.17.0 on the node, and on the leader unless the node itself is
+    /// asked.
     #[serde(default)]
     pub disk_hung: bool,
 }
@@ -65,7 +66,8 @@ pub struct FullMembersView {
     pub term: u64,
     /// Last log index applied at the answering node.
     pub applied: u64,
-    /// Whether the leader was unreachable, so that this is the called node's own metadata, which may be stale.
+    /// Whether the leader was unreachable, so that this is the called node's own metadata, which
+    /// may be stale.
     #[serde(default)]
     pub local: bool,
 }

@@ -1,7 +1,8 @@
 //! Partition moves with what holds their copies back.
 //!
-//! Invariants: what an older node does not send, or a newer one names differently, reads as `None`. In JSON and OpenAPI
-//! these types are [`MoveView`] and [`MovesView`] with more fields, so they keep those names there.
+//! Invariants: what an older node does not send, or a newer one names differently, reads as `None`.
+//! In JSON and OpenAPI these types are [`MoveView`] and [`MovesView`] with more fields, so they
+//! keep those names there.
 
 use super::{MoveView, MovesView, schemas};
 pub use narad_core::moves::bottleneck::Bottleneck;
@@ -11,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
 use std::ops::Deref;
 
-/// The time that a move's copy has spent on each of its parts, in microseconds. Time with nothing to copy is in none.
+/// The time that a move's copy has spent on each of its parts, in microseconds. Time with nothing
+/// to copy is in none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct CopyTimesView {
@@ -57,13 +59,15 @@ pub struct FullMoveView {
     /// The move's progress.
     #[serde(flatten)]
     pub progress: MoveView,
-    /// What took the most time: in the latest seconds of a running copy, or in all of a finished move's. It is
-    /// `throttle`, `source_disk`, `link`, `target_disk`, `processor` or `source_or_link`; later releases may add more.
-    /// There is none for a very short copy, or while a running move is not copying.
+    /// What took the most time: in the latest seconds of a running copy, or in all of a finished
+    /// move's. It is `throttle`, `source_disk`, `link`, `target_disk`, `processor` or
+    /// `source_or_link`; later releases may add more. There is none for a very short copy, or while
+    /// a running move is not copying.
     #[serde(default, serialize_with = "to_name", deserialize_with = "from_name")]
     #[schemars(with = "Option<String>")]
     pub bottleneck: Option<Bottleneck>,
-    /// Where the copy's time has gone since the move began. A target before release 0.15.0 does not measure it.
+    /// Where the copy's time has gone since the move began. A target before release 0.15.0 does not
+    /// measure it.
     #[serde(default)]
     pub copy_times: Option<CopyTimesView>,
 }
@@ -105,7 +109,8 @@ impl Borrow<MoveView> for FullMoveView {
 #[schemars(rename = "MovesView")]
 #[non_exhaustive]
 pub struct FullMovesView {
-    /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while unknown.
+    /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while
+    /// unknown.
     #[serde(serialize_with = "schemas::serialize_running_moves")]
     #[schemars(with = "Vec<schemas::RunningMove<FullMoveView>>")]
     pub moves: Vec<FullMoveView>,

@@ -16,8 +16,8 @@ pub struct FullTopicView {
     /// The topic's settings and partitions.
     #[serde(flatten)]
     pub topic: TopicView,
-    /// Nacks, rejects and expired leases, since the owners that answered opened their partitions. A restart or a move
-    /// lowers it. Owners before release 0.16.0 count none.
+    /// Nacks, rejects and expired leases, since the owners that answered opened their partitions. A
+    /// restart or a move lowers it. Owners before release 0.16.0 count none.
     #[serde(default)]
     pub failures: u64,
     /// Each partition's share of `max_rate`, for people, as in `0.33/s`; absent without a rate.
@@ -51,7 +51,8 @@ impl Deref for FullTopicView {
 }
 
 impl TopicView {
-    /// Each partition's share of `max_rate`, for people, as in `0.33/s`. `None` without a rate or a list of partitions.
+    /// Each partition's share of `max_rate`, for people, as in `0.33/s`. `None` without a rate or a
+    /// list of partitions.
     pub fn max_rate_share(&self) -> Option<String> {
         let rate = Rate::parse(&self.all_settings.max_rate).ok()??;
         let partitions = Some(self.partitions.len()).filter(|count| *count > 0)?;

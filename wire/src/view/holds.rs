@@ -8,7 +8,8 @@ pub use narad_schema::client_capnp::hold::Kind as HoldKind;
 pub struct DrainBlockerView {
     /// What blocks the node's removal. Only obstacles that need an operator have their own kind.
     pub kind: HoldKind,
-    /// The number of partitions, records or copies that block the removal. A changing count shows progress.
+    /// The number of partitions, records or copies that block the removal. A changing count shows
+    /// progress.
     pub count: u64,
 }
 

@@ -1,4 +1,5 @@
-//! What an operator sees of a queue: its consumers, its unfinished records, and the results of commands.
+//! What an operator sees of a queue: its consumers, its unfinished records, and the results of
+//! commands.
 
 use narad_core::leases::JobState;
 use narad_core::plural::count_with_noun;
@@ -19,7 +20,8 @@ pub struct Unreached {
 pub struct PurgeView {
     /// Number of records purged, or counted in a dry run.
     pub records: u64,
-    /// Nodes that the purge did not reach, which may keep records. Unless this is empty, the purge has failed in part.
+    /// Nodes that the purge did not reach, which may keep records. Unless this is empty, the purge
+    /// has failed in part.
     pub unreached: Vec<Unreached>,
 }
 
@@ -136,7 +138,8 @@ pub struct JobsView<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobAction {
-    /// Makes a leased record, or one that waits for a retry, due now. An ended lease does not count as a delivery.
+    /// Makes a leased record, or one that waits for a retry, due now. An ended lease does not count
+    /// as a delivery.
     GiveBack,
     /// Moves the record to the dead-letter topic.
     DeadLetter,

@@ -1,7 +1,7 @@
 //! Computes which topics and records are affected by deleting or detaching a topic.
 //!
-//! The result depends only on the topic list that every user may read. So a client can compute it when a node is too
-//! old to, and it reveals nothing that grants would hide.
+//! The result depends only on the topic list that every user may read. So a client can compute it
+//! when a node is too old to, and it reveals nothing that grants would hide.
 
 use super::{ChildView, PartitionView, TopicView};
 use schemars::JsonSchema;
@@ -14,8 +14,8 @@ use std::fmt;
 pub struct TouchView {
     /// The affected topic's name.
     pub topic: String,
-    /// This topic's relation to the deleted or detached one: `itself`, `parent`, `child`, `dead_letter` or
-    /// `dead_letter_source`.
+    /// This topic's relation to the deleted or detached one: `itself`, `parent`, `child`,
+    /// `dead_letter` or `dead_letter_source`.
     pub relation: String,
     /// Number of affected records.
     pub records: u64,
@@ -111,8 +111,8 @@ impl TouchView {
         }
     }
 
-    /// Lists the effects of deleting `topic`. `topics` must include its parent, its dead-letter topic and its
-    /// dead-letter sources, with statistics.
+    /// Lists the effects of deleting `topic`. `topics` must include its parent, its dead-letter
+    /// topic and its dead-letter sources, with statistics.
     pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let name = &topic.name;
         let mut touches = Vec::new();
@@ -144,8 +144,8 @@ impl TouchView {
         touches
     }
 
-    /// Lists the effects of detaching `topic`; empty if it is not attached. `topics` must include its parent, with
-    /// statistics.
+    /// Lists the effects of detaching `topic`; empty if it is not attached. `topics` must include
+    /// its parent, with statistics.
     pub fn of_detach(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let touch = link(topic, topics).map(|(parent, child)| {
             let (count, records) = pending(child);

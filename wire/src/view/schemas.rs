@@ -1,4 +1,5 @@
-//! Extra JSON fields of views: derived values, and the field names that Narad's Go implementation uses.
+//! Extra JSON fields of views: derived values, and the field names that Narad's Go implementation
+//! uses.
 
 use super::{MemberView, MoveView};
 use schemars::JsonSchema;
@@ -61,7 +62,8 @@ pub(super) fn serialize_running_moves<S: Serializer, M: Borrow<MoveView> + Seria
     }))
 }
 
-// Serde's `remote` attribute makes the build fail if these fields differ from those of narad-core's `Backlog`.
+// Serde's `remote` attribute makes the build fail if these fields differ from those of narad-core's
+// `Backlog`.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(remote = "super::Backlog")]
 #[allow(dead_code, reason = "only its schema is used")]
@@ -73,8 +75,8 @@ pub(super) struct Backlog {
     delayed_for_ms: u64,
     scheduled: u64,
     blocked: u64,
-    /// Why the blocked records are not delivered: `key`, `paused`, `handover`, `max_leases`, `retries`, `memory`,
-    /// `waiting_limit`, `clock` or `rate`.
+    /// Why the blocked records are not delivered: `key`, `paused`, `handover`, `max_leases`,
+    /// `retries`, `memory`, `waiting_limit`, `clock` or `rate`.
     #[schemars(with = "Option<String>")]
     blocked_by: Option<super::Block>,
     behind_key: u64,

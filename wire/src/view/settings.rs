@@ -22,8 +22,8 @@ impl Settings {
         matches!(Rate::parse(&self.max_rate), Ok(Some(_)))
     }
 
-    /// The partitions of a new topic whose creator names no number. A rate is shared between partitions, so only a
-    /// topic with one partition reaches it whatever its keys.
+    /// The partitions of a new topic whose creator names no number. A rate is shared between
+    /// partitions, so only a topic with one partition reaches it whatever its keys.
     pub fn default_partitions(&self) -> u32 {
         match self.has_max_rate() {
             true => 1,
@@ -34,8 +34,8 @@ impl Settings {
 
 macro_rules! first_settings {
     ($($field:ident: $sent:ty),*) => {
-        /// The subset of [`Settings`] that every release has. Programs build it with a struct literal, so no field may
-        /// be added.
+        /// The subset of [`Settings`] that every release has. Programs build it with a struct
+        /// literal, so no field may be added.
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
         #[serde(default)]
         pub struct TopicSettingsView { $(

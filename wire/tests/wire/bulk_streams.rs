@@ -104,8 +104,8 @@ fn a_stream_that_trickles_is_not_silent() {
     const PIECES: usize = 30;
     const PIECE: usize = 512;
     let all = bytes(PIECES * PIECE, 10);
-    // The pieces take half as long again as a stream may be silent, and all of them are fewer bytes than a
-    // reader is woken for.
+    // The pieces take half as long again as a stream may be silent, and all of them are fewer bytes
+    // than a reader is woken for.
     let (idle, pause) = (Duration::from_secs(2), Duration::from_millis(100));
     assert!(pause * PIECES as u32 > idle && all.len() < narad_wire::limits::BULK_WAKE_BYTES);
     let (addr, source) = slow_source(all.clone(), PIECE, pause);
@@ -138,7 +138,8 @@ fn a_reader_is_not_woken_for_every_piece_that_arrives() {
         })
         .await;
         assert_eq!(got.unwrap(), all.len());
-        // For the request's answer, and for the bytes; all of them may also have been there at once.
+        // For the request's answer, and for the bytes; all of them may also have been there at
+        // once.
         assert!(woken * 8 <= PIECES, "{woken} times for {PIECES} pieces");
     });
     join(source);

@@ -78,7 +78,8 @@ pub struct Cluster {
     pub calls: RefCell<HashMap<(usize, &'static str), u64>>,
     pub throttle: Cell<u64>,
     pub connections: Cell<u64>,
-    /// For each receipt that has ended, whether its client released it. A real node gives the others' leases back.
+    /// For each receipt that has ended, whether its client released it. A real node gives the
+    /// others' leases back.
     pub receipts: Rc<RefCell<Vec<bool>>>,
     tasks: RefCell<Vec<Vec<glommio::Task<()>>>>,
 }

@@ -1,4 +1,5 @@
-//! The tests of `narad-wire` over real sockets. They are one program, because linking takes longer than running.
+//! The tests of `narad-wire` over real sockets. They are one program, because linking takes longer
+//! than running.
 
 mod bulk;
 mod bulk_affinity;

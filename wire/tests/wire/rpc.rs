@@ -72,7 +72,8 @@ fn megabytes_through_one_connection_do_not_end_it() {
             });
             assert_eq!(echoed.await.unwrap(), body.len());
         }
-        // One message of several of the largest batches as well: what is too large is refused in words.
+        // One message of several of the largest batches as well: what is too large is refused in
+        // words.
         let echo = |peer: &narad_schema::peer_capnp::peer::Client, bytes: usize| {
             let mut request = peer.raft_request();
             request.get().set_body(&vec![1; bytes]);

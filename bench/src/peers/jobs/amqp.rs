@@ -1,7 +1,7 @@
 //! A worker of RabbitMQ, with as much of AMQP 0-9-1 as a job needs.
 //!
-//! The broker pushes one job at a time. An ack has no answer and goes out with the next produce, so a worker that
-//! has stopped is sent no job for which another waits.
+//! The broker pushes one job at a time. An ack has no answer and goes out with the next produce, so
+//! a worker that has stopped is sent no job for which another waits.
 
 use super::{BODY, Stream, check_body};
 use futures::{AsyncReadExt, AsyncWriteExt};

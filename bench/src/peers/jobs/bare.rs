@@ -1,6 +1,8 @@
-//! The least that a server must do for Narad's worker: one durable write for the produces that wait, and fixed answers.
+//! The least that a server must do for Narad's worker: one durable write for the produces that
+//! wait, and fixed answers.
 //!
-//! It keeps no queue, so it shows what loopback, the disk and the workers leave for any server that syncs.
+//! It keeps no queue, so it shows what loopback, the disk and the workers leave for any server that
+//! syncs.
 
 use super::BODY;
 use crate::rig::disk::Circle;

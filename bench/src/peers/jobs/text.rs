@@ -141,7 +141,8 @@ impl Worker {
     }
 
     pub(super) async fn job(&mut self) -> io::Result<()> {
-        // The lines that answer a produce, that lead to a job's id and then to its body, and that answer an ack.
+        // The lines that answer a produce, that lead to a job's id and then to its body, and that
+        // answer an ack.
         let [stored, id, body, acked]: [&[&str]; 4] = match self.kind {
             Kind::Redis(_) => [
                 &["$", ""],

@@ -82,7 +82,8 @@ impl WaitingWorkers {
         within(&Glommio, CALL_DEADLINE, taken).await
     }
 
-    /// Sends one job each for so many workers to a partition's owner, and returns the time until the last has its job.
+    /// Sends one job each for so many workers to a partition's owner, and returns the time until
+    /// the last has its job.
     pub(crate) async fn send_to_all(
         &self,
         client: &Client,

@@ -1,6 +1,8 @@
-//! Topics as the queues of SQS: making them, reading and changing their attributes, and counting their records.
+//! Topics as the queues of SQS: making them, reading and changing their attributes, and counting
+//! their records.
 //!
-//! Invariants: a change is computed from leader-confirmed metadata, and is recomputed after a concurrent change.
+//! Invariants: a change is computed from leader-confirmed metadata, and is recomputed after a
+//! concurrent change.
 
 use super::Api;
 use narad_base::clock::{mono_ms, wall_ms};
@@ -27,7 +29,8 @@ use narad_wire::rpc::MemoryShare;
 use narad_wire::view::{PartitionView, PurgeView};
 use std::sync::Arc;
 
-/// Most attempts at one attribute change. An attempt fails when it conflicts with a concurrent change of the queue.
+/// Most attempts at one attribute change. An attempt fails when it conflicts with a concurrent
+/// change of the queue.
 pub(super) const UPDATE_CONFLICT_ATTEMPTS_MAX: usize = 64;
 
 /// Counts of an SQS queue's unacked records, summed over the partitions whose owners responded.
@@ -134,7 +137,8 @@ impl Api {
         })
     }
 
-    /// Makes a topic with a queue's attributes. If the name is taken, returns the topic that has it.
+    /// Makes a topic with a queue's attributes. If the name is taken, returns the topic that has
+    /// it.
     pub(crate) async fn create_sqs_queue_if_absent(
         &self,
         draft: Draft,
@@ -211,7 +215,8 @@ impl Api {
         Err(faults::node_overloaded("the number of changes to this queue").into())
     }
 
-    /// Waits for records just produced through this shard to reach their owners, so that a short poll finds them.
+    /// Waits for records just produced through this shard to reach their owners, so that a short
+    /// poll finds them.
     pub(crate) async fn await_dispatch_to_owners(&self, topic: &Topic) {
         self.shard()
             .wait_for_wal_dispatch(topic.id, None, WAL_DISPATCH_WAIT_MS)
@@ -237,7 +242,8 @@ impl Api {
         Ok(self.purge_topic(name, false, false).await?.view)
     }
 
-    /// Counts a queue's records. An owner that is unreachable counts as empty, unless that would hide the whole queue.
+    /// Counts a queue's records. An owner that is unreachable counts as empty, unless that would
+    /// hide the whole queue.
     pub(crate) async fn count_queue_records(
         &self,
         topic: &Topic,
@@ -258,7 +264,8 @@ impl Api {
         }
     }
 
-    /// Counts a queue's records, and returns how many partitions are not counted, though their owner lives.
+    /// Counts a queue's records, and returns how many partitions are not counted, though their
+    /// owner lives.
     async fn count_once(&self, topic: TopicId) -> Result<(QueueCounts, usize), WireFault> {
         let view = self
             .describe_topics(&[topic], Retention::default())
@@ -290,8 +297,8 @@ impl Api {
         Ok((counts, awaited))
     }
 
-    /// The message id of the original record that a duplicate was dropped for. `None` if the original has been
-    /// deleted.
+    /// The message id of the original record that a duplicate was dropped for. `None` if the
+    /// original has been deleted.
     pub(crate) async fn original_id_of_duplicate(
         &self,
         name: &str,

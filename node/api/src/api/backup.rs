@@ -1,8 +1,9 @@
 //! A backup of a running node, in two steps.
 //!
-//! Records flow between logs: from WALs to partitions, to dead-letter topics and to children. So every node first saves its
-//! positions (frontiers, cursors, WAL checkpoints), and only then does any node cut its logs. A record that a saved position
-//! has passed is then inside the cut of the log that it went to.
+//! Records flow between logs: from WALs to partitions, to dead-letter topics and to children. So
+//! every node first saves its positions (frontiers, cursors, WAL checkpoints), and only then does
+//! any node cut its logs. A record that a saved position has passed is then inside the cut of the
+//! log that it went to.
 
 use super::Api;
 use futures::future::try_join_all;
@@ -21,12 +22,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// A node's backup after its first step: ack frontiers, cursors and WAL checkpoints are saved, the logs not yet.
+/// A node's backup after its first step: ack frontiers, cursors and WAL checkpoints are saved, the
+/// logs not yet.
 pub(crate) struct NodeBackupInProgress {
     api: Api,
     began: Arc<MetaState>,
     parts: Cell<Option<(DirectoryCopy, Vec<BackupLogPin>)>>,
-    /// Guards that block partition moves until the caller drops the backup, after all nodes have finished.
+    /// Guards that block partition moves until the caller drops the backup, after all nodes have
+    /// finished.
     holds: RefCell<Vec<Box<dyn std::any::Any>>>,
 }
 
@@ -102,7 +105,8 @@ impl Api {
         let copying = on_thread(move |_| {
             check_place(&to)?;
             let copying = DirectoryCopy::begin(&from, &to)?;
-            // A path with `..` after a new directory can be resolved only now that the directory exists.
+            // A path with `..` after a new directory can be resolved only now that the directory
+            // exists.
             check_place(&copying.partial)?;
             for dir in dirs {
                 copying.copy_files_when_stable(&dir, |name| {
@@ -130,7 +134,8 @@ impl NodeBackupInProgress {
             .parts
             .take()
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
-        // The backed-up metadata must include every topic that got records before any node saved its positions.
+        // The backed-up metadata must include every topic that got records before any node saved
+        // its positions.
         ctx.raft_read_barrier().await?;
         let (mut wals, mut logs, mut wal_holds) =
             (SegmentFileList::new(), SegmentFileList::new(), Vec::new());

@@ -1,8 +1,8 @@
 //! Cancels a job by its dedup id.
 //!
-//! Invariants: only the partition's owner says what was found; "not found" is answered only after every member's ingress
-//! WALs have delivered; a cancel is sent again only where it is known to have had no effect, since a second one could end
-//! a later job with the id.
+//! Invariants: only the partition's owner says what was found; "not found" is answered only after
+//! every member's ingress WALs have delivered; a cancel is sent again only where it is known to
+//! have had no effect, since a second one could end a later job with the id.
 
 use super::Api;
 use super::queues::UnreachedNodes;
@@ -46,7 +46,8 @@ fn check_bounds(key: Option<&[u8]>, dedup_id: &[u8]) -> Result<(), WireFault> {
 }
 
 impl Api {
-    /// Ends the unfinished job with this key and id. `named` is the partition that its producer has named.
+    /// Ends the unfinished job with this key and id. `named` is the partition that its producer has
+    /// named.
     pub(crate) async fn cancel_by_dedup_id(
         &self,
         name: &str,
@@ -94,7 +95,8 @@ impl Api {
         }
     }
 
-    /// Asks the owner again once the ingress WALs have delivered, since a confirmed job may wait in any of them.
+    /// Asks the owner again once the ingress WALs have delivered, since a confirmed job may wait in
+    /// any of them.
     async fn cancel_after_ingress(
         &self,
         name: &str,
@@ -121,8 +123,8 @@ impl Api {
         }
     }
 
-    /// Sends the cancel to the partition's owner. Retries for a bounded time during a freeze, a handover or the
-    /// loading of dedup ids.
+    /// Sends the cancel to the partition's owner. Retries for a bounded time during a freeze, a
+    /// handover or the loading of dedup ids.
     async fn cancel_at_owner(
         &self,
         topic: &Topic,

@@ -1,5 +1,5 @@
-//! Attaching and detaching children, and growing topics. [`Api::describe_topic`] lists a parent's children with their
-//! lag.
+//! Attaching and detaching children, and growing topics. [`Api::describe_topic`] lists a parent's
+//! children with their lag.
 
 use super::Api;
 use narad_base::clock::wall_ms;
@@ -18,8 +18,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};
 use std::time::Duration;
 
-/// Refuses to attach a first child to a feed-only topic if waiting records before the child's start would count as
-/// acked.
+/// Refuses to attach a first child to a feed-only topic if waiting records before the child's start
+/// would count as acked.
 fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
     let is_empty = |one: &PartitionView| one.known && one.unfinished() == 0;
     if parent.partitions.iter().all(is_empty) {
@@ -34,7 +34,8 @@ fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
 }
 
 impl Api {
-    /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
+    /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its
+    /// parent has.
     pub(crate) async fn create_child_topic(
         &self,
         name: TopicName,
@@ -96,7 +97,8 @@ impl Api {
         .map(drop)
     }
 
-    /// The parent of a topic that the caller may detach, and how it feeds the topic, as a leader confirms them.
+    /// The parent of a topic that the caller may detach, and how it feeds the topic, as a leader
+    /// confirms them.
     pub(super) async fn find_parent_attachment(
         &self,
         name: &str,
@@ -159,8 +161,8 @@ impl Api {
         Err(fault.hint("upgrade the members that hold back fan_out in narad cluster members"))
     }
 
-    /// Fetches the end offsets of the parent's partitions and proposes the attach. Retries if an owner changes
-    /// meanwhile.
+    /// Fetches the end offsets of the parent's partitions and proposes the attach. Retries if an
+    /// owner changes meanwhile.
     async fn attach(
         &self,
         name: &str,
@@ -199,8 +201,8 @@ impl Api {
             {
                 refuse_to_skip_waiting(described)?;
             }
-            // Owners that did not respond start the child at this time, and would skip records if it were in the
-            // future.
+            // Owners that did not respond start the child at this time, and would skip records if
+            // it were in the future.
             let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
                 let fault = WireFault::new(
                     ErrorCode::Unavailable,

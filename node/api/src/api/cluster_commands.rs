@@ -122,7 +122,8 @@ impl Api {
         self.ctx().control.send_and_await_reply(request).await?
     }
 
-    /// Forgets a dead node permanently. With `deaths`, only if the node has not been alive since that loss report.
+    /// Forgets a dead node permanently. With `deaths`, only if the node has not been alive since
+    /// that loss report.
     pub(crate) async fn forget_node(
         &self,
         id: &NodeId,

@@ -19,7 +19,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most topics for which a connection remembers having produced. A connection with more is not short-lived.
+/// Most topics for which a connection remembers having produced. A connection with more is not
+/// short-lived.
 const TOPICS_MAX: usize = 16;
 
 /// Limits the concurrent calls, long polls and response memory of one connection.

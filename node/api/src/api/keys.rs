@@ -34,9 +34,9 @@ impl Api {
         Ok((self.local_user_view(name)?, key))
     }
 
-    /// Finds the user of a key, and charges the connection to that user. A signature covers the body, so the key's id,
-    /// which has 85 random bits, is the only credential available before the body is read. With `ask_leader`, a key
-    /// that was just made through another node is found too.
+    /// Finds the user of a key, and charges the connection to that user. A signature covers the
+    /// body, so the key's id, which has 85 random bits, is the only credential available before the
+    /// body is read. With `ask_leader`, a key that was just made through another node is found too.
     pub(crate) async fn find_access_key_user(
         &self,
         id: &str,

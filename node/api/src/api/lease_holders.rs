@@ -1,4 +1,5 @@
-//! Lists a topic's consumers, and its unacked records with their delivery counts, times and reasons.
+//! Lists a topic's consumers, and its unacked records with their delivery counts, times and
+//! reasons.
 
 use super::move_retry::read_records_at_owner;
 use super::queues::UnreachedNodes;
@@ -34,8 +35,8 @@ const CONSUMERS_LISTED_MAX: usize = 1_000;
 const READING: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// Returns the lease holder id for this caller and consumer name. Records the consumer as active, unless `only` is
-    /// a different id.
+    /// Returns the lease holder id for this caller and consumer name. Records the consumer as
+    /// active, unless `only` is a different id.
     pub(super) fn record_consumer_activity(
         &self,
         topic: TopicId,
@@ -73,7 +74,8 @@ impl Api {
         Ok(holder)
     }
 
-    /// Notes a consumer that has extended its own lease. After a restart that may be its only call for a long time.
+    /// Notes a consumer that has extended its own lease. After a restart that may be its only call
+    /// for a long time.
     pub(super) fn record_lease_extension(&self, topic: &str, name: &str, lease: &LeaseRef) {
         if let Ok(topic) = topic_in_local_metadata(&self.ctx().applied_metadata(), topic) {
             // An invalid consumer name cannot hold leases, so the error is ignored.
@@ -249,7 +251,8 @@ impl Api {
         ))
     }
 
-    /// Reads the records of the first jobs, and returns them with the place of the first that was not read.
+    /// Reads the records of the first jobs, and returns them with the place of the first that was
+    /// not read.
     async fn read_jobs(
         &self,
         name: &str,

@@ -22,8 +22,8 @@ impl Api {
         self.new_session_for(self.prove(name, secret).await?)
     }
 
-    /// The connection's one session for this login, so that a client which never releases a session may log in again
-    /// and again.
+    /// The connection's one session for this login, so that a client which never releases a session
+    /// may log in again and again.
     pub(crate) fn into_shared_session(self) -> Rc<Self> {
         let all = self.sessions.clone();
         let mut all = all.borrow_mut();

@@ -45,7 +45,8 @@ pub(super) async fn retry_during_moves<T>(
     }
 }
 
-/// Reads records at the partition's owner. With `local_only`, the caller must itself retry after a move.
+/// Reads records at the partition's owner. With `local_only`, the caller must itself retry after a
+/// move.
 pub(super) async fn read_records_at_owner(
     shard: &Shard,
     name: &str,

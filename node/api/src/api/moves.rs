@@ -1,7 +1,7 @@
 //! Lists running and recently finished partition moves, and starts or cancels manual ones.
 //!
-//! Invariants: a move is shown even when its target cannot be asked, from the metadata alone; an operator's move names
-//! the state it was decided on, so that it cannot undo what happened since.
+//! Invariants: a move is shown even when its target cannot be asked, from the metadata alone; an
+//! operator's move names the state it was decided on, so that it cannot undo what happened since.
 
 use narad_base::context::NodeContext;
 use narad_base::faults;
@@ -59,7 +59,8 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
     all
 }
 
-/// Adds moves that are in the metadata but whose target did not report them: it is dead, unreachable or has not begun.
+/// Adds moves that are in the metadata but whose target did not report them: it is dead,
+/// unreachable or has not begun.
 fn add_untold(state: &MetaState, all: &mut FullMovesView) {
     let told: HashSet<u64> = all.moves.iter().map(|one| one.move_id).collect();
     for (key, assignment) in state.moving_partitions() {
@@ -167,8 +168,8 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
     Ok(())
 }
 
-/// The error for a command that lost a race with the planner, a finishing move or another operator. `None` for other
-/// refusals.
+/// The error for a command that lost a race with the planner, a finishing move or another operator.
+/// `None` for other refusals.
 fn overtaken(
     state: &MetaState,
     topic: &str,
@@ -253,7 +254,8 @@ impl super::Api {
         };
         if let Some(handoff_id) = target.handoff {
             let command = Command::CancelHandoff { key, handoff_id };
-            // A refusal means that the handoff has already ended. The next command's result shows how.
+            // A refusal means that the handoff has already ended. The next command's result shows
+            // how.
             self.propose(command).await?;
         }
         let command = Command::ClearTarget {

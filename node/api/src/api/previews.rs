@@ -1,5 +1,5 @@
-//! Dry runs of deleting or detaching a topic, which list the affected topics. They are refused whenever the change
-//! would be.
+//! Dry runs of deleting or detaching a topic, which list the affected topics. They are refused
+//! whenever the change would be.
 
 use super::Api;
 use narad_base::faults;
@@ -43,8 +43,8 @@ impl Api {
     }
 }
 
-/// A topic, its parent, its dead-letter topic, and the topics that send dead letters to it or to its dead-letter
-/// topic.
+/// A topic, its parent, its dead-letter topic, and the topics that send dead letters to it or to
+/// its dead-letter topic.
 fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
     let dead_letter = topic.settings.dead_letter.as_ref();
     let named = [Some(&topic.name), topic.parent.as_ref(), dead_letter];

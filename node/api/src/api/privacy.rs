@@ -1,6 +1,8 @@
-//! Under `private_topics`, removes from responses the names of topics on which the caller has no grant.
+//! Under `private_topics`, removes from responses the names of topics on which the caller has no
+//! grant.
 //!
-//! Invariants: a topic's name reaches only nodes, and users with a grant on that name. Counts over all topics stay.
+//! Invariants: a topic's name reaches only nodes, and users with a grant on that name. Counts over
+//! all topics stay.
 
 use super::Api;
 use narad_wire::error::{ErrorCode, WireFault};

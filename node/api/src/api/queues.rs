@@ -1,7 +1,7 @@
 //! Operator commands for a queue: purge, pause, and settling a single record.
 //!
-//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; the
-//! response lists every node that did not execute the command.
+//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only
+//! below it; the response lists every node that did not execute the command.
 
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
@@ -35,7 +35,8 @@ const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
 /// The outcome of a purge.
 pub(crate) struct PurgeOutcome {
     pub(crate) view: PurgeView,
-    /// Whether the dedup ids of purged records may still cause new records to be dropped as duplicates.
+    /// Whether the dedup ids of purged records may still cause new records to be dropped as
+    /// duplicates.
     pub(crate) ids_still_count: bool,
 }
 
@@ -59,8 +60,8 @@ impl UnreachedNodes {
             .or_insert_with(|| reason.to_string());
     }
 
-    /// Adds the nodes whose disks may still hold records to salvage after a forced promotion, of all partitions or
-    /// `only` one.
+    /// Adds the nodes whose disks may still hold records to salvage after a forced promotion, of
+    /// all partitions or `only` one.
     fn add_unsalvaged(&mut self, topic: &Topic, only: Option<PartitionIndex>) {
         let all = (0..).map(PartitionIndex).zip(topic.partitions.iter());
         for (index, one) in all.filter(|(index, _)| only.is_none_or(|only| only == *index)) {
@@ -77,7 +78,8 @@ impl UnreachedNodes {
         }
     }
 
-    /// Whether each partition with a log has executed the command, or has its owner listed as unreached.
+    /// Whether each partition with a log has executed the command, or has its owner listed as
+    /// unreached.
     fn explains(&self, topic: &Topic, outcome: &QueueCommandOutcome) -> bool {
         silent(topic, outcome).all(|(_, owner)| self.0.contains_key(owner))
     }
@@ -188,8 +190,8 @@ impl Api {
         all
     }
 
-    /// Sends [`QueueCommand::Ingress`] to every member. Those that may still hold confirmed records outside of their
-    /// partitions are added to `missing`.
+    /// Sends [`QueueCommand::Ingress`] to every member. Those that may still hold confirmed records
+    /// outside of their partitions are added to `missing`.
     pub(super) async fn ask_ingress_wals(
         &self,
         topic: &Topic,
@@ -204,7 +206,8 @@ impl Api {
         outcome
     }
 
-    /// Reports as unreached the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
+    /// Reports as unreached the owners of the partitions that have a log, are `wanted`, and are not
+    /// in the outcome.
     async fn name_silent(
         &self,
         topic: &Topic,
@@ -238,8 +241,8 @@ impl Api {
         }
     }
 
-    /// Sends a command to the owners of the `wanted` partitions and to `others`. Retries for partitions that move
-    /// meanwhile.
+    /// Sends a command to the owners of the `wanted` partitions and to `others`. Retries for
+    /// partitions that move meanwhile.
     pub(super) async fn send_command_to_owners(
         &self,
         topic: &Arc<Topic>,
@@ -290,7 +293,8 @@ impl Api {
         Ok(topic)
     }
 
-    /// Acks every record that was confirmed to its producer before this call. A dry run only counts them.
+    /// Acks every record that was confirmed to its producer before this call. A dry run only counts
+    /// them.
     pub(crate) async fn purge_topic(
         &self,
         name: &str,
@@ -368,8 +372,8 @@ impl Api {
         self.await_owners(topic, missing).await
     }
 
-    /// Waits until the partition owners have applied this node's metadata. Any later change of owner follows it in the
-    /// Raft log.
+    /// Waits until the partition owners have applied this node's metadata. Any later change of
+    /// owner follows it in the Raft log.
     async fn await_owners(
         &self,
         topic: &Topic,
@@ -387,8 +391,8 @@ impl Api {
             .map(drop)
     }
 
-    /// Repeats a round of requests to the partition owners until every partition has taken part, for a bounded time:
-    /// one may be between two owners. Returns the topic as it is then.
+    /// Repeats a round of requests to the partition owners until every partition has taken part,
+    /// for a bounded time: one may be between two owners. Returns the topic as it is then.
     async fn at_every_partition(
         &self,
         topic: &Topic,
@@ -498,7 +502,8 @@ impl Api {
         self.send_command_to_owner(&topic, index, what).await
     }
 
-    /// Sends a command for one record to its partition's owner, and retries at the new owner after a move.
+    /// Sends a command for one record to its partition's owner, and retries at the new owner after
+    /// a move.
     pub(super) async fn send_command_to_owner(
         &self,
         topic: &Topic,
@@ -507,7 +512,8 @@ impl Api {
     ) -> Result<(), WireFault> {
         let gives_back =
             matches!(what, QueueCommand::Settle { action, .. } if action == JobAction::GiveBack);
-        // Set if a former owner executed the command. The change then reaches the new owner with the lease table.
+        // Set if a former owner executed the command. The change then reaches the new owner with
+        // the lease table.
         let was_begun = Cell::new(false);
         let give = async || {
             let owner = self
@@ -519,7 +525,8 @@ impl Api {
             match self.send_command_to_node(&owner, topic, what.clone()).await {
                 Ok(outcome) => {
                     was_begun.set(was_begun.get() || outcome.records > 0);
-                    // Releasing the record a second time could end the lease of the record's next consumer.
+                    // Releasing the record a second time could end the lease of the record's next
+                    // consumer.
                     let is_final = was_begun.get() && gives_back;
                     Ok(is_final || !outcome.partitions.is_empty())
                 }

@@ -40,7 +40,8 @@ pub(crate) struct ConsumeCallParams {
     /// The consumer name that the client chose.
     pub(crate) consumer: String,
     pub(crate) wait_ms: u32,
-    /// The lease request. This node fills in the topic id, and the lease holder unless another node relays the call.
+    /// The lease request. This node fills in the topic id, and the lease holder unless another node
+    /// relays the call.
     pub(crate) options: LeaseRequest,
 }
 
@@ -95,7 +96,8 @@ impl Api {
                     .caller
                     .is_granted(self.ctx(), Operation::ChangeTopic, topic)
         };
-        // A redrive puts dead letters back at the end of their own topic, with their dead-letter headers.
+        // A redrive puts dead letters back at the end of their own topic, with their dead-letter
+        // headers.
         let may_requeue = || {
             self.caller
                 .is_granted(self.ctx(), Operation::Consume, topic)

@@ -1,7 +1,7 @@
 //! Starts, lists and cancels the redrives that the cluster runs itself.
 //!
-//! A redrive started over HTTP skips and reports records that cannot be moved. An SQS move task waits for them or
-//! fails.
+//! A redrive started over HTTP skips and reports records that cannot be moved. An SQS move task
+//! waits for them or fails.
 
 mod batch;
 mod limits;
@@ -66,7 +66,8 @@ impl Api {
         Ok(redrive)
     }
 
-    /// Starts to move a dead-letter queue's messages to another queue, or each to where it came from. Returns the task's id.
+    /// Starts to move a dead-letter queue's messages to another queue, or each to where it came
+    /// from. Returns the task's id.
     pub(crate) async fn start_sqs_redrive_task(
         &self,
         name: &str,
@@ -134,7 +135,8 @@ impl Api {
         resolve_topic(self.ctx(), name).await
     }
 
-    /// Prepares a redrive of the topic's current records. Also returns why any partitions are left out.
+    /// Prepares a redrive of the topic's current records. Also returns why any partitions are left
+    /// out.
     async fn survey(
         &self,
         from: &Topic,
@@ -169,7 +171,8 @@ impl Api {
         Ok((redrive, left_out.collect()))
     }
 
-    /// Puts a redrive into the metadata, where its runner finds it. Fails with `taken` while another is active.
+    /// Puts a redrive into the metadata, where its runner finds it. Fails with `taken` while
+    /// another is active.
     async fn enlist(
         &self,
         from: TopicId,
@@ -189,8 +192,8 @@ impl Api {
         added.await?.ok_or(taken)
     }
 
-    /// Applies `edit` to a topic's queue metadata and proposes the result, unless `edit` returns `None`. Retries on
-    /// conflict.
+    /// Applies `edit` to a topic's queue metadata and proposes the result, unless `edit` returns
+    /// `None`. Retries on conflict.
     async fn edit_redrives<T, F: Future<Output = Result<Reply, WireFault>>>(
         &self,
         id: TopicId,

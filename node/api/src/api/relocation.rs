@@ -1,9 +1,12 @@
-//! Moves a client's connection to the shard of its topic, and back. [`narad_core::affinity`] decides when and where.
+//! Moves a client's connection to the shard of its topic, and back. [`narad_core::affinity`]
+//! decides when and where.
 //!
-//! A connection moves at rest, with its socket, its TLS session and its logins. Each protocol adds its own state.
+//! A connection moves at rest, with its socket, its TLS session and its logins. Each protocol adds
+//! its own state.
 //!
-//! Invariants: a move is no disconnect, so it gives back no lease; the target has granted room first; a stopping node
-//! waits for a connection in transit, and a login that ends meanwhile is found on arrival.
+//! Invariants: a move is no disconnect, so it gives back no lease; the target has granted room
+//! first; a stopping node waits for a connection in transit, and a login that ends meanwhile is
+//! found on arrival.
 
 use super::{Api, Frontend};
 use futures::future::{join, select};
@@ -32,7 +35,8 @@ use tokio::sync::{mpsc, watch};
 /// Resumes a connection on the shard that runs it.
 type Arrival = Box<dyn FnOnce(Frontend) + Send>;
 
-/// The connections that are on their way to one shard. Its quota and its guests elsewhere bound them.
+/// The connections that are on their way to one shard. Its quota and its guests elsewhere bound
+/// them.
 pub(crate) struct Arrivals(mpsc::UnboundedReceiver<Arrival>);
 
 /// What a shard offers to the connections of other shards.
@@ -161,7 +165,8 @@ impl Api {
         (affinity.choose_host(shard.index, candidates)).map(Destination::Host)
     }
 
-    /// Takes room at the destination. `None` means that the connection stays. `socket` must be open.
+    /// Takes room at the destination. `None` means that the connection stays. `socket` must be
+    /// open.
     pub(crate) fn depart(&self, destination: Destination, socket: RawFd) -> Option<Departure> {
         let (hosts, shard) = (&self.frontend.hosts, self.shard());
         let (to, quota) = match destination {
@@ -173,7 +178,8 @@ impl Api {
         if shard.ctx.closing.load(Relaxed) || !take_one(quota) {
             return None;
         }
-        // SAFETY: the caller's stream keeps the descriptor open. The duplicate outlives that stream and its poll.
+        // SAFETY: the caller's stream keeps the descriptor open. The duplicate outlives that stream
+        // and its poll.
         let socket = unsafe { BorrowedFd::borrow_raw(socket) };
         let socket = socket.try_clone_to_owned().ok()?;
         if files::is_in_descriptor_reserve(&socket) {
@@ -225,7 +231,8 @@ impl Api {
 }
 
 impl Departure {
-    /// Closes the stream's descriptor here, and lets `serve` go on with the connection on its new shard.
+    /// Closes the stream's descriptor here, and lets `serve` go on with the connection on its new
+    /// shard.
     pub(crate) fn send<F: Future<Output = ()> + 'static>(
         self,
         stream: AcceptedStream,
@@ -285,7 +292,8 @@ fn thread_cpu_time() -> Duration {
     time.map_or(Duration::ZERO, Duration::from)
 }
 
-/// Resumes the connections that move to the calling shard, and renews its quota, until the future is dropped.
+/// Resumes the connections that move to the calling shard, and renews its quota, until the future
+/// is dropped.
 pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals): Arrivals) {
     let shard = &frontend.router.shard;
     if !shard.ctx.config.move_connections {

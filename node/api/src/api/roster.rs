@@ -7,8 +7,8 @@ use narad_wire::client::MembersView;
 use narad_wire::error::WireFault;
 
 impl Api {
-    /// The members in this node's metadata, without statistics. Clients poll this often, so the leader is not
-    /// contacted.
+    /// The members in this node's metadata, without statistics. Clients poll this often, so the
+    /// leader is not contacted.
     pub(crate) async fn local_member_list(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().applied_metadata();

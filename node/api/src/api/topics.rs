@@ -40,8 +40,8 @@ pub(crate) enum ListDetail {
 }
 
 impl Api {
-    /// The topics in the local metadata, sorted by name. Some may be missing while the node starts. See
-    /// [`Self::node_removal_and_topic_list`] for a confirmed list.
+    /// The topics in the local metadata, sorted by name. Some may be missing while the node starts.
+    /// See [`Self::node_removal_and_topic_list`] for a confirmed list.
     pub(crate) async fn list_topics(
         &self,
         detail: ListDetail,
@@ -51,7 +51,8 @@ impl Api {
         Ok(topics)
     }
 
-    /// At most `limit` topics in the order of their ids, from `from` on, and where the next page begins.
+    /// At most `limit` topics in the order of their ids, from `from` on, and where the next page
+    /// begins.
     pub(crate) async fn page_of_topics(
         &self,
         detail: ListDetail,
@@ -131,8 +132,8 @@ impl Api {
         retry_during_moves(self.ctx(), describe, unknown).await
     }
 
-    /// Returns whether a node was removed, and all topics. Reads after a Raft barrier, because the caller discards
-    /// records of unlisted topics.
+    /// Returns whether a node was removed, and all topics. Reads after a Raft barrier, because the
+    /// caller discards records of unlisted topics.
     pub(crate) async fn node_removal_and_topic_list(
         &self,
         node: &NodeId,
@@ -212,7 +213,8 @@ impl Api {
             })
     }
 
-    /// Checks that every member's release supports these settings, and that only an administrator sets a quota.
+    /// Checks that every member's release supports these settings, and that only an administrator
+    /// sets a quota.
     async fn may_name(&self, settings: impl Iterator<Item = Setting>) -> Result<(), WireFault> {
         for setting in settings {
             if setting == Setting::QuotaBytes {
@@ -225,8 +227,8 @@ impl Api {
         Ok(())
     }
 
-    /// Checks that every member's release supports the topic settings. A dead-letter topic carries records from one
-    /// topic into another, so it takes the grants for that.
+    /// Checks that every member's release supports the topic settings. A dead-letter topic carries
+    /// records from one topic into another, so it takes the grants for that.
     pub(super) async fn check_topic_settings(
         &self,
         name: &str,

@@ -1,4 +1,5 @@
-//! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug report.
+//! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug
+//! report.
 
 use super::Api;
 use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
@@ -71,7 +72,8 @@ impl Api {
             }
             *sizes.entry(name).or_default() += figures.bytes;
         }
-        // On a small disk, even a few acked bytes that an unacked record keeps from deletion matter.
+        // On a small disk, even a few acked bytes that an unacked record keeps from deletion
+        // matter.
         let is_much = worst.0
             >= UNDELETABLE_ACKED_WARN_BYTES
                 .min(sizes.values().sum::<u64>() / 4)

@@ -111,8 +111,8 @@ impl Api {
         self.local_user_view(name)
     }
 
-    /// Wraps a command that creates partitions so that they count against the caller's quota. Without one, the quota
-    /// of a grown topic's creator counts, unless an administrator asks.
+    /// Wraps a command that creates partitions so that they count against the caller's quota.
+    /// Without one, the quota of a grown topic's creator counts, unless an administrator asks.
     pub(super) fn with_partition_quota(&self, command: Command) -> Command {
         if let Command::WithQueue { queue, change } = command {
             let change = Box::new(self.with_partition_quota(*change));
@@ -209,7 +209,8 @@ impl Api {
         // A node that has just started may not know every member yet.
         self.ctx().raft_read_barrier().await?;
         self.require(Feature::Access).await?;
-        // An unknown user name may be a secret in the wrong place, so it reaches neither Raft nor the audit log.
+        // An unknown user name may be a secret in the wrong place, so it reaches neither Raft nor
+        // the audit log.
         match change {
             AccessChange::Created { .. } => {}
             AccessChange::Add { .. } => {

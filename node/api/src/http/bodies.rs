@@ -1,4 +1,5 @@
-//! The kinds of request and response bodies. Each reads or writes itself and describes itself for OpenAPI.
+//! The kinds of request and response bodies. Each reads or writes itself and describes itself for
+//! OpenAPI.
 
 use super::limits;
 use super::reply::{
@@ -103,7 +104,8 @@ impl<T: Serialize + JsonSchema, const STATUS: u16> ResponseBody for Json<T, STAT
     }
 }
 
-/// A response body with one JSON `T` per line. It holds the bytes, so that lines can borrow from records.
+/// A response body with one JSON `T` per line. It holds the bytes, so that lines can borrow from
+/// records.
 pub(super) struct JsonLinesResponse<T, const STATUS: u16 = 200>(Bytes, PhantomData<T>);
 
 impl<T, const STATUS: u16> JsonLinesResponse<T, STATUS> {
@@ -117,8 +119,8 @@ impl<T, const STATUS: u16> JsonLinesResponse<T, STATUS> {
     }
 }
 
-/// A request body with many JSON `T`, as lines or as an array. It owns the bytes, so that parsed items can borrow
-/// them.
+/// A request body with many JSON `T`, as lines or as an array. It owns the bytes, so that parsed
+/// items can borrow them.
 pub(super) struct BatchRequestBody<T>(Bytes, &'static AcceptedFieldNames, PhantomData<T>);
 
 impl<T> BatchRequestBody<T> {

@@ -23,8 +23,8 @@ pub(super) struct HttpCall<'a> {
     pub(super) head: &'a Parts,
     /// The values of the route's path parameters, such as `{topic}`.
     pub(super) args: Vec<&'a str>,
-    /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects responses for Go Narad
-    /// clients.
+    /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects
+    /// responses for Go Narad clients.
     pub(super) go: bool,
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
@@ -94,7 +94,8 @@ impl HttpCall<'_> {
         Ok((Input { parameters, body }, charge))
     }
 
-    /// Reads the request body, once the caller is authorised for the route and the memory budget has room.
+    /// Reads the request body, once the caller is authorised for the route and the memory budget
+    /// has room.
     async fn read(
         &self,
         body: Incoming,
@@ -104,7 +105,8 @@ impl HttpCall<'_> {
             .set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
         let api = self.caller_api_session().await?;
         match (self.operation, self.args.first()) {
-            // Only a basic permission can be checked yet: the unread body names the topic, or may ask for a dry run.
+            // Only a basic permission can be checked yet: the unread body names the topic, or may
+            // ask for a dry run.
             (Operation::CreateTopic | Operation::Order, _) => {
                 api.authorize_before_reading_body(Operation::Look, "")
                     .await?
@@ -153,7 +155,8 @@ pub(super) async fn read_body(
             if whole.is_empty() && body.is_end_stream() {
                 return Ok(data);
             }
-            // Allocate for the largest possible body: untouched memory pages cost nothing, and growing would copy.
+            // Allocate for the largest possible body: untouched memory pages cost nothing, and
+            // growing would copy.
             whole.reserve_exact(most_bytes as usize - whole.len());
             whole.extend_from_slice(&data);
         }
@@ -188,8 +191,8 @@ async fn read_parameters(body: Incoming) -> HandlerResult<Bytes> {
     }
 }
 
-/// Refuses a `Content-Encoding` that names a compression, since the record would be stored without that header. Other
-/// values pass: some clients name a charset there.
+/// Refuses a `Content-Encoding` that names a compression, since the record would be stored without
+/// that header. Other values pass: some clients name a charset there.
 pub(super) fn refuse_compressed_body(headers: &HeaderMap) -> HandlerResult<()> {
     const CODINGS: [&str; 10] = [
         "gzip",
@@ -237,8 +240,9 @@ pub(super) fn joined_header_values(headers: &HeaderMap, name: &str) -> String {
     values.join(",").to_ascii_lowercase()
 }
 
-/// Whether a browser sent the request for a page of another origin. A page cannot forge these headers, and programs do not send them.
-/// `Sec-Fetch-Site` goes to secure origins only, but stays right behind a proxy that rewrites `Host`.
+/// Whether a browser sent the request for a page of another origin. A page cannot forge these
+/// headers, and programs do not send them. `Sec-Fetch-Site` goes to secure origins only, but stays
+/// right behind a proxy that rewrites `Host`.
 pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
     let marks = ["sec-fetch-site", "origin", "referer", "accept-language"];
     if !headers.keys().any(|name| marks.contains(&name.as_str())) {
@@ -252,7 +256,8 @@ pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
                 Some(page) => {
                     page.split('/').nth(2) != Some(&joined_header_values(headers, "host"))
                 }
-                // A web page can send a plain-HTTP GET, such as for an image, without naming its origin.
+                // A web page can send a plain-HTTP GET, such as for an image, without naming its
+                // origin.
                 None => {
                     site.is_empty()
                         && joined_header_values(headers, "user-agent").starts_with("mozilla/")

@@ -1,4 +1,5 @@
-//! The HTTP routes that list, attach and detach child topics, which get a copy of each record of their parent.
+//! The HTTP routes that list, attach and detach child topics, which get a copy of each record of
+//! their parent.
 
 use super::bodies::{Json, NoQuery};
 use super::call::HttpCall;

@@ -295,7 +295,8 @@ fn node(call: &HttpCall<'_>) -> Result<NodeId, Problem> {
     })
 }
 
-/// Converts an operator command's error for HTTP, with hints that name routes instead of CLI commands.
+/// Converts an operator command's error for HTTP, with hints that name routes instead of CLI
+/// commands.
 fn not_done(fault: WireFault) -> Problem {
     let refusal = match (fault.code, fault.detail.as_str()) {
         (ErrorCode::UnknownOutcome, _) => {

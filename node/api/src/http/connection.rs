@@ -118,7 +118,8 @@ impl HttpConnection {
         resumed
     }
 
-    /// Takes room on another shard, if the connection is better off there. Call it between two requests.
+    /// Takes room on another shard, if the connection is better off there. Call it between two
+    /// requests.
     pub(super) fn plan_move(&self) -> Option<(Departure, Option<Login>)> {
         let api = self.anonymous.get()?;
         let departure = api.depart(api.review_placement()?, self.socket)?;
@@ -150,7 +151,8 @@ impl HttpConnection {
                 })
             }
         };
-        // A node without users or required logins ignores a header that was meant for a proxy in front of it.
+        // A node without users or required logins ignores a header that was meant for a proxy in
+        // front of it.
         let required = self.ctx.config.security.access == AccessControlMode::Required;
         let Some(header) = authorization
             .filter(|_| required || !self.ctx.applied_metadata().access.users.is_empty())
@@ -182,8 +184,8 @@ impl HttpConnection {
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 
-    /// Waits while the client is connected and its kernel has not taken all that was sent. A busy client reads late, and
-    /// a closed socket would not keep the rest for long.
+    /// Waits while the client is connected and its kernel has not taken all that was sent. A busy
+    /// client reads late, and a closed socket would not keep the rest for long.
     pub(super) async fn wait_until_sent(&self) {
         let unsent_bytes = || {
             let mut bytes: nix::libc::c_int = 0;
@@ -196,13 +198,15 @@ impl HttpConnection {
         }
     }
 
-    /// Leases records for a client that is still connected. Returns them with their topic's incarnation.
+    /// Leases records for a client that is still connected. Returns them with their topic's
+    /// incarnation.
     pub(super) async fn lease_while_connected(
         &self,
         api: &Api,
         request: ConsumeCallParams,
     ) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault> {
-        // Only a consume that has to wait for records starts a timer and checks the socket for a disconnect.
+        // Only a consume that has to wait for records starts a timer and checks the socket for a
+        // disconnect.
         let has_waited = Cell::new(false);
         let hung_up = async {
             has_waited.set(true);
@@ -222,7 +226,8 @@ impl HttpConnection {
         Ok((leased.topic, leased.records))
     }
 
-    /// Polls the socket until the client disconnects, since hyper does not read while a request is being handled.
+    /// Polls the socket until the client disconnects, since hyper does not read while a request is
+    /// being handled.
     async fn until_hung_up(&self) {
         loop {
             sleep(limits::DISCONNECT_CHECK_INTERVAL).await;
@@ -232,7 +237,8 @@ impl HttpConnection {
         }
     }
 
-    /// Sets how long the HTTP client may take for its next step, such as sending a request or a body.
+    /// Sets how long the HTTP client may take for its next step, such as sending a request or a
+    /// body.
     pub(super) fn set_client_timeout(&self, time: Option<Duration>) {
         self.deadline.set(time.map(|time| Instant::now() + time));
     }
@@ -264,7 +270,8 @@ impl HttpConnection {
                     return;
                 }
             }
-            // Sleep in short steps, because the connection's deadline may be moved earlier meanwhile.
+            // Sleep in short steps, because the connection's deadline may be moved earlier
+            // meanwhile.
             sleep(left.min(limits::FIRST_REQUEST_TIMEOUT)).await;
         }
     }

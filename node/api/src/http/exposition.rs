@@ -1,13 +1,15 @@
 //! The two text formats of `/metrics`.
 //!
-//! Invariants: both have the same samples; a client that does not prefer Prometheus' text format gets OpenMetrics.
+//! Invariants: both have the same samples; a client that does not prefer Prometheus' text format
+//! gets OpenMetrics.
 
 use std::collections::BTreeSet;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Chooses the metrics format for a lower-case `Accept` header, and returns the content type and body.
+/// Chooses the metrics format for a lower-case `Accept` header, and returns the content type and
+/// body.
 pub(super) fn negotiate_metrics_format(
     accept: &str,
     open_metrics: String,
@@ -24,7 +26,8 @@ pub(super) fn negotiate_metrics_format(
     }
 }
 
-/// The `q` weight that an `Accept` header gives the most specific of these media ranges, and that specificity.
+/// The `q` weight that an `Accept` header gives the most specific of these media ranges, and that
+/// specificity.
 fn weight(accept: &str, ranges: [&str; 3]) -> (f32, usize) {
     let named = accept.split(',').filter_map(|entry| {
         let mut parts = entry.split(';').map(str::trim);
@@ -38,8 +41,8 @@ fn weight(accept: &str, ranges: [&str; 3]) -> (f32, usize) {
         .unwrap_or_default()
 }
 
-/// Converts OpenMetrics text to Prometheus' format 0.0.4, which describes a counter under the name of its samples, and
-/// has neither units nor an end mark.
+/// Converts OpenMetrics text to Prometheus' format 0.0.4, which describes a counter under the name
+/// of its samples, and has neither units nor an end mark.
 fn prometheus(open_metrics: &str) -> String {
     let counters: BTreeSet<&str> = open_metrics
         .lines()

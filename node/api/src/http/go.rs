@@ -1,7 +1,8 @@
-//! Rewrites responses for clients of Narad's Go implementation, where a field name means something different there.
+//! Rewrites responses for clients of Narad's Go implementation, where a field name means something
+//! different there.
 //!
-//! Its clients get it by adding [`GO_CLIENT_PATH_PREFIX`] to the server's address. Everything else is the same under
-//! both.
+//! Its clients get it by adding [`GO_CLIENT_PATH_PREFIX`] to the server's address. Everything else
+//! is the same under both.
 
 use super::reply::{Reply, empty_response};
 use serde_json::{Value, json};

@@ -1,7 +1,8 @@
 //! Adapts an async stream to hyper's I/O traits.
 //!
-//! The library's buffer is uninitialised, and it asks for bytes several times a request. Reading into one buffer of the
-//! shard and copying what has come is cheaper than clearing the library's each time.
+//! The library's buffer is uninitialised, and it asks for bytes several times a request. Reading
+//! into one buffer of the shard and copying what has come is cheaper than clearing the library's
+//! each time.
 
 use super::limits::BUFFER_MAX_BYTES;
 use futures::io::{AsyncRead, AsyncWrite};

@@ -36,7 +36,8 @@ fn lease(receipt_handle: &str) -> HandlerResult<LeaseRef> {
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Nack {
-    /// How long until the record is delivered again, as in `30s`; default: the topic's retry backoff, or at once.
+    /// How long until the record is delivered again, as in `30s`; default: the topic's retry
+    /// backoff, or at once.
     delay: Option<String>,
     /// Why the job has failed; cut to 512 bytes. A dead letter has that of its last delivery.
     reason: Option<String>,
@@ -82,7 +83,8 @@ pub(super) struct Extend {
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Ack {
-    /// Absent, empty or `false`: ack. `true` or `1`: extend, with `visibility`. `0`: nack, with `delay`.
+    /// Absent, empty or `false`: ack. `true` or `1`: extend, with `visibility`. `0`: nack, with
+    /// `delay`.
     #[serde(default)]
     extend: String,
     #[serde(flatten)]
@@ -167,8 +169,8 @@ impl SettleParams for Extend {
         &self.consumer
     }
 
-    /// Other queues release a record for a visibility of 0, but `ack?extend=true` must keep treating 0 as the topic's
-    /// default.
+    /// Other queues release a record for a visibility of 0, but `ack?extend=true` must keep
+    /// treating 0 as the topic's default.
     fn how(&self) -> HandlerResult<Settle> {
         let is_given = self
             .visibility
@@ -251,7 +253,8 @@ async fn settle(
             Counted::Extend
         }
     };
-    // Workers also put results into lines that they ack, so a reason counts only for a nack or reject.
+    // Workers also put results into lines that they ack, so a reason counts only for a nack or
+    // reject.
     let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
     if !has_failed && lines.iter().any(|line| line.reason.is_some()) {
         call.ignored.note("reason");
@@ -280,8 +283,8 @@ async fn settle(
     Ok(explained.collect())
 }
 
-/// Rewrites errors about a receipt handle's partition or topic incarnation: the handle is opaque, so the client cannot
-/// correct those.
+/// Rewrites errors about a receipt handle's partition or topic incarnation: the handle is opaque,
+/// so the client cannot correct those.
 fn gone(fault: WireFault, topic: &str) -> WireFault {
     match fault.code {
         ErrorCode::StaleLease => WireFault {

@@ -43,7 +43,8 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
                 .as_array()
                 .is_some_and(|names| names.contains(&json!(name)));
             let mut schema = schema.clone();
-            // Remove `null` from an optional parameter's type: a query string can only omit the parameter.
+            // Remove `null` from an optional parameter's type: a query string can only omit the
+            // parameter.
             if let Some(kind) = schema["type"].get(0).cloned() {
                 schema["type"] = kind;
             }

@@ -17,7 +17,8 @@ pub(super) enum Outcome {
         #[serde(skip_serializing_if = "Option::is_none")]
         duplicate: Option<bool>,
     },
-    /// Success without an offset: a lease was settled, or a record is durable and on its way to its owner.
+    /// Success without an offset: a lease was settled, or a record is durable and on its way to its
+    /// owner.
     Done {
         ok: bool,
     },
@@ -26,7 +27,8 @@ pub(super) enum Outcome {
     },
 }
 
-/// The response to a batch: HTTP 207 if some lines were refused. If all were, the first error is sent instead.
+/// The response to a batch: HTTP 207 if some lines were refused. If all were, the first error is
+/// sent instead.
 pub(super) type BatchOutcomesResponse =
     Either<JsonLinesResponse<Outcome>, JsonLinesResponse<Outcome, 207>>;
 

@@ -1,4 +1,5 @@
-//! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route takes no other.
+//! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route
+//! takes no other.
 
 use super::bodies::RequestBody;
 use super::limits::QUERY_PARAMETERS_MAX;
@@ -27,7 +28,8 @@ pub(super) struct RouteInputs {
     /// The size limit of the body; `None` if the route takes only parameters.
     pub(super) body_max_bytes: Option<usize>,
     parameters: Vec<Parameter>,
-    /// Whether the query denies unknown fields, because an ignored one could have narrowed what the route does.
+    /// Whether the query denies unknown fields, because an ignored one could have narrowed what the
+    /// route does.
     is_strict: bool,
 }
 
@@ -66,7 +68,8 @@ pub(super) fn parse_duration_ms(name: &str, text: Option<&str>) -> HandlerResult
     let Some(text) = text.filter(|text| !text.is_empty()) else {
         return Ok(0);
     };
-    // Cache the last result: a worker sends the same wait with every call, and the parser tries many notations.
+    // Cache the last result: a worker sends the same wait with every call, and the parser tries
+    // many notations.
     thread_local!(static LAST: RefCell<(String, u32)> = RefCell::default());
     if let Some(ms) = LAST.with_borrow(|(last, ms)| (last == text).then_some(*ms)) {
         return Ok(ms);
@@ -82,7 +85,8 @@ pub(super) fn parse_duration_ms(name: &str, text: Option<&str>) -> HandlerResult
     Ok(ms)
 }
 
-/// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
+/// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the
+/// RPC schema.
 pub(super) fn parse_lease_ms(name: &str, text: Option<&str>) -> HandlerResult<u32> {
     let ms = parse_duration_ms(name, text)?;
     if u64::from(ms) <= VISIBILITY_MAX_MS {
@@ -215,7 +219,8 @@ impl RouteInputs {
         InputError::new(why.to_string(), hint).with_location("the query")
     }
 
-    /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.
+    /// Parses parameters from a form or JSON body, where clients often send them instead of in the
+    /// query.
     fn of_body(
         &self,
         body: &[u8],

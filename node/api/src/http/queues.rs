@@ -146,8 +146,8 @@ pub(super) async fn consumers(
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WhichJobs {
-    /// The state of the jobs to list: `ready` (the default, also called `waiting`; with the blocked and spent ones),
-    /// `in_flight` or `delayed`.
+    /// The state of the jobs to list: `ready` (the default, also called `waiting`; with the blocked
+    /// and spent ones), `in_flight` or `delayed`.
     state: Option<String>,
     /// List only the jobs of this partition.
     partition: Option<u32>,
@@ -169,7 +169,8 @@ struct Job {
     consumer: String,
     user: String,
     address: String,
-    /// Why the job's last delivery failed, in its consumer's words; absent if none did, or the job is in flight.
+    /// Why the job's last delivery failed, in its consumer's words; absent if none did, or the job
+    /// is in flight.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     /// `false` if there was a reason that the job's owner had no room to keep; otherwise absent.

@@ -1,5 +1,5 @@
-//! Routes that produce or consume one record per request, compatible with the Go Narad, and code shared with the batch
-//! routes.
+//! Routes that produce or consume one record per request, compatible with the Go Narad, and code
+//! shared with the batch routes.
 
 use super::bodies::{EmptyResponse, Json, ResponseBody};
 use super::call::HttpCall;
@@ -141,13 +141,14 @@ pub(super) struct Destination {
     delay: Option<String>,
     /// The records are not delivered before this time: RFC 3339, or seconds or ms since 1970.
     at: Option<String>,
-    /// The dedup id of a single record. A repeat of its key and id is dropped within the topic's window, or with
-    /// `dedup_until_done` until the record is done.
+    /// The dedup id of a single record. A repeat of its key and id is dropped within the topic's
+    /// window, or with `dedup_until_done` until the record is done.
     dedup_id: Option<String>,
 }
 
 impl Destination {
-    /// Builds the produce request. Query parameters are the defaults for fields that a record does not set.
+    /// Builds the produce request. Query parameters are the defaults for fields that a record does
+    /// not set.
     pub(super) fn build_produce_request(
         &self,
         call: &HttpCall<'_>,
@@ -197,7 +198,8 @@ impl Destination {
     }
 
     fn extras(&self, call: &HttpCall<'_>) -> HandlerResult<Extras> {
-        // An empty dedup id, as from an unset variable, is refused later, when the record's limits are checked.
+        // An empty dedup id, as from an unset variable, is refused later, when the record's limits
+        // are checked.
         let given_id = self.dedup_id.as_deref().map(str::as_bytes);
         let id = given_id.and_then(|_| query_values_as_bytes(call, "dedup_id").next());
         let fields = Fields {
@@ -229,7 +231,8 @@ impl Destination {
     }
 }
 
-/// The raw bytes of a query parameter's values, since the parsed strings have lost any bytes that are not UTF-8.
+/// The raw bytes of a query parameter's values, since the parsed strings have lost any bytes that
+/// are not UTF-8.
 pub(super) fn query_values_as_bytes<'a>(
     call: &'a HttpCall<'_>,
     name: &'a str,
@@ -309,7 +312,8 @@ pub(super) struct LeaseParams {
     consumer: Option<String>,
     /// A receipt handle to ack first; empty: none. If that fails, nothing is leased.
     ack: Option<String>,
-    /// `true`: the caller only moves records to another topic, so a `max_leases` below 1024 does not apply.
+    /// `true`: the caller only moves records to another topic, so a `max_leases` below 1024 does
+    /// not apply.
     redrive: Option<bool>,
 }
 
@@ -355,7 +359,8 @@ impl LeaseParams {
         self.ack.as_deref().filter(|handle| !handle.is_empty())
     }
 
-    /// Reads the record at an offset. Only leasing supports long polls, so this polls until the record exists.
+    /// Reads the record at an offset. Only leasing supports long polls, so this polls until the
+    /// record exists.
     async fn await_record(
         &self,
         call: &HttpCall<'_>,

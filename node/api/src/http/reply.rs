@@ -87,7 +87,8 @@ impl Problem {
         Self::new(400, "invalid", message, hint)
     }
 
-    /// The HTTP 400 error for a part of the request, such as the query or body, that cannot be parsed.
+    /// The HTTP 400 error for a part of the request, such as the query or body, that cannot be
+    /// parsed.
     pub(super) fn unparsable_request(part: &str, why: impl std::fmt::Display) -> Self {
         // Truncate the parser's message, which can quote a value of any length.
         let why = why.to_string();
@@ -184,7 +185,8 @@ impl From<WireFault> for Problem {
     }
 }
 
-/// Lists the ignored names in a successful response, and logs the new ones. A request that failed had no effect anyway.
+/// Lists the ignored names in a successful response, and logs the new ones. A request that failed
+/// had no effect anyway.
 pub(super) fn report_ignored_names(
     ignored: &IgnoredNames,
     reply: &mut Reply,

@@ -238,7 +238,8 @@ pub(super) async fn route_http_request(
         reply = go::rewrite_for_go_client(template, &head.method, reply);
     }
     super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
-    // Admin routes close the connection unless keep-alive is requested, since scripts read their responses to EOF.
+    // Admin routes close the connection unless keep-alive is requested, since scripts read their
+    // responses to EOF.
     let stays = go
         || template.starts_with("/v1/topics/{topic}/")
         || joined_header_values(&head.headers, "connection").contains("keep-alive");
@@ -273,7 +274,8 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
     let excess = (url.len() + header_bytes).saturating_sub(limits::HTTP_HEAD_MAX_BYTES);
-    // A long nack reason is truncated later, so it must not trip this size limit. The read buffer bounds it.
+    // A long nack reason is truncated later, so it must not trip this size limit. The read buffer
+    // bounds it.
     let mut pairs = head.uri.query().unwrap_or_default().split('&');
     if excess > 0
         && excess
@@ -291,8 +293,8 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
             "use narad, curl or another program",
         ));
     }
-    // Ignoring a method override header would turn the DELETE that cancels a decommission into the POST that starts
-    // one.
+    // Ignoring a method override header would turn the DELETE that cancels a decommission into the
+    // POST that starts one.
     if let Some((_, method)) = head
         .headers
         .iter()

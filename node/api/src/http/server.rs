@@ -21,7 +21,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// A response body that is yielded in pieces, since hyper copies each piece into a buffer that the connection keeps.
+/// A response body that is yielded in pieces, since hyper copies each piece into a buffer that the
+/// connection keeps.
 struct Pieces {
     bytes: Bytes,
     _running: Rc<()>,
@@ -77,7 +78,8 @@ async fn serve(
     run(connection, stream, Bytes::new()).await;
 }
 
-/// Runs a connection until it ends, times out or moves to another shard. Boxed, because it goes on there.
+/// Runs a connection until it ends, times out or moves to another shard. Boxed, because it goes on
+/// there.
 fn run(
     connection: HttpConnection,
     stream: AcceptedStream,
@@ -85,7 +87,8 @@ fn run(
 ) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
         let connection = Rc::new(connection);
-        // Serve requests in a separate task, so that their wake-ups do not poll the deadlines. Dropping the task ends it.
+        // Serve requests in a separate task, so that their wake-ups do not poll the deadlines.
+        // Dropping the task ends it.
         let answering = glommio::spawn_local(answer_all(connection.clone(), stream, unread));
         let stopping = async {
             connection.finish_request_before_shutdown().await;

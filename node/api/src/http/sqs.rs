@@ -1,7 +1,8 @@
-//! Serves SQS on the HTTP port: recognises SQS requests, verifies their signatures and builds the responses.
+//! Serves SQS on the HTTP port: recognises SQS requests, verifies their signatures and builds the
+//! responses.
 //!
-//! Invariants: where logins are required, no body is read for an unknown key, and no action runs before its signature
-//! is verified; an invalid signature closes the connection.
+//! Invariants: where logins are required, no body is read for an unknown key, and no action runs
+//! before its signature is verified; an invalid signature closes the connection.
 
 use super::call::{read_body, refuse_compressed_body};
 use super::connection::{CachedSqsAccessKey, HttpConnection};
@@ -30,7 +31,8 @@ const TARGET: &str = "x-amz-target";
 /// The AWS region assumed for an unsigned SQS request.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// Whether an HTTP request is for the SQS API. Narad's own routes never overlap with SQS queue URLs.
+/// Whether an HTTP request is for the SQS API. Narad's own routes never overlap with SQS queue
+/// URLs.
 pub(super) fn is_sqs_request(head: &Parts) -> bool {
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
     if path.starts_with("/v1/") || !matches!(head.method, Method::GET | Method::POST) {
@@ -60,7 +62,8 @@ struct Exchange<'a> {
     ignored: IgnoredNames,
 }
 
-/// Handles one SQS request. `checked` is the result of the checks that all HTTP requests go through.
+/// Handles one SQS request. `checked` is the result of the checks that all HTTP requests go
+/// through.
 pub(super) async fn handle_sqs_request(
     connection: &HttpConnection,
     parts: &Parts,
@@ -160,7 +163,8 @@ impl Exchange<'_> {
         answered
     }
 
-    /// Looks up the access key that signed an SQS request, cached per connection. `None` in a cluster without users.
+    /// Looks up the access key that signed an SQS request, cached per connection. `None` in a
+    /// cluster without users.
     async fn signer(
         &self,
         plain: &Api,

@@ -1,12 +1,12 @@
-//! Repairs invalid text in a nack's body. The reason may be any output of a failed job, and must not make the nack
-//! fail.
+//! Repairs invalid text in a nack's body. The reason may be any output of a failed job, and must
+//! not make the nack fail.
 
 use narad_text::json::fields::{detect_compression, skip_whitespace_and_bom};
 use narad_wire::text::{NotUtf8, utf8};
 use std::fmt::Write;
 
-/// Returns the body with invalid characters replaced by U+FFFD. In the strings of JSON, control characters are
-/// escaped. `None` if all of it is in another encoding.
+/// Returns the body with invalid characters replaced by U+FFFD. In the strings of JSON, control
+/// characters are escaped. `None` if all of it is in another encoding.
 pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
     if detect_compression(body).is_some() || matches!(utf8(body), Err(NotUtf8::Wide(_))) {
         return None;
@@ -35,7 +35,8 @@ pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
     Some(all)
 }
 
-/// Returns the length of the JSON escape sequence at the start of `text`, and its valid replacement.
+/// Returns the length of the JSON escape sequence at the start of `text`, and its valid
+/// replacement.
 fn escape(text: &str) -> (usize, &str) {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;

@@ -51,7 +51,8 @@ struct PartitionStats {
     next_offset: u64,
     high_watermark: u64,
     size_bytes: u64,
-    /// Time of the oldest record in seconds since 1970. It takes a read, so it is reported under `/go` only.
+    /// Time of the oldest record in seconds since 1970. It takes a read, so it is reported under
+    /// `/go` only.
     #[serde(skip_serializing_if = "Option::is_none")]
     oldest_segment_at: Option<u64>,
     owner_node: String,
@@ -181,7 +182,8 @@ pub(super) async fn describe(
         )
         .into());
     }
-    // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty partition.
+    // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty
+    // partition.
     let mut asked = (view.partitions.iter())
         .filter(|one| which.partition.is_none_or(|index| index == one.index));
     if let Some(unknown) = asked.find(|one| call.go && !one.known) {
@@ -218,10 +220,11 @@ pub(super) async fn describe(
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Age {
-    /// Time since the oldest ready or blocked record became due; null if none is due at an owner that answers.
+    /// Time since the oldest ready or blocked record became due; null if none is due at an owner
+    /// that answers.
     oldest_waiting_ms: Option<u64>,
-    /// The number of partitions missing from the age, since their owner does not answer, cannot serve them or has not
-    /// read their oldest record yet.
+    /// The number of partitions missing from the age, since their owner does not answer, cannot
+    /// serve them or has not read their oldest record yet.
     unknown_partitions: usize,
 }
 
@@ -255,7 +258,8 @@ macro_rules! wanted {
             parent: Option<String>,
             /// With `parent`: how long to delay the copies of the parent's records.
             fanout_delay_ms: Option<u64>,
-            /// The partition count, which can only grow. Default: 1 with `max_rate`, else 3 or the parent's.
+            /// The partition count, which can only grow. Default: 1 with `max_rate`, else 3 or the
+            /// parent's.
             partitions: Option<u32>,
             $($field: Option<$sent>,)*
             /// The same as `visibility_ms`.
@@ -266,7 +270,8 @@ macro_rules! wanted {
             max_acked_ahead_per_partition: Option<u32>,
             /// Refused: records are not checked against a JSON Schema.
             schema: Option<serde_json::Value>,
-            /// The topic's owner. Ignored at creation, where the caller becomes the owner. It cannot be changed.
+            /// The topic's owner. Ignored at creation, where the caller becomes the owner. It
+            /// cannot be changed.
             owner: Option<String>,
         }
 
@@ -422,8 +427,8 @@ const TOUCHES_MAX_BYTES: usize = 2 << 10;
 pub(super) struct AffectedTopicsResponse(Vec<TouchView>);
 
 impl AffectedTopicsResponse {
-    /// Takes the affected topics from the preview of a delete or detach. A failed preview counts as empty, unless the
-    /// error is a refusal that the change itself would also get.
+    /// Takes the affected topics from the preview of a delete or detach. A failed preview counts as
+    /// empty, unless the error is a refusal that the change itself would also get.
     pub(super) fn from_removal_preview(
         preview: Result<Vec<TouchView>, WireFault>,
     ) -> Result<Self, WireFault> {

@@ -1,4 +1,5 @@
-//! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections over them.
+//! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections
+//! over them.
 
 use crate::api::{Api, Frontend};
 use futures::FutureExt;
@@ -63,7 +64,8 @@ async fn serve_new(
     }
 }
 
-/// A connection's protocol state, and the login behind each of its capabilities. The bootstrap has none.
+/// A connection's protocol state, and the login behind each of its capabilities. The bootstrap has
+/// none.
 type Moved = (SuspendedRpc, Vec<(usize, Option<Principal>)>);
 
 /// Boxed, because the connection may move again.

@@ -1,6 +1,7 @@
 //! The Cap'n Proto servers on every shard's listener.
 //!
-//! Nothing is decided here. Handlers translate between messages and [`crate::api`], or a shard for peer calls.
+//! Nothing is decided here. Handlers translate between messages and [`crate::api`], or a shard for
+//! peer calls.
 
 mod children;
 mod cluster;

@@ -1,7 +1,7 @@
 //! The interface between nodes: Raft, metadata, dispatch and views.
 //!
-//! Invariants: every body and batch is bounded before it is copied. What the control core answers is in
-//! [`narad_control::calls`].
+//! Invariants: every body and batch is bounded before it is copied. What the control core answers
+//! is in [`narad_control::calls`].
 
 mod copy_session;
 mod watch;
@@ -71,7 +71,8 @@ impl PeerServer {
         let room = self.connection.charge(MemoryShare::Requests, cost as u64);
         let _permit = self.gate.acquire_call_permit().await?;
         let ctx = self.shard.ctx.clone();
-        // Run in a separate task, so that the whole batch is appended even if the sender disconnects.
+        // Run in a separate task, so that the whole batch is appended even if the sender
+        // disconnects.
         let appended = task::spawn_detached_and_wait("a dispatched append", async move {
             let _room = room;
             ctx.shard_for_partition(key)

@@ -124,7 +124,8 @@ pub(super) async fn consume(
     Ok(())
 }
 
-/// Shared code of the ack, nack and similar RPCs, whose generated types differ but have the same fields.
+/// Shared code of the ack, nack and similar RPCs, whose generated types differ but have the same
+/// fields.
 macro_rules! settle {
     ($api:ident, $message:ident, $results:ident, $verdict:expr, $consumer:expr) => {{
         let params = $message.get()?;
@@ -259,8 +260,8 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[ProducedRe
     }
 }
 
-/// Writes the leased records into the response. Until the client releases the receipt or the response, a disconnect
-/// returns the leases.
+/// Writes the leased records into the response. Until the client releases the receipt or the
+/// response, a disconnect returns the leases.
 fn fill_leased(
     mut builder: node::consume_results::Builder<'_>,
     got: LeasedRecords,

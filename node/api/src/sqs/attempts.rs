@@ -1,8 +1,8 @@
-//! Caches this node's responses to SQS receives with a `ReceiveRequestAttemptId`, so that a retry gets the same
-//! messages.
+//! Caches this node's responses to SQS receives with a `ReceiveRequestAttemptId`, so that a retry
+//! gets the same messages.
 //!
-//! Invariants: evicting an entry only makes its messages wait for their visibility timeout; the oldest are evicted
-//! first.
+//! Invariants: evicting an entry only makes its messages wait for their visibility timeout; the
+//! oldest are evicted first.
 
 use narad_base::clock::mono_ms;
 use narad_base::messages::{DeliveredRecord, LeaseRef};
@@ -36,8 +36,8 @@ impl ReceiveAttemptKey {
     }
 }
 
-/// The fields that all receipt handles of one SQS response share: the topic, the time of the receive, and the
-/// visibility timeout in seconds.
+/// The fields that all receipt handles of one SQS response share: the topic, the time of the
+/// receive, and the visibility timeout in seconds.
 pub(super) type SharedReceiptHandleFields = (TopicId, WallMs, u32);
 
 #[derive(Clone)]

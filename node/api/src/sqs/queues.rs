@@ -32,7 +32,8 @@ impl SqsCall<'_> {
             self.params().text_map(ATTRIBUTES, "Name")?,
         );
         let mut draft = Draft::new(name, &attributes, wall_ms())?;
-        // Only this action spells `tags` in lower case in JSON, and some clients send `Tags` anyway.
+        // Only this action spells `tags` in lower case in JSON, and some clients send `Tags`
+        // anyway.
         for names in [["tags", "Tag"], ["Tags"; 2]] {
             draft.tag(&self.params().text_map(names, "Key")?)?;
         }
@@ -68,7 +69,8 @@ impl SqsCall<'_> {
         Ok(())
     }
 
-    /// Writes one page of queue URLs, and returns their number. The last queue serves as the pagination token.
+    /// Writes one page of queue URLs, and returns their number. The last queue serves as the
+    /// pagination token.
     async fn page(
         &self,
         answer: &mut Answer,
@@ -134,7 +136,8 @@ impl SqsCall<'_> {
     pub(super) async fn get_queue_attributes(&self, answer: &mut Answer) -> Done {
         let asked = self.params().texts(["AttributeNames", "AttributeName"])?;
         let is_asked = |name: &str| asked.iter().any(|one| *one == name || *one == "All");
-        // Workers and autoscalers poll the message counts often, and reading those needs no call to the Raft leader.
+        // Workers and autoscalers poll the message counts often, and reading those needs no call to
+        // the Raft leader.
         let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
             true => self.topic(Operation::Locate).await?,
             false => self.api.get_up_to_date_topic(self.request.queue()?).await?,

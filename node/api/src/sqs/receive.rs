@@ -19,8 +19,8 @@ pub(super) const SQS_CONSUMER_NAME: &str = "SQS";
 /// Response bytes per message, in addition to its record.
 const MESSAGE_COST_BYTES: usize = 256;
 
-/// Converts an SQS visibility timeout to a lease duration. A timeout of 0 becomes the minimum of 1 ms, and the
-/// response [waits](wait_for_lease_expiry) until that lease has expired.
+/// Converts an SQS visibility timeout to a lease duration. A timeout of 0 becomes the minimum of 1
+/// ms, and the response [waits](wait_for_lease_expiry) until that lease has expired.
 pub(super) fn visibility_to_lease_ms(visibility_s: u32) -> u32 {
     (visibility_s * 1_000).max(1)
 }
@@ -100,8 +100,8 @@ impl SqsCall<'_> {
         Ok(())
     }
 
-    /// The messages of an earlier receive with the same attempt id, with their visibility timeout restarted, unless
-    /// one of them has been deleted or received again.
+    /// The messages of an earlier receive with the same attempt id, with their visibility timeout
+    /// restarted, unless one of them has been deleted or received again.
     async fn repeat(
         &self,
         topic: &Topic,

@@ -74,7 +74,8 @@ impl SqsCall<'_> {
         Ok(answer.batch("SendMessageBatchResultEntry", &outcomes, Sent::write)?)
     }
 
-    /// Stores the valid messages in one batch, and returns an outcome for every message, valid or not.
+    /// Stores the valid messages in one batch, and returns an outcome for every message, valid or
+    /// not.
     async fn store<'a>(
         &self,
         topic: &Topic,

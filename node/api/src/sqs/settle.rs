@@ -31,7 +31,8 @@ impl<'a> Wish<'a> {
         let receipt = Receipt::read(handle, topic.id)?;
         let age_s = receipt.age_ms(wall_ms()) / 1_000;
         let how = if matches!(action, Action::DeleteMessage | Action::DeleteMessageBatch) {
-            // Before the original visibility timeout ends, a stale lease can only mean that this delete is a repeat.
+            // Before the original visibility timeout ends, a stale lease can only mean that this
+            // delete is a repeat.
             let may_have_expired = age_s >= receipt.visibility_s.into();
             if topic.settings.ordered && may_have_expired {
                 Settle::AckInTime
@@ -49,7 +50,8 @@ impl<'a> Wish<'a> {
                     "a message is hidden for at most 12 hours from its receive",
                 ));
             }
-            // Unlike a nack, extending the lease keeps the receipt handle valid for a later `DeleteMessage`.
+            // Unlike a nack, extending the lease keeps the receipt handle valid for a later
+            // `DeleteMessage`.
             Settle::Extend {
                 visibility_ms: visibility_to_lease_ms(seconds).into(),
             }
@@ -100,7 +102,8 @@ impl SqsCall<'_> {
             .collect::<Result<(), _>>()?)
     }
 
-    /// `items` holds the entries' name in a form request, and the successful results' name in an XML response.
+    /// `items` holds the entries' name in a form request, and the successful results' name in an
+    /// XML response.
     pub(super) async fn delete_or_change_visibility_batch(
         &self,
         answer: &mut Answer,

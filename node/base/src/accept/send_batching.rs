@@ -1,10 +1,11 @@
 //! Batches the small responses of all connections of an executor into one system call.
 //!
-//! A small write is buffered, and its flush yields once. The first connection that runs again sends the buffers of all
-//! through an io_uring. The ring only saves work: each connection writes by itself what is left, and finds its own
-//! errors.
+//! A small write is buffered, and its flush yields once. The first connection that runs again sends
+//! the buffers of all through an io_uring. The ring only saves work: each connection writes by
+//! itself what is left, and finds its own errors.
 //!
-//! Invariants: a connection's bytes leave in order and once; the ring never waits for a peer, and is empty between batches.
+//! Invariants: a connection's bytes leave in order and once; the ring never waits for a peer, and
+//! is empty between batches.
 
 use futures::{AsyncRead, AsyncWrite};
 use io_uring::{IoUring, opcode, types};
@@ -16,9 +17,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-/// Above this write size, copying into the batch buffer costs more than the shared system call saves.
+/// Above this write size, copying into the batch buffer costs more than the shared system call
+/// saves.
 const BUFFER_BYTES: usize = 4 << 10;
-/// The most connections in a batch, so the first answer waits for less than a millisecond of other calls.
+/// The most connections in a batch, so the first answer waits for less than a millisecond of other
+/// calls.
 const BATCH_MAX: usize = 64;
 const FLAGS: MsgFlags = MsgFlags::MSG_DONTWAIT.union(MsgFlags::MSG_NOSIGNAL);
 
@@ -86,7 +89,8 @@ pub struct BatchedSocket<S> {
 }
 
 impl<S: AsRawFd> BatchedSocket<S> {
-    /// Writes pass through until the returned function is called: a TLS handshake never repeats a pending flush.
+    /// Writes pass through until the returned function is called: a TLS handshake never repeats a
+    /// pending flush.
     pub(super) fn new(socket: S) -> (Self, impl FnOnce()) {
         let unsent = Rc::new(Unsent {
             socket: socket.as_raw_fd(),
@@ -148,7 +152,8 @@ impl<S> Drop for BatchedSocket<S> {
     fn drop(&mut self) {
         let bytes = self.unsent.bytes.take();
         if !bytes.is_empty() {
-            // A connection that the node closes still gets its final error response, if the socket buffer has room.
+            // A connection that the node closes still gets its final error response, if the socket
+            // buffer has room.
             let _ = send(self.unsent.socket, &bytes, FLAGS);
         }
     }

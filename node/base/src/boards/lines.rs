@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use tokio::sync::mpsc;
 
-/// What decides the records that a consumer can get. Each user has its own lines, so that none depends on another.
+/// What decides the records that a consumer can get. Each user has its own lines, so that none
+/// depends on another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LineKey {
     pub user: Option<String>,
@@ -27,7 +28,8 @@ pub enum Cue {
     Scout(NodeId),
 }
 
-/// A consumer reads its cues at once, and each follows from an answer with records, so they do not pile up.
+/// A consumer reads its cues at once, and each follows from an answer with records, so they do not
+/// pile up.
 #[derive(Default)]
 pub(super) struct PollLines(Mutex<BTreeMap<LineKey, PollLine<mpsc::UnboundedSender<Cue>>>>);
 
@@ -92,7 +94,8 @@ impl Drop for LineMember<'_> {
             .get_mut(self.key)
             .expect("a line outlives its members");
         if let Some(head) = line.leave(self.place) {
-            // A consumer that leaves before it reads this is the head all the same, and hands the place on.
+            // A consumer that leaves before it reads this is the head all the same, and hands the
+            // place on.
             let _ = head.send(Cue::Lead);
         } else if line.is_empty() {
             lines.remove(self.key);

@@ -1,6 +1,7 @@
 //! A cache of the read errors that a topic's other owners returned to recent polls.
 //!
-//! Polls are shared and may outlive their consumers, so their errors are kept here for consumers that get no records.
+//! Polls are shared and may outlive their consumers, so their errors are kept here for consumers
+//! that get no records.
 
 use super::lock;
 use narad_core::ids::{MonoMs, NodeId, PartitionIndex};
@@ -20,7 +21,8 @@ impl RemoteReadErrors {
         lock(&self.0).is_empty()
     }
 
-    /// Caches the read error of a poll until the given time, or clears the cached error if the poll had none.
+    /// Caches the read error of a poll until the given time, or clears the cached error if the poll
+    /// had none.
     pub fn set_or_clear(&self, asked: Asked, now: MonoMs, error: Option<(MonoMs, WireFault)>) {
         let mut errors = lock(&self.0);
         errors.retain(|other, (until, _)| now < *until && *other != asked);

@@ -9,7 +9,8 @@ use narad_core::ids::NodeId;
 use narad_text::user_input;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-/// The advertised `host:port` for RPC, for partition copies, and for HTTP (empty without that port).
+/// The advertised `host:port` for RPC, for partition copies, and for HTTP (empty without that
+/// port).
 pub(super) fn advertised_addresses(
     args: &ServeArgs,
     binds: &BindAddresses,
@@ -69,7 +70,8 @@ pub(super) fn advertised_addresses(
     Some((text((host, port)), text(bulk), http))
 }
 
-/// This node's address in the list of founding members, and the configured addresses of the other nodes.
+/// This node's address in the list of founding members, and the configured addresses of the other
+/// nodes.
 fn members<'a>(
     start: &'a Option<BootstrapMode>,
     node_id: Option<&NodeId>,
@@ -153,7 +155,8 @@ fn check_reach(
     }
 }
 
-/// Whether an address is certainly another machine's: only this machine's can be bound. Nothing is sent.
+/// Whether an address is certainly another machine's: only this machine's can be bound. Nothing is
+/// sent.
 fn is_elsewhere(addr: &str) -> bool {
     let foreign = |addr: SocketAddr| {
         let bound = UdpSocket::bind((addr.ip(), 0));
@@ -163,7 +166,8 @@ fn is_elsewhere(addr: &str) -> bool {
     addr.to_socket_addrs().is_ok_and(|mut all| all.all(foreign))
 }
 
-/// Whether connecting to `addr` can reach `listen`, judged without DNS: a host name may resolve to anything.
+/// Whether connecting to `addr` can reach `listen`, judged without DNS: a host name may resolve to
+/// anything.
 fn leads_to(addr: &str, listen: SocketAddr) -> bool {
     match addr.parse::<SocketAddr>() {
         Ok(addr) if !listen.ip().is_unspecified() => addr == listen,

@@ -1,4 +1,5 @@
-//! A node's settings: one struct defines the flags, the `NARAD_*` variables and the keys of the TOML file.
+//! A node's settings: one struct defines the flags, the `NARAD_*` variables and the keys of the
+//! TOML file.
 //!
 //! `narad dev --help` lists only the settings without a `help_heading`.
 //!
@@ -45,14 +46,16 @@ serve_args! {
     /// Where other nodes fetch partition bytes; default: the port after --listen.
     #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses", env = "NARAD_BULK")]
     bulk: Option<String>,
-    /// HTTP port (records, topics, cluster, health, metrics, web page); serve opens none by default.
+    /// HTTP port (records, topics, cluster, health, metrics, web page); serve opens none by
+    /// default.
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_HTTP")]
     http: Option<String>,
-    /// Host that others reach this node by, when it is not the one it binds; with a port where --listen's is
-    /// forwarded.
+    /// Host that others reach this node by, when it is not the one it binds; with a port where
+    /// --listen's is forwarded.
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Addresses", env = "NARAD_ADVERTISE")]
     advertise: Option<String>,
-    /// Where others reach --bulk; default: as far from --advertise's port as --bulk's is from --listen's.
+    /// Where others reach --bulk; default: as far from --advertise's port as --bulk's is from
+    /// --listen's.
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Addresses", env = "NARAD_ADVERTISE_BULK")]
     advertise_bulk: Option<String>,
     /// The founding members, this node among them; the same list on each of them. The first start
@@ -65,7 +68,8 @@ serve_args! {
     /// Shard executors; default: one less than the CPUs, at least 1.
     #[arg(long, value_name = "N", value_parser = parse_integer::<u32>, help_heading = "Resources", env = "NARAD_SHARDS")]
     shards: Option<u32>,
-    /// With =false, a connection stays on the shard that accepted it, and does not move to the shard of its topic.
+    /// With =false, a connection stays on the shard that accepted it, and does not move to the
+    /// shard of its topic.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Resources", env = "NARAD_MOVE_CONNECTIONS")]
     move_connections: Option<bool>,
@@ -76,7 +80,8 @@ serve_args! {
     #[arg(long, value_name = "FILE", value_parser = tilde_path_parser(), env = "NARAD_CONFIG")]
     #[serde(skip)]
     config: Option<PathBuf>,
-    /// Directory with ca.crt, node.ID.crt and node.ID.key (see narad cert); read again when they change.
+    /// Directory with ca.crt, node.ID.crt and node.ID.key (see narad cert); read again when they
+    /// change.
     #[arg(long, value_name = "DIR", value_parser = tilde_path_parser(), help_heading = "Security", env = "NARAD_CERTS_DIR")]
     certs_dir: Option<PathBuf>,
     /// TLS on every port; default: required with --certs-dir, else off.
@@ -96,14 +101,17 @@ serve_args! {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_PRIVATE_TOPICS")]
     private_topics: Option<bool>,
-    /// Memory of the whole node, as in 2GiB. Default: half of the machine's, or three quarters of the cgroup's limit.
+    /// Memory of the whole node, as in 2GiB. Default: half of the machine's, or three quarters of
+    /// the cgroup's limit.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Resources", env = "NARAD_MEMORY")]
     memory: Option<u64>,
-    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100, or 0 with private topics.
+    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100, or 0
+    /// with private topics.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Resources", env = "NARAD_METRICS_TOPICS")]
     metrics_topics: Option<usize>,
-    /// For one start: the data directory is older than what this node has done (a disk snapshot), or, with =false,
-    /// a copy that is as new as its original. Default: copies of files are noticed.
+    /// For one start: the data directory is older than what this node has done (a disk snapshot),
+    /// or, with =false, a copy that is as new as its original. Default: copies of files are
+    /// noticed.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Storage", env = "NARAD_RESTORED")]
     restored: Option<bool>,
     /// Interval of heartbeats to the leader.
@@ -148,7 +156,8 @@ serve_args! {
     /// Most catch-up passes of a move that fail to shrink its tail.
     #[arg(long, value_name = "N", value_parser = parse_integer::<u32>, help_heading = "Moves", env = "NARAD_PASSES_MAX")]
     passes_max: Option<u32>,
-    /// Moves in flight in the whole cluster. Unless this or one of the next two is set, eight partitions below 1 MiB count as one.
+    /// Moves in flight in the whole cluster. Unless this or one of the next two is set, eight
+    /// partitions below 1 MiB count as one.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MAX_IN_FLIGHT_MOVES")]
     max_in_flight_moves: Option<usize>,
     /// Moves in flight into one node.
@@ -157,11 +166,12 @@ serve_args! {
     /// Moves in flight out of one node.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MAX_MOVES_OUT")]
     max_moves_out: Option<usize>,
-    /// Threads that receive moves, each move on one; at most --max-moves-in. Default: half of the CPUs, within that.
+    /// Threads that receive moves, each move on one; at most --max-moves-in. Default: half of the
+    /// CPUs, within that.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MOVERS")]
     movers: Option<usize>,
-    /// How segments are sent to other nodes: splice, read-send, or auto (splice where the kernel and the
-    /// file system can).
+    /// How segments are sent to other nodes: splice, read-send, or auto (splice where the kernel
+    /// and the file system can).
     #[arg(long, value_name = "WAY", help_heading = "Moves", env = "NARAD_COPY_PATH")]
     copy_path: Option<String>,
     /// The cluster is never shrunk below this many voters.
@@ -179,13 +189,15 @@ serve_args! {
     /// Most bytes of this node's ingress WALs; default: 10 % of the disk.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_WAL_CAP_BYTES")]
     wal_cap_bytes: Option<u64>,
-    /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never; default: 8 MiB/s.
+    /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never;
+    /// default: 8 MiB/s.
     #[arg(long, value_name = "BYTES/S", value_parser = parse_byte_rate, help_heading = "Storage", env = "NARAD_SCRUB_BYTES_PER_S")]
     scrub_bytes_per_s: Option<u64>,
     /// Time between the starts of two scrub rounds; default: a day.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Storage", env = "NARAD_SCRUB_EVERY_MS")]
     scrub_every_ms: Option<u64>,
-    /// Changes of the metadata after which a snapshot of it takes their place in Raft's log; default: 4096.
+    /// Changes of the metadata after which a snapshot of it takes their place in Raft's log;
+    /// default: 4096.
     #[arg(long, value_name = "N", value_parser = parse_integer::<u64>, help_heading = "Storage", env = "NARAD_SNAPSHOT_ENTRIES")]
     snapshot_entries: Option<u64>,
 }

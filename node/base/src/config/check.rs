@@ -1,7 +1,7 @@
 //! Validates the operator's settings, and returns a [`Config`] or all of the errors.
 //!
-//! Invariants: no default hides a mistake (unknown keys, a node that is missing from its own list of founders, ports
-//! that collide are reported), and each problem says what to do.
+//! Invariants: no default hides a mistake (unknown keys, a node that is missing from its own list
+//! of founders, ports that collide are reported), and each problem says what to do.
 
 use super::advertise::advertised_addresses;
 use super::place::{parse_bootstrap_mode, resolve_listen_addresses, resolve_shards_cpus_memory};
@@ -95,7 +95,8 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
     Err(ConfigErrors(problems.0))
 }
 
-/// Reads the configuration file. Invalid keys are reported and valid ones are used. `None` if the file is unreadable.
+/// Reads the configuration file. Invalid keys are reported and valid ones are used. `None` if the
+/// file is unreadable.
 fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<ServeArgs> {
     let name = path.display();
     let text = std::fs::File::open(path).and_then(|file| {

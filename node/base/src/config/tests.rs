@@ -145,7 +145,8 @@ fn founders_name_this_node_where_it_listens() {
     assert!(matches!(config.start, BootstrapMode::Found(founders) if founders.len() == 2));
     assert_eq!(flags(&with(&["--peers", "b=localhost:7002"])), ["--peers"]);
     assert_eq!(flags(&with(&["--peers", "a=localhost:7009"])), ["--peers"]);
-    // It moved to another machine, and the entry stayed: the others would look for it at the old one.
+    // It moved to another machine, and the entry stayed: the others would look for it at the old
+    // one.
     let moved = with(&["--peers", "a=127.0.0.9:7000"]);
     assert_eq!(flags(&moved), ["--peers"]);
     let meant = [moved, vec!["--advertise", "127.0.0.9"]].concat();

@@ -1,7 +1,7 @@
 //! Copies files of a data directory into a new one, for backup and restore. Everything here blocks.
 //!
-//! The copy gets its name only when it is whole and synced. Files are cloned where the file system can, else copied. Hard
-//! links would not do, because a node truncates files in place.
+//! The copy gets its name only when it is whole and synced. Files are cloned where the file system
+//! can, else copied. Hard links would not do, because a node truncates files in place.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -98,7 +98,8 @@ impl DirectoryCopy {
         let (small, trial) = (self.from.join(super::NODE), self.partial.join("clone"));
         let from = File::open(&small).map_err(at(&small))?;
         let to = File::create_new(&trial).map_err(at(&self.to))?;
-        // SAFETY: FICLONE takes two descriptors, which stay open, and touches no memory of this process.
+        // SAFETY: FICLONE takes two descriptors, which stay open, and touches no memory of this
+        // process.
         let result =
             unsafe { nix::libc::ioctl(to.as_raw_fd(), nix::libc::FICLONE, from.as_raw_fd()) };
         fs::remove_file(trial)?;
@@ -120,7 +121,8 @@ impl DirectoryCopy {
         fs::create_dir_all(self.place(dir)?)
     }
 
-    /// Copies the `wanted` files of a directory that is being written to. They are read until two readings agree.
+    /// Copies the `wanted` files of a directory that is being written to. They are read until two
+    /// readings agree.
     pub fn copy_files_when_stable(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
         self.create_directory(dir)?;
         let read = || {
@@ -150,8 +152,8 @@ impl DirectoryCopy {
         Err(at(dir)(io::Error::other("its files keep changing")))
     }
 
-    /// Fails unless files of these sizes fit at the destination. On the source's disk, a tenth of the free space must
-    /// remain.
+    /// Fails unless files of these sizes fit at the destination. On the source's disk, a tenth of
+    /// the free space must remain.
     pub fn check_free_space(&self, sizes: impl IntoIterator<Item = u64>) -> io::Result<()> {
         let most = if self.clones { CLONE_BYTES } else { u64::MAX };
         let bytes: u64 = sizes.into_iter().map(|size| size.min(most)).sum();

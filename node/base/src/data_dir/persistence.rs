@@ -23,8 +23,8 @@ impl VolatileStorageKind {
         danger(&real, &format!("{major}:{minor}"), &mounts)
     }
 
-    /// Whether a backup on this kind of storage is worthless. From the other kinds, the operator can still copy it
-    /// away.
+    /// Whether a backup on this kind of storage is worthless. From the other kinds, the operator
+    /// can still copy it away.
     pub fn is_unfit_for_backup(self) -> bool {
         matches!(self, Self::Tmpfs | Self::RamDisk | Self::PrivateTmp)
     }
@@ -53,7 +53,8 @@ impl fmt::Display for VolatileStorageKind {
     }
 }
 
-/// The real path of `dir` or of the place where it would be made, the numbers of its device, and the table of mounts.
+/// The real path of `dir` or of the place where it would be made, the numbers of its device, and
+/// the table of mounts.
 fn locate(dir: &Path) -> Option<(PathBuf, (u32, u32), String)> {
     let real = dir.ancestors().find_map(|at| at.canonicalize().ok())?;
     let device = real.metadata().map_or(0, |found| found.dev());

@@ -1,6 +1,7 @@
 //! Checks that a port is free before the shards bind it with SO_REUSEPORT.
 //!
-//! Invariants: sockets left by a process that has just exited do not make a port count as taken; a live listener does.
+//! Invariants: sockets left by a process that has just exited do not make a port count as taken; a
+//! live listener does.
 
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt,
@@ -60,10 +61,11 @@ fn patiently<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Fails if `addr` is not local, is bound exclusively, or has a listener, even one with SO_REUSEPORT.
+/// Fails if `addr` is not local, is bound exclusively, or has a listener, even one with
+/// SO_REUSEPORT.
 fn look(addr: SocketAddr) -> Result<()> {
-    // Use the same socket options as the shards' listeners, or an exited process's connections would block the port
-    // for a minute.
+    // Use the same socket options as the shards' listeners, or an exited process's connections
+    // would block the port for a minute.
     let probe = sharing(addr)?;
     bind(probe.as_raw_fd(), &SockaddrStorage::from(addr))?;
     let mut reached = addr;

@@ -1,12 +1,12 @@
-//! Startup syncs and checks which ensure that a synced record survives a power cut. `storage/FORMAT.md` lists the
-//! assumptions.
+//! Startup syncs and checks which ensure that a synced record survives a power cut.
+//! `storage/FORMAT.md` lists the assumptions.
 
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
 
-/// Syncs the file system of an open file. A killed process or a `cp` leaves names and extents that are visible and not
-/// durable, and new records would depend on them.
+/// Syncs the file system of an open file. A killed process or a `cp` leaves names and extents that
+/// are visible and not durable, and new records would depend on them.
 pub(super) fn sync_file_system(file: &File) -> io::Result<()> {
     // The first `syncfs` call also reports an earlier write error of any file on that file system.
     Ok(nix::unistd::syncfs(file).or_else(|_| nix::unistd::syncfs(file))?)
@@ -50,7 +50,8 @@ impl PowerLossRisk {
     }
 }
 
-/// The text of a file in which the kernel describes the device's ext4 file system; empty for other file systems.
+/// The text of a file in which the kernel describes the device's ext4 file system; empty for other
+/// file systems.
 fn ext4_file((major, minor): (u32, u32), dir: &str, file: &str) -> String {
     let read = || {
         let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;

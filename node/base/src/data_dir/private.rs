@@ -1,4 +1,5 @@
-//! Keeps the files of a data directory from other accounts: they hold records, and hashes of passwords and tokens.
+//! Keeps the files of a data directory from other accounts: they hold records, and hashes of
+//! passwords and tokens.
 
 use nix::sys::stat::{Mode, umask};
 use std::fs::{self, File, Permissions};
@@ -6,15 +7,16 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Files and directories that this process makes from now on are closed to other accounts. The group may still read
-/// them, if the operator opens the directory to it.
+/// Files and directories that this process makes from now on are closed to other accounts. The
+/// group may still read them, if the operator opens the directory to it.
 pub fn set_restrictive_umask() {
     let closed = Mode::S_IWGRP | Mode::S_IRWXO;
     umask(umask(closed) | closed);
 }
 
-/// Makes a directory and the missing ones above it, and syncs each new name. All accounts may enter them until
-/// [`restrict_to_owner`] is called, because root may restore for the node's account, and operators list their backups.
+/// Makes a directory and the missing ones above it, and syncs each new name. All accounts may enter
+/// them until [`restrict_to_owner`] is called, because root may restore for the node's account, and
+/// operators list their backups.
 pub fn create_dirs_durably(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|above| !above.exists()).count();
@@ -28,14 +30,14 @@ pub fn create_dirs_durably(dir: &Path) -> io::Result<()> {
     parents.try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Restricts a data directory to its owner if it is open to all accounts, as after `mkdir`. A mode that admits only
-/// the group is the operator's choice, and stays.
+/// Restricts a data directory to its owner if it is open to all accounts, as after `mkdir`. A mode
+/// that admits only the group is the operator's choice, and stays.
 pub fn restrict_to_owner(dir: &Path) {
     let Err(error) = close(dir) else {
         return;
     };
-    // A mounted volume may belong to another account, so changing its mode may fail. The files in it are the node's
-    // own.
+    // A mounted volume may belong to another account, so changing its mode may fail. The files in
+    // it are the node's own.
     let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     if !entries.all(|entry| entry.file_name() == "lost+found" || close(&entry.path()).is_ok()) {
         tracing::warn!(dir = %dir.display(), %error, "other accounts may read the data directory: run chmod o-rwx on it");

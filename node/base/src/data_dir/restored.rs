@@ -1,11 +1,11 @@
 //! Detects whether a data directory is a restored copy.
 //!
-//! Each start writes a small file that contains its own inode number and birth time. These no longer match in a copy
-//! of the file, or in a later file that a copy has overwritten. A whole-disk snapshot preserves both, so the operator
-//! must then pass `--restored`.
+//! Each start writes a small file that contains its own inode number and birth time. These no
+//! longer match in a copy of the file, or in a later file that a copy has overwritten. A whole-disk
+//! snapshot preserves both, so the operator must then pass `--restored`.
 //!
-//! Invariants: a directory stays marked as restored, across restarts, until its node has rejoined; a restored ingress
-//! WAL accepts no new records.
+//! Invariants: a directory stays marked as restored, across restarts, until its node has rejoined;
+//! a restored ingress WAL accepts no new records.
 
 use super::{DataDirError, io, replace_json_file, sync_dir};
 use crate::limits::{IDENTITY_FILE_MAX_BYTES, SHARDS_MAX};
@@ -46,7 +46,8 @@ impl Witness {
     }
 }
 
-/// Returns whether the directory is restored, which the operator can override with `said`, and retires a copy's WALs.
+/// Returns whether the directory is restored, which the operator can override with `said`, and
+/// retires a copy's WALs.
 pub(super) fn detect_copy_and_retire_wals(
     dir: &Path,
     said: Option<bool>,
@@ -56,8 +57,8 @@ pub(super) fn detect_copy_and_retire_wals(
     if copy && !restored && dir.join(RENAMED).exists() {
         return Err(DataDirError::NotOriginal { path: dir.into() });
     }
-    // Retire a copy's WALs despite `--restored=false`, which may be left from an earlier start. That is harmless for
-    // an exact copy.
+    // Retire a copy's WALs despite `--restored=false`, which may be left from an earlier start.
+    // That is harmless for an exact copy.
     let shards = dir.join("shards");
     if (copy || restored) && shards.exists() {
         retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
@@ -85,7 +86,8 @@ pub(super) fn detect_copy_and_retire_wals(
 
 fn is_copy(path: &Path) -> std::io::Result<bool> {
     let file = match File::open(path) {
-        // The marker file is missing: the directory is new, or comes from a release that did not write one.
+        // The marker file is missing: the directory is new, or comes from a release that did not
+        // write one.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         file => file?,
     };
@@ -145,16 +147,17 @@ pub fn delete_old_raft_dir(dir: &Path) -> Result<(), DataDirError> {
     if !aside.exists() {
         return Ok(());
     }
-    // Rename before deleting, so that a half-deleted Raft directory is never put back after a crash.
+    // Rename before deleting, so that a half-deleted Raft directory is never put back after a
+    // crash.
     let _ = fs::remove_dir_all(&gone);
     fs::rename(&aside, &gone).map_err(io("rename", &aside))?;
     sync_dir(dir)?;
     fs::remove_dir_all(&gone).map_err(io("remove", &gone))
 }
 
-/// Closes restored WALs to new records: the original node has used their next sequence numbers, so partitions would
-/// drop those records as duplicates. The WALs move to unused shard numbers and are dispatched under their old ids; the
-/// shards create new WALs.
+/// Closes restored WALs to new records: the original node has used their next sequence numbers, so
+/// partitions would drop those records as duplicates. The WALs move to unused shard numbers and are
+/// dispatched under their old ids; the shards create new WALs.
 fn retire_wals(shards: &Path) -> std::io::Result<()> {
     let dir = |index: u32| shards.join(index.to_string());
     let mut unused = (SHARDS_MAX..).map(dir).filter(|to| !to.exists());

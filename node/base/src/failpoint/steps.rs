@@ -1,8 +1,8 @@
 //! Lets a test observe, pause or fail each step of a move, on the source and the target.
 //!
-//! Before each step a debug build connects to the Unix socket that `NARAD_STEP_SOCKET` names, writes one line
-//! (`STEP TOPIC PARTITION`, and on the target `SOURCE MOVE`) and waits. The end of the connection lets the step go on; any byte
-//! makes it fail.
+//! Before each step a debug build connects to the Unix socket that `NARAD_STEP_SOCKET` names,
+//! writes one line (`STEP TOPIC PARTITION`, and on the target `SOURCE MOVE`) and waits. The end of
+//! the connection lets the step go on; any byte makes it fail.
 //!
 //! Invariants: an injected failure is always one that could also occur in production.
 
@@ -35,7 +35,8 @@ async fn fails(step: &str, key: PartitionKey, of: Option<(&NodeId, MoveId)>) -> 
     test.write_all(line.as_bytes()).await.is_ok() && test.read_exact(&mut [0]).await.is_ok()
 }
 
-/// The injected failure for a step of a move's target. Requests are still sent, but their responses are dropped.
+/// The injected failure for a step of a move's target. Requests are still sent, but their responses
+/// are dropped.
 enum Failure {
     Local,
     Call,

@@ -1,14 +1,15 @@
 //! Converts refusals of the metadata state machine into errors for users.
 //!
-//! Invariants: every refusal has a sentence that says what to do next, and keeps its machine-readable form in
-//! `detail`.
+//! Invariants: every refusal has a sentence that says what to do next, and keeps its
+//! machine-readable form in `detail`.
 
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Refusal, Reply};
 use narad_core::planner::HumanReadableBytes;
 use narad_wire::error::{ErrorCode, WireFault};
 
-/// Returns the Raft index of a metadata command that took effect, or its refusal as an error for the client.
+/// Returns the Raft index of a metadata command that took effect, or its refusal as an error for
+/// the client.
 pub fn applied_index_or_fault(reply: Reply) -> Result<RaftIndex, WireFault> {
     match reply {
         Reply::Done { index } => Ok(index),

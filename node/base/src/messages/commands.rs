@@ -1,6 +1,7 @@
 //! An operator's queries and commands for one topic, which are sent to every shard of the cluster.
 //!
-//! They cross the wire as JSON, so names here are an interface between releases: fields are only added.
+//! They cross the wire as JSON, so names here are an interface between releases: fields are only
+//! added.
 
 use narad_core::consumers::{ConsumerActivity, LeaseHolderHash, TRACKED_CONSUMERS_MAX};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
@@ -33,12 +34,13 @@ pub struct QueueCommandRequest {
 pub enum QueueCommand {
     /// Wait for the deliveries that began under the topic's earlier settings to finish.
     Follow,
-    /// Count the topic's records in the ingress WALs. With `wait`, count only those that do not reach their partitions
-    /// in time.
+    /// Count the topic's records in the ingress WALs. With `wait`, count only those that do not
+    /// reach their partitions in time.
     Ingress {
         /// Whether to wait first for the records in the ingress WALs to reach their partitions.
         wait: bool,
-        /// Count only this partition's records with dedup ids. A node before release 0.13.0 counts all.
+        /// Count only this partition's records with dedup ids. A node before release 0.13.0 counts
+        /// all.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ids_in: Option<PartitionIndex>,
     },
@@ -69,7 +71,8 @@ pub enum QueueCommand {
         /// The user who gave the command, for the dead-letter headers.
         by: String,
     },
-    /// Keep a record from consumers and other claims while it is sent back. Settling it ends the claim.
+    /// Keep a record from consumers and other claims while it is sent back. Settling it ends the
+    /// claim.
     Claim {
         /// The partition and offset of the record.
         place: RecordPosition,
@@ -113,7 +116,8 @@ pub struct QueueCommandOutcome {
     pub held: BTreeMap<LeaseHolderHash, ConsumerLeaseSummary>,
     /// The first matching jobs, sorted by partition and offset.
     pub jobs: Vec<(PartitionIndex, UnfinishedJob)>,
-    /// Why those of the `jobs` that have failed did so, in the same order. A node before release 0.16.0 gives none.
+    /// Why those of the `jobs` that have failed did so, in the same order. A node before release
+    /// 0.16.0 gives none.
     pub reasons: Vec<(RecordPosition, FailureReason)>,
     /// The state in which a cancel found its job.
     pub cancelled: Option<CancelOutcome>,
@@ -150,14 +154,15 @@ impl QueueCommandOutcome {
             .entry(holder)
             .or_insert(ConsumerLeaseSummary { records: 0, ..more });
         all.records = all.records.saturating_add(more.records);
-        // Among equally old leases, report the lowest offset, since it keeps the acked offset from advancing.
+        // Among equally old leases, report the lowest offset, since it keeps the acked offset from
+        // advancing.
         all.oldest = std::cmp::max_by_key(all.oldest, more.oldest, |(age_ms, place)| {
             (*age_ms, Reverse(*place))
         });
     }
 
-    /// Merges another response into this one. Over the size limit, the consumers that are idle longest and those with
-    /// the newest leases are dropped.
+    /// Merges another response into this one. Over the size limit, the consumers that are idle
+    /// longest and those with the newest leases are dropped.
     pub fn merge(&mut self, other: Self) {
         self.partitions.extend(other.partitions);
         self.records = self.records.saturating_add(other.records);

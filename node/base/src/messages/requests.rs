@@ -42,7 +42,8 @@ pub enum ShardAppendRequest {
         /// The offsets of the appended records.
         answer: ReplySender<Result<AppendedOffsets, AppendFailure>>,
     },
-    /// Append records from an ingress WAL. Those up to the last sequence seen from that WAL are duplicates.
+    /// Append records from an ingress WAL. Those up to the last sequence seen from that WAL are
+    /// duplicates.
     Dispatched {
         /// The partition to append to.
         key: PartitionKey,
@@ -69,7 +70,8 @@ pub enum ShardConsumerRequest {
     Lease {
         /// The topic and the limits of the consume request.
         request: LeaseRequest,
-        /// A weak reference that shows whether the consumer still waits. The response channel outlives that wait.
+        /// A weak reference that shows whether the consumer still waits. The response channel
+        /// outlives that wait.
         caller: std::sync::Weak<()>,
         /// The leased records.
         answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
@@ -176,7 +178,8 @@ pub enum MoveStepRequest {
         key: PartitionKey,
         /// The id of the partition move.
         move_id: MoveId,
-        /// Which new records the source should route to other partitions, so that the copy can catch up.
+        /// Which new records the source should route to other partitions, so that the copy can
+        /// catch up.
         steer: Option<narad_core::moves::Steer>,
         /// Receives the partition's current segment manifest.
         answer: ReplySender<Result<CopySessionInfo, WireFault>>,
@@ -211,13 +214,14 @@ pub enum MoveStepRequest {
         move_id: MoveId,
         /// The id of the ownership handoff for which appends to the partition are frozen.
         handoff_id: HandoffId,
-        /// The last segment that the target has copied, so that the response can carry the missing bytes. Older
-        /// releases omit it.
+        /// The last segment that the target has copied, so that the response can carry the missing
+        /// bytes. Older releases omit it.
         staged: Option<SegmentState>,
         /// The frozen log's final manifest.
         answer: ReplySender<Result<FrozenLogSnapshot, WireFault>>,
     },
-    /// Extend a moving partition's write freeze, because the target is still copying the last records.
+    /// Extend a moving partition's write freeze, because the target is still copying the last
+    /// records.
     RenewFreeze {
         /// The partition that is being moved.
         key: PartitionKey,
@@ -241,7 +245,8 @@ pub enum MoveStepRequest {
         copy: CopyId,
         /// The token that identifies the move's copy session at the source.
         bulk_token: u64,
-        /// Signalled when the copied lease table has caught up, or the move's source has not answered.
+        /// Signalled when the copied lease table has caught up, or the move's source has not
+        /// answered.
         answer: ReplySender<()>,
     },
     /// Tell the target of a move the next changes of a lease table.
@@ -269,8 +274,8 @@ pub enum MoveStepRequest {
         /// Receives whether this node already has a copy of the partition, and in what state.
         answer: ReplySender<LocalPartitionCopyState>,
     },
-    /// Describes a copy that the mover has installed, before it asks for the ownership change, so that opening the
-    /// copy needs no scan of the disk.
+    /// Describes a copy that the mover has installed, before it asks for the ownership change, so
+    /// that opening the copy needs no scan of the disk.
     Installed {
         /// The partition and epoch of the copy that the move has installed.
         copy: CopyId,

@@ -18,7 +18,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The parameters of a consume request, as passed to a partition's lease table or forwarded to another node.
+/// The parameters of a consume request, as passed to a partition's lease table or forwarded to
+/// another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRequest {
     /// The topic to consume from.
@@ -33,16 +34,19 @@ pub struct LeaseRequest {
     pub partition: Option<PartitionIndex>,
     /// The consumer that gets the leases.
     pub holder: LeaseHolderHash,
-    /// Whether a FIFO queue may deliver several records of one key at once, for the consumer to run in order.
+    /// Whether a FIFO queue may deliver several records of one key at once, for the consumer to run
+    /// in order.
     pub runs: bool,
-    /// Whether the caller only moves records to another topic, which exempts it from a low `max_leases`.
+    /// Whether the caller only moves records to another topic, which exempts it from a low
+    /// `max_leases`.
     pub redrive: bool,
     /// Records at or above this offset are leased only if they have been delivered before.
     pub below: Option<Offset>,
     /// The visibility timeout of the leases; 0 uses the topic's setting.
     pub visibility_ms: u32,
-    /// Whether the consumer polls each partition owner itself. When a record arrives, such a request yields to long
-    /// polls waiting at this node, which can take the record without another network hop.
+    /// Whether the consumer polls each partition owner itself. When a record arrives, such a
+    /// request yields to long polls waiting at this node, which can take the record without another
+    /// network hop.
     pub local_only: bool,
     /// The caller has already collected some records for its response.
     pub has_records: bool,
@@ -55,7 +59,8 @@ impl LeaseRequest {
         Self { ahead: 0, ..self }
     }
 
-    /// Subtracts delivered records from the request's count and byte limits. Returns whether more are wanted.
+    /// Subtracts delivered records from the request's count and byte limits. Returns whether more
+    /// are wanted.
     pub fn subtract_delivered_from_limits(&mut self, delivered: &[DeliveredRecord]) -> bool {
         let bytes = delivered.iter().map(|one| one.record.bytes()).sum();
         self.max_records = self.max_records.saturating_sub(delivered.len());
@@ -88,7 +93,8 @@ pub struct SettleAction {
 }
 
 impl SettleAction {
-    /// Ignores an empty reason and truncates a long one: refusing the nack would only delay the retry.
+    /// Ignores an empty reason and truncates a long one: refusing the nack would only delay the
+    /// retry.
     ///
     /// # Errors
     /// `invalid` for a reason without a nack or a reject.
@@ -156,7 +162,8 @@ pub struct DeliveredRecord {
     pub record: StoredRecord,
     /// Deliveries of the record, this one included.
     pub deliveries: u32,
-    /// The record may be a poison message that crashes consumers, so it is the only one in its response.
+    /// The record may be a poison message that crashes consumers, so it is the only one in its
+    /// response.
     pub alone: bool,
     /// When a queue's record was first delivered, if its owner knows that.
     pub first: Option<WallMs>,
@@ -257,12 +264,14 @@ pub struct FrozenLogSnapshot {
 pub enum LocalPartitionCopyState {
     /// This node has no installed copy of the partition and no open log of it.
     Clear,
-    /// An old copy of the partition is in the way. Its records must be salvaged and its files deleted first.
+    /// An old copy of the partition is in the way. Its records must be salvaged and its files
+    /// deleted first.
     Occupied {
         /// The partition and epoch of the old copy left on this node.
         copy: CopyId,
     },
-    /// A move has installed a copy here, and whether Raft made this node its owner is not known yet (rule R3).
+    /// A move has installed a copy here, and whether Raft made this node its owner is not known yet
+    /// (rule R3).
     Unknown {
         /// The partition and epoch of the copy that a move has installed.
         copy: CopyId,
@@ -274,8 +283,9 @@ pub enum LocalPartitionCopyState {
 pub struct AppendFailure {
     /// The error that the append failed with.
     pub fault: Box<WireFault>,
-    /// The failed append's records, if they may be sent elsewhere: nothing was written, or this node may have lost the
-    /// partition. `None` if the outcome is unknown or no other place would take them.
+    /// The failed append's records, if they may be sent elsewhere: nothing was written, or this
+    /// node may have lost the partition. `None` if the outcome is unknown or no other place would
+    /// take them.
     pub records: Option<Vec<Record>>,
 }
 
@@ -319,7 +329,8 @@ impl AppendedOffsets {
     }
 }
 
-/// Records forwarded from an ingress WAL, with their sequence numbers, ready to be appended to their partition.
+/// Records forwarded from an ingress WAL, with their sequence numbers, ready to be appended to
+/// their partition.
 pub struct WalSequencedBatch {
     /// Each record's sequence number in the ingress WAL, ascending.
     pub seqs: Vec<WalSeq>,
@@ -349,7 +360,8 @@ pub struct ShardHealth {
 /// Totals of one shard, for heartbeats and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct ShardHeartbeatSummary {
-    /// The applied Raft index when this summary was taken. Later records are routed with metadata at least this new.
+    /// The applied Raft index when this summary was taken. Later records are routed with metadata
+    /// at least this new.
     pub applied: RaftIndex,
     /// Records in the shard's ingress WALs or being appended to them.
     pub undispatched: u64,
@@ -374,7 +386,8 @@ pub struct PartitionSize {
     pub key: PartitionKey,
     /// The bytes of all segments.
     pub bytes: u64,
-    /// The part of `bytes` that a quota does not count; see [`narad_core::retention::SizeLimit::spared_bytes`].
+    /// The part of `bytes` that a quota does not count; see
+    /// [`narad_core::retention::SizeLimit::spared_bytes`].
     pub spared_bytes: u64,
 }
 

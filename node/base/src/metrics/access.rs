@@ -15,7 +15,8 @@ declare! {
         pub(crate) failed_handshakes: Labelled = "failed_handshakes";
         /// Calls and logins that were refused, or would be with access required
         pub denied: Labelled = "denied_calls";
-        /// When the first certificate of this node's chain expires, the authority included, since 1970; 0 without one
+        /// When the first certificate of this node's chain expires, the authority included, since
+        /// 1970; 0 without one
         pub certificate_expiry: Gauge = "certificate_expiry_seconds";
     }
 }

@@ -1,7 +1,8 @@
 //! A macro that generates a metric's field, initial value and registration from one declaration.
 
-/// A struct of metrics with `Default` and `register`. A row is `field: Type = "name" in Unit, first value;`, where the unit and
-/// the value are optional, and its comment is the metric's help. The fields after `and` are not registered.
+/// A struct of metrics with `Default` and `register`. A row is
+/// `field: Type = "name" in Unit, first value;`, where the unit and the value are optional, and its
+/// comment is the metric's help. The fields after `and` are not registered.
 macro_rules! declare {
     (
         $(#[$attribute:meta])*

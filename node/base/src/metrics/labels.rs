@@ -1,7 +1,7 @@
 //! Labels of the metrics.
 //!
-//! Invariants: every label value is from a fixed set, so the number of series is fixed. A new last value of a call or
-//! an outcome needs room in `Resolved`.
+//! Invariants: every label value is from a fixed set, so the number of series is fixed. A new last
+//! value of a call or an outcome needs room in `Resolved`.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 
@@ -131,7 +131,8 @@ pub enum Call {
     Reject,
     /// A `cancel` call, which ends a job by its dedup id.
     Cancel,
-    /// A `relay` call, in which another node passes records with dedup ids to their partition's owner.
+    /// A `relay` call, in which another node passes records with dedup ids to their partition's
+    /// owner.
     Relay,
     /// A `replay` call, which reads records without consuming them.
     Replay,

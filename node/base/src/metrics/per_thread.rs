@@ -1,4 +1,5 @@
-//! Metrics that every call adds to. Each thread has its own cells, which a scrape sums, so shards share no cache line.
+//! Metrics that every call adds to. Each thread has its own cells, which a scrape sums, so shards
+//! share no cache line.
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
@@ -8,7 +9,8 @@ use std::time::Duration;
 
 /// The number of per-thread cells. Further threads share cells, which is slower and still exact.
 const THREADS: usize = 64;
-/// Latency histogram buckets double from 100 µs to about 105 s, to cover both a disk sync and a long poll.
+/// Latency histogram buckets double from 100 µs to about 105 s, to cover both a disk sync and a
+/// long poll.
 pub(super) const FIRST_BUCKET_UPPER_BOUND: Duration = Duration::from_micros(100);
 pub(super) const HISTOGRAM_BOUND_COUNT: usize = 21;
 

@@ -1,6 +1,7 @@
 //! Depth, age and rates by topic, for the partitions that this node owns.
 //!
-//! The oldest topics have series of their own, so all nodes choose the same ones. The rest share one.
+//! The oldest topics have series of their own, so all nodes choose the same ones. The rest share
+//! one.
 
 use narad_core::ids::TopicId;
 use narad_core::leases::Backlog;

@@ -1,5 +1,5 @@
-//! Counts of the shards' allocations, system calls and similar costs. Unlike timings, they do not depend on machine
-//! load.
+//! Counts of the shards' allocations, system calls and similar costs. Unlike timings, they do not
+//! depend on machine load.
 
 use super::declare::declare;
 use super::per_thread::CallCounter;
@@ -17,7 +17,8 @@ declare! {
         clock_reads: CallCounter = "shard_clock_reads";
         /// Messages between shards
         pub messages: CallCounter = "shard_messages";
-        /// Times that records were ready and woke no waiting consumer, which delays them by up to a second
+        /// Times that records were ready and woke no waiting consumer, which delays them by up to a
+        /// second
         pub missed_wakeups: CallCounter = "shard_missed_wakeups";
         /// Frames that shards appended to partitions
         pub frames: CallCounter = "shard_frames";
@@ -25,7 +26,8 @@ declare! {
 }
 
 impl WorkMetrics {
-    /// Adds the calling shard's allocations, system calls and other costs since the last call to the metrics.
+    /// Adds the calling shard's allocations, system calls and other costs since the last call to
+    /// the metrics.
     pub fn add_thread_cost_counts(&self) {
         thread_local!(static PUBLISHED: Cell<Counts> = Cell::default());
         let now = counts::of_thread();

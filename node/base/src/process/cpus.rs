@@ -1,7 +1,8 @@
 //! Which CPU each executor gets.
 //!
-//! Invariants: every thread stays on the CPUs that the process was given. Unless the operator names CPUs, a node pins
-//! itself only to those that no other node has claimed, and to none under a quota.
+//! Invariants: every thread stays on the CPUs that the process was given. Unless the operator names
+//! CPUs, a node pins itself only to those that no other node has claimed, and to none under a
+//! quota.
 
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
@@ -17,7 +18,8 @@ pub struct CpuAssignments {
 }
 
 impl CpuAssignments {
-    /// Chooses CPUs from the configuration. They stay claimed for this node until the value is dropped.
+    /// Chooses CPUs from the configuration. They stay claimed for this node until the value is
+    /// dropped.
     pub fn choose_and_claim(cpus: &CpuPinning, node: &str, shards: u32) -> Self {
         let (cpus, _claims) = match cpus {
             CpuPinning::None => Default::default(),
@@ -35,8 +37,8 @@ impl CpuAssignments {
         self.cpus.first().copied()
     }
 
-    /// The CPU of a shard. Shards are assigned round robin, and share the control core's CPU only if there is no
-    /// other.
+    /// The CPU of a shard. Shards are assigned round robin, and share the control core's CPU only
+    /// if there is no other.
     pub fn shard_cpu(&self, shard: usize) -> Option<usize> {
         let other = self.cpus.iter().skip(1).cycle().nth(shard);
         other.copied().or(self.control_thread_cpu())
@@ -65,8 +67,8 @@ fn automatic(node: &str, shards: u32) -> (Vec<usize>, Vec<UnixDatagram>) {
     (cpus, claims)
 }
 
-/// Claims a CPU for each executor, or all allowed CPUs if they are fewer; none if that fails. Nodes in containers do
-/// not see each other's claims, so `spread` varies the first CPU.
+/// Claims a CPU for each executor, or all allowed CPUs if they are fewer; none if that fails. Nodes
+/// in containers do not see each other's claims, so `spread` varies the first CPU.
 fn choose<C>(
     allowed: &[usize],
     executors: usize,
@@ -88,7 +90,8 @@ fn choose<C>(
     }
 }
 
-/// Claims a CPU by binding an abstract Unix socket, which needs no file or common user and is released at exit.
+/// Claims a CPU by binding an abstract Unix socket, which needs no file or common user and is
+/// released at exit.
 fn claim(cpu: usize) -> Option<UnixDatagram> {
     let name = SocketAddr::from_abstract_name(format!("narad-cpu-{cpu}")).ok()?;
     UnixDatagram::bind_addr(&name).ok()

@@ -1,10 +1,10 @@
 //! Starts glommio executors, optionally pinned to CPUs.
 //!
-//! Invariants: every executor is made with the same measured settings; helper threads of a pinned executor are not
-//! pinned with it.
+//! Invariants: every executor is made with the same measured settings; helper threads of a pinned
+//! executor are not pinned with it.
 //!
-//! No queue has `Latency::Matters`: every wake of such a queue writes an eventfd, asleep or not. That an executor
-//! does not sleep while it has work is the matter of `node/hooks/src/parking.rs`.
+//! No queue has `Latency::Matters`: every wake of such a queue writes an eventfd, asleep or not.
+//! That an executor does not sleep while it has work is the matter of `node/hooks/src/parking.rs`.
 
 use super::cpus;
 use super::memlock::MemlockBudget;
@@ -14,11 +14,11 @@ use glommio::{
 };
 use std::time::Duration;
 
-/// How long tasks may run before the executor looks at its timers. A completion in the latency ring preempts them
-/// sooner.
+/// How long tasks may run before the executor looks at its timers. A completion in the latency ring
+/// preempts them sooner.
 const PREEMPT: Duration = Duration::from_millis(100);
-/// Threads per executor for blocking calls (rename, remove, truncate). With three, neither deleting a large copy nor a
-/// throttled copy's writes delay a rename.
+/// Threads per executor for blocking calls (rename, remove, truncate). With three, neither deleting
+/// a large copy nor a throttled copy's writes delay a rename.
 const BLOCKING_THREADS: usize = 3;
 
 /// Whether an executor thread serves requests or copies partitions.

@@ -4,8 +4,8 @@
 //! for logs that clients have crowded out, a quarter for new connections that may be members or
 //! probes, and the rest for members, Raft and moves.
 //!
-//! Invariants: a node uses the hard limit on open files, up to a cap; a shell's low default does not decide how many
-//! partitions a node serves.
+//! Invariants: a node uses the hard limit on open files, up to a cap; a shell's low default does
+//! not decide how many partitions a node serves.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

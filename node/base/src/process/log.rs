@@ -13,14 +13,15 @@ const LINE_BYTES: usize = 1 << 10;
 
 static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// The default log filter: the Raft library logs only errors, except those of its own clean shutdown.
+/// The default log filter: the Raft library logs only errors, except those of its own clean
+/// shutdown.
 const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
 
 /// Starts the log, at the levels in `NARAD_LOG`.
 pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
     use tracing_subscriber::EnvFilter;
-    // Raft's library logs every step of an election and every message that a dead peer misses. To see those, name
-    // `openraft` in `NARAD_LOG`.
+    // Raft's library logs every step of an election and every message that a dead peer misses. To
+    // see those, name `openraft` in `NARAD_LOG`.
     let asked = std::env::var("NARAD_LOG").unwrap_or_default();
     let asked = if asked.trim().is_empty() {
         "info"
@@ -38,7 +39,8 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
         .try_init();
 }
 
-/// The module paths that filters and log lines have, each with the path in its crate. The first match counts.
+/// The module paths that filters and log lines have, each with the path in its crate. The first
+/// match counts.
 const TARGETS: [(&str, &str); 10] = [
     ("narad::serve::shard", "narad_api::executor"),
     ("narad::serve", "narad_program::serve"),
@@ -69,7 +71,8 @@ fn with_crate_targets(filter: &str) -> String {
     directives.join(",")
 }
 
-/// Names a line's module by its path in [`TARGETS`]. The target is the first word that begins with the program's name.
+/// Names a line's module by its path in [`TARGETS`]. The target is the first word that begins with
+/// the program's name.
 fn with_public_target(line: Cow<'_, str>) -> Cow<'_, str> {
     let (before, target) = line.split_at(
         line.find("narad")
@@ -82,7 +85,8 @@ fn with_public_target(line: Cow<'_, str>) -> Cow<'_, str> {
     renamed.map_or(line, Cow::Owned)
 }
 
-/// The log writer. It expects one line per write, and appends the topic's name to lines that contain a topic id.
+/// The log writer. It expects one line per write, and appends the topic's name to lines that
+/// contain a topic id.
 #[derive(Clone)]
 struct StderrLogWriter {
     metadata: watch::Receiver<Arc<MetaState>>,

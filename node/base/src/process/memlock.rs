@@ -1,7 +1,8 @@
-//! Locked memory: what io_uring pins for a node's executors, and how much of it the process may have.
+//! Locked memory: what io_uring pins for a node's executors, and how much of it the process may
+//! have.
 //!
-//! Invariants: buffers are registered only where the rings of all executors have room beside them; a shortage is
-//! reported with the total for this node.
+//! Invariants: buffers are registered only where the rings of all executors have room beside them;
+//! a shortage is reported with the total for this node.
 
 use narad_storage::uring::{self, UringError};
 use narad_text::units;
@@ -10,19 +11,23 @@ use std::fmt;
 
 /// The io_uring rings per executor. Its buffers count towards locked memory once for each ring.
 const RINGS: u64 = 3;
-/// Locked memory for one executor's io_uring rings, which some kernels count as well, with room to spare.
+/// Locked memory for one executor's io_uring rings, which some kernels count as well, with room to
+/// spare.
 const RINGS_BYTES: u64 = 256 << 10;
-/// The registered io_uring buffers of a request-serving executor. Further buffers come from the heap.
+/// The registered io_uring buffers of a request-serving executor. Further buffers come from the
+/// heap.
 const CALLS_BYTES: u64 = 256 << 10;
 /// The least io_uring buffer memory that glommio registers.
 const LEAST_BYTES: u64 = 64 << 10;
-/// The io_uring buffers of all mover threads together: enough for four concurrent inbound partition copies.
+/// The io_uring buffers of all mover threads together: enough for four concurrent inbound partition
+/// copies.
 const COPIES_BYTES: u64 = 32 << 20;
 /// Mover threads take at most 1/N of the locked-memory limit, which all processes of a user share.
 const COPIES_SHARE: u64 = 16;
 /// The lowest locked-memory limit under which glommio creates an executor, for any user.
 const RUNTIME_MIN_BYTES: u64 = 512 << 10;
-/// The bit of `CAP_IPC_LOCK`, which lifts the locked-memory limit. Root has it, but not in a container.
+/// The bit of `CAP_IPC_LOCK`, which lifts the locked-memory limit. Root has it, but not in a
+/// container.
 const MAY_LOCK: u64 = 1 << 14;
 
 const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYTES as u64);
@@ -38,7 +43,8 @@ pub enum ExecutorSetupError {
     Memory(MemlockBudget),
 }
 
-/// The locked memory that the process needs and may use. `Display` says what is needed and how to allow it.
+/// The locked memory that the process needs and may use. `Display` says what is needed and how to
+/// allow it.
 #[derive(Clone, Copy, Debug)]
 pub struct MemlockBudget {
     executors: u64,
@@ -92,7 +98,8 @@ impl MemlockBudget {
         self.executors * (RINGS_BYTES + RINGS * CALLS_BYTES)
     }
 
-    /// Whether the locked-memory limit is too low. Executors then register minimal buffers, and may still fit.
+    /// Whether the locked-memory limit is too low. Executors then register minimal buffers, and may
+    /// still fit.
     pub const fn is_insufficient(self) -> bool {
         !self.exempt && self.limit_bytes < self.needed_bytes()
     }

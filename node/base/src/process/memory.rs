@@ -45,7 +45,8 @@ fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
     let places = groups.lines().filter_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         match controllers {
-            // Above `memory.high` the kernel ends no process, but slows it until it misses its heartbeats.
+            // Above `memory.high` the kernel ends no process, but slows it until it misses its
+            // heartbeats.
             "" => Some((root.to_owned(), &["memory.max", "memory.high"][..], path)),
             "memory" => Some((root.join("memory"), &["memory.limit_in_bytes"][..], path)),
             _ => None,

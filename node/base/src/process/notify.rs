@@ -1,6 +1,7 @@
 //! Reports the process's state to a service manager, using systemd's `Type=notify` protocol.
 //!
-//! Invariants: without `NOTIFY_SOCKET` nothing happens; an unreachable manager never blocks the node.
+//! Invariants: without `NOTIFY_SOCKET` nothing happens; an unreachable manager never blocks the
+//! node.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +12,8 @@ use std::time::Duration;
 /// The state reported to the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SystemdServiceState {
-    /// Tells systemd that startup is over: the node serves, or it was removed from its cluster and exits cleanly.
+    /// Tells systemd that startup is over: the node serves, or it was removed from its cluster and
+    /// exits cleanly.
     Ready,
     /// The node is shutting down cleanly.
     Stopping,
@@ -25,7 +27,8 @@ const BUSY_US: u64 = 60_000_000;
 const BUSY_EVERY: Duration = Duration::from_secs(10);
 const _: () = assert!(BUSY_EVERY.as_micros() * 3 < BUSY_US as u128);
 
-/// Runs `work`, whose duration depends on the amount of data, while extending the service manager's timeout.
+/// Runs `work`, whose duration depends on the amount of data, while extending the service manager's
+/// timeout.
 pub fn with_extended_systemd_timeout<T>(status: &str, work: impl FnOnce() -> T) -> T {
     let (busy, over) = mpsc::channel::<()>();
     std::thread::scope(|scope| {

@@ -1,11 +1,12 @@
 //! A panic ends the process.
 //!
-//! Invariants: a broken invariant never leaves a node half-alive, with one executor gone and the others answering;
-//! everything acked is durable, so ending at once loses nothing.
+//! Invariants: a broken invariant never leaves a node half-alive, with one executor gone and the
+//! others answering; everything acked is durable, so ending at once loses nothing.
 //!
-//! Two panics come from libraries and are harmless: a helper thread of the runtime that ends a system call (the
-//! removal of a large file) after its executor has stopped cannot deliver its result; and the RPC library panics on
-//! some malformed messages, which is caught and ends their connection ([`narad_wire::rpc::panic_is_caught`]).
+//! Two panics come from libraries and are harmless: a helper thread of the runtime that ends a
+//! system call (the removal of a large file) after its executor has stopped cannot deliver its
+//! result; and the RPC library panics on some malformed messages, which is caught and ends their
+//! connection ([`narad_wire::rpc::panic_is_caught`]).
 
 use std::panic::PanicHookInfo;
 
@@ -40,8 +41,8 @@ pub fn abort_on_panic() {
     }));
 }
 
-/// Whether this is the panic of a helper thread whose executor has stopped. The thread has done what
-/// it was asked and ends; the executor, which would wait for the answer, is gone.
+/// Whether this is the panic of a helper thread whose executor has stopped. The thread has done
+/// what it was asked and ends; the executor, which would wait for the answer, is gone.
 fn is_late_helper(file: &str, what: &str) -> bool {
     what == "failed to send response" && file.ends_with("src/sys/blocking.rs")
 }

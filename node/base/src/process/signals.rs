@@ -1,7 +1,7 @@
 //! SIGTERM and SIGINT: the first asks for a graceful stop, a later one ends the process at once.
 //!
-//! Invariants: the signals are blocked before any other thread exists, so none of them interrupts an executor; only
-//! the thread that waits for them sees them.
+//! Invariants: the signals are blocked before any other thread exists, so none of them interrupts
+//! an executor; only the thread that waits for them sees them.
 
 use nix::sys::signal::{SigSet, Signal};
 use std::io;

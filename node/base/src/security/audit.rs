@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use std::cell::Cell;
 use std::net::SocketAddr;
 
-/// Most audit lines per second that unauthenticated clients can cause on one thread. The metrics count all of them.
+/// Most audit lines per second that unauthenticated clients can cause on one thread. The metrics
+/// count all of them.
 const REFUSALS_PER_S: u32 = 20;
 
 /// Writes an event to the audit log, without any password or token hash.
@@ -17,7 +18,8 @@ pub fn log_event(event: &str, who: &Principal, from: SocketAddr, mut what: Value
     tracing::info!(target: "audit", "{line}");
 }
 
-/// Audits an event that unauthenticated clients can cause, unless this second's limit on such lines is reached.
+/// Audits an event that unauthenticated clients can cause, unless this second's limit on such lines
+/// is reached.
 pub fn log_event_unless_flooded(
     event: &str,
     who: &Principal,
@@ -31,7 +33,8 @@ pub fn log_event_unless_flooded(
     }
 }
 
-/// Logs that a user has viewed lease holders. The web page polls these, so such lines have their own rate limit.
+/// Logs that a user has viewed lease holders. The web page polls these, so such lines have their
+/// own rate limit.
 pub fn log_lease_holder_query(who: &Principal, from: SocketAddr, what: Value) {
     thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
     if LINES.with(has_room) {

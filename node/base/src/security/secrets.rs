@@ -1,7 +1,8 @@
 //! Tokens, passwords and access keys.
 //!
-//! A token is 256 random bits, so SHA-256 protects it. A password is hashed with Argon2id, one at a time on a thread of
-//! its own: on a shard it would stall produce. An access key is stored as it is, since checking a signature takes the secret.
+//! A token is 256 random bits, so SHA-256 protects it. A password is hashed with Argon2id, one at a
+//! time on a thread of its own: on a shard it would stall produce. An access key is stored as it
+//! is, since checking a signature takes the secret.
 
 use super::verified::VerifiedPasswords;
 use crate::faults;
@@ -25,15 +26,16 @@ const KEY_PREFIX: &str = "access-key:";
 pub const PASSWORD_LENGTH_RANGE: std::ops::RangeInclusive<usize> = 8..=1_024;
 /// Most passwords that may wait for the hashing thread: some seconds of work.
 const QUEUE_MAX: usize = 256;
-/// Most failed or pending password attempts for one user from one address, within [`WINDOW_MS`]. A pool of 64
-/// connections can log in at once.
+/// Most failed or pending password attempts for one user from one address, within [`WINDOW_MS`]. A
+/// pool of 64 connections can log in at once.
 const ATTEMPTS_MAX: u32 = 64;
-/// The limit on password attempts from one IP address, over all users. It is higher, so that one user's wrong
-/// password locks nobody else out.
+/// The limit on password attempts from one IP address, over all users. It is higher, so that one
+/// user's wrong password locks nobody else out.
 const ADDRESS_ATTEMPTS_MAX: u32 = 2 * ATTEMPTS_MAX;
 const WINDOW_MS: u64 = 10_000;
 const _: () = assert!(ADDRESS_ATTEMPTS_MAX as usize <= QUEUE_MAX / 2);
-/// Most IP addresses whose login attempts are counted separately in one time window. Further ones share a counter.
+/// Most IP addresses whose login attempts are counted separately in one time window. Further ones
+/// share a counter.
 const ADDRESSES_MAX: usize = 4_096;
 
 /// A new token and its hash. The token contains its user's name.
@@ -61,7 +63,8 @@ pub fn token_matches(token: &str, hash: &Secret) -> bool {
     token_hash(token).as_bytes().ct_eq(hash.0.as_bytes()).into()
 }
 
-/// Generates an access key, and its stored form. Its id and secret are as long as AWS's, and need no escape in a URL.
+/// Generates an access key, and its stored form. Its id and secret are as long as AWS's, and need
+/// no escape in a URL.
 pub fn new_access_key() -> (AccessKey, Secret) {
     let random = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
     let (id, secret) = (
@@ -124,7 +127,8 @@ fn verify_slowly(password: &Secret, stored: &Secret) -> bool {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The login attempts from one IP address, by the checksum of the user's name. They are too few to be worth a map.
+/// The login attempts from one IP address, by the checksum of the user's name. They are too few to
+/// be worth a map.
 type Attempts = Vec<u32>;
 
 /// The thread that hashes passwords, started when it is first needed.
@@ -150,7 +154,8 @@ impl PasswordHashThread {
                     queue.into_iter().for_each(|job| job());
                 });
             thread.map_err(|error| faults::internal("starting a thread", error))?;
-            // If another shard started a hashing thread first, this one exits when its queue is dropped.
+            // If another shard started a hashing thread first, this one exits when its queue is
+            // dropped.
             let _ = self.jobs.set(jobs);
         }
         let (answer, done) = oneshot::channel();
@@ -193,8 +198,8 @@ impl PasswordHashThread {
         self.run(move || hash(&password.0)).await
     }
 
-    /// Verifies a password. Takes equally long without a stored hash, so that timing does not reveal which users
-    /// exist.
+    /// Verifies a password. Takes equally long without a stored hash, so that timing does not
+    /// reveal which users exist.
     pub async fn matches(
         &self,
         password: Secret,

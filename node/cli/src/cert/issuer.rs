@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use x509_parser::extensions::ParsedExtension;
 
-/// A node's names beside those asked for: the first list that the name constraints of the authority permit.
+/// A node's names beside those asked for: the first list that the name constraints of the authority
+/// permit.
 pub(super) const LOOPBACK: [&[&str]; 4] = [
     &["localhost", "127.0.0.1", "::1"],
     &["127.0.0.1", "::1"],
@@ -130,8 +131,9 @@ impl CertificateIssuer {
         })
     }
 
-    /// Peers compare an issuer's name byte for byte, and rcgen cannot write every name: not `DC=corp, DC=example`, for
-    /// one. So the name is put into rcgen's certificate, which is then signed again.
+    /// Peers compare an issuer's name byte for byte, and rcgen cannot write every name: not
+    /// `DC=corp, DC=example`, for one. So the name is put into rcgen's certificate, which is then
+    /// signed again.
     fn sign(
         &self,
         params: &CertificateParams,
@@ -220,7 +222,8 @@ impl CertificateIssuer {
         })
     }
 
-    /// Verifies against `ca.crt`. If that passes, returns the objection of a peer that has only the root.
+    /// Verifies against `ca.crt`. If that passes, returns the objection of a peer that has only the
+    /// root.
     fn verify(
         &self,
         leaf: &CertificateDer<'static>,

@@ -20,7 +20,8 @@ use narad_wire::limits::BATCH_MAX_BYTES;
 
 /// Records imported between two checkpoints. They are held in memory together.
 const STEP_RECORDS: usize = 128;
-/// Most skipped records per partition. Each is saved and listed, and this many indicate a common cause.
+/// Most skipped records per partition. Each is saved and listed, and this many indicate a common
+/// cause.
 const MISSING_MAX: usize = 10_000;
 /// How often a batch is read again because the source partition changed its owner during the read.
 const MOVES_MAX: usize = 4;
@@ -102,8 +103,8 @@ impl PartitionImport<'_> {
         Ok(())
     }
 
-    /// Reads source records from the front of the offset list. Also returns the error that stopped the reading, if
-    /// any.
+    /// Reads source records from the front of the offset list. Also returns the error that stopped
+    /// the reading, if any.
     async fn read(
         &mut self,
         step: &[u64],
@@ -215,8 +216,8 @@ impl PartitionImport<'_> {
             missing.insert(offset, ImportSkipReason::TooLarge);
             return None;
         }
-        // A node refuses a timestamp far in the future. It would replace a timestamp of 0, which would change the
-        // record's digest.
+        // A node refuses a timestamp far in the future. It would replace a timestamp of 0, which
+        // would change the record's digest.
         let now = narad_text::wall_clock::wall_ms();
         if record.time == WallMs(0) || record.time > now {
             record.time = now;

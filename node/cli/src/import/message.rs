@@ -1,7 +1,8 @@
 //! Decodes a Go Narad's HTTP response back into the bytes that were produced.
 //!
-//! The answer is not always JSON. A key has Go's escapes, and a payload that Go takes for JSON stands in it byte for
-//! byte, with its white space and with any invalid UTF-8. Other text is quoted, and the rest is in base64.
+//! The answer is not always JSON. A key has Go's escapes, and a payload that Go takes for JSON
+//! stands in it byte for byte, with its white space and with any invalid UTF-8. Other text is
+//! quoted, and the rest is in base64.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;
@@ -19,9 +20,11 @@ const GO_NESTING_MAX: usize = 10_000;
 pub(super) enum ImportedPayloadFidelity {
     /// The payload's exact bytes are recovered, whichever source node responded.
     Exact,
-    /// A JSON payload. Its bytes are exact only if the partition's owner responded; other nodes reformat JSON.
+    /// A JSON payload. Its bytes are exact only if the partition's owner responded; other nodes
+    /// reformat JSON.
     Json,
-    /// The payload is treated as plain text, although a JSON string with that content gives the same response.
+    /// The payload is treated as plain text, although a JSON string with that content gives the
+    /// same response.
     Ambiguous,
 }
 
@@ -31,7 +34,8 @@ pub(super) struct DecodedSourceRecord {
 }
 
 impl DecodedSourceRecord {
-    /// With `json_strings`, a payload that may be text or a JSON string is taken for the JSON string.
+    /// With `json_strings`, a payload that may be text or a JSON string is taken for the JSON
+    /// string.
     pub(super) fn from_http_response(answer: &[u8], json_strings: bool) -> Option<Self> {
         from_go(answer, json_strings).or_else(|| from_json(answer))
     }
@@ -67,7 +71,8 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
     Some(DecodedSourceRecord { record, form })
 }
 
-/// Parses a response that is not in the Go server's exact layout, such as one from our `/go` compatibility routes.
+/// Parses a response that is not in the Go server's exact layout, such as one from our `/go`
+/// compatibility routes.
 fn from_json(answer: &[u8]) -> Option<DecodedSourceRecord> {
     #[derive(Deserialize)]
     struct Fields {

@@ -1,4 +1,5 @@
-//! Finds the node of a Go Narad that owns a partition. Any other node rewrites JSON and fails on binary keys.
+//! Finds the node of a Go Narad that owns a partition. Any other node rewrites JSON and fails on
+//! binary keys.
 
 use super::source::{ImportSourceClient, ImportSourceNode, ImportSourceTopic, parse_import_url};
 use crate::error::CliResult;
@@ -12,8 +13,8 @@ pub(super) enum ImportReadRoute {
     Alone,
     /// The partition is read directly from the source node that owns it.
     Owner(ImportSourceClient),
-    /// The partition is read from `--from`, which may forward the requests. Holds the reason why the owner is not
-    /// used.
+    /// The partition is read from `--from`, which may forward the requests. Holds the reason why
+    /// the owner is not used.
     Forwarded(String),
 }
 
@@ -91,7 +92,8 @@ fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || ip(host).is_some_and(|ip| ip.is_loopback())
 }
 
-/// The URL for a source node's `HOST:PORT`, if sending credentials there is as safe as sending them to `from`.
+/// The URL for a source node's `HOST:PORT`, if sending credentials there is as safe as sending them
+/// to `from`.
 fn member_url(from: &str, addr: &str, has_login: bool) -> Result<String, &'static str> {
     const MALFORMED: &str = "is not HOST:PORT";
     let from = parse_import_url(from).ok_or(MALFORMED)?;

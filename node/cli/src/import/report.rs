@@ -59,14 +59,16 @@ pub(super) struct ImportReport {
     pub(super) attach: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     skipped: Vec<Skipped>,
-    /// How many of the records that the source no longer has (`gone`) were skipped by an earlier import.
+    /// How many of the records that the source no longer has (`gone`) were skipped by an earlier
+    /// import.
     #[serde(skip)]
     pub(super) skipped_and_gone: usize,
-    /// The number of ambiguous payloads that were imported as plain text rather than as JSON strings.
+    /// The number of ambiguous payloads that were imported as plain text rather than as JSON
+    /// strings.
     #[serde(skip)]
     pub(super) ambiguous: usize,
-    /// The number of JSON payloads that may have been reformatted, because they were not read from their partition's
-    /// owner.
+    /// The number of JSON payloads that may have been reformatted, because they were not read from
+    /// their partition's owner.
     #[serde(skip)]
     pub(super) rewritten: usize,
 }
@@ -92,7 +94,8 @@ impl ImportReport {
             }));
     }
 
-    /// Adds to the report the records of a partition that this import and earlier ones have skipped.
+    /// Adds to the report the records of a partition that this import and earlier ones have
+    /// skipped.
     pub(super) fn add_skipped_records(
         &mut self,
         topic: &str,

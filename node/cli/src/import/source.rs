@@ -1,4 +1,5 @@
-//! A read-only HTTP client for one node of the Go server from which records are imported. It takes no leases.
+//! A read-only HTTP client for one node of the Go server from which records are imported. It takes
+//! no leases.
 
 use super::message::DecodedSourceRecord;
 use crate::error::{CliError, CliResult};
@@ -114,15 +115,15 @@ impl ImportSourceClient {
             )
         })?;
         let password = std::env::var("NARAD_FROM_PASSWORD").unwrap_or_default();
-        // ureq's default provider would add a second crypto library. An error only means that a provider is installed
-        // already.
+        // ureq's default provider would add a second crypto library. An error only means that a
+        // provider is installed already.
         #[allow(deprecated, reason = "the provider that nodes use")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .tls_config(TlsConfig::builder().root_certs(roots(authorities)).build())
-            // If requests to --from bypass the HTTP proxy, so do those to partition owners, which keeps the
-            // credentials from it.
+            // If requests to --from bypass the HTTP proxy, so do those to partition owners, which
+            // keeps the credentials from it.
             .proxy(ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(&uri)))
             .timeout_global(Some(timeout))
             .max_idle_connections(2 * CONCURRENT_IMPORT_READS)
@@ -145,7 +146,8 @@ impl ImportSourceClient {
         self.authorization.is_some()
     }
 
-    /// Creates a client for another source node, and checks that it is in the same cluster by comparing `topic`.
+    /// Creates a client for another source node, and checks that it is in the same cluster by
+    /// comparing `topic`.
     pub(super) async fn connect_to_peer(
         &self,
         url: &str,

@@ -17,12 +17,13 @@ pub(super) enum ImportSkipReason {
     Unreadable,
     /// Key and payload exceed the topic's limit.
     TooLarge,
-    /// The record was imported without its key, which looks auto-generated and would have exceeded the size limit.
+    /// The record was imported without its key, which looks auto-generated and would have exceeded
+    /// the size limit.
     Key,
 }
 
-/// The import progress of one partition. Every offset before `next` is imported, deleted at the source, `missing` or
-/// `sent`.
+/// The import progress of one partition. Every offset before `next` is imported, deleted at the
+/// source, `missing` or `sent`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PartitionImportCheckpoint {
@@ -34,7 +35,8 @@ pub(super) struct PartitionImportCheckpoint {
     pub(super) end_here: u64,
     /// The partition's end at the source, as last seen.
     pub(super) end_there: u64,
-    /// The source has deleted the topic, and an import has already reported the records that were never copied.
+    /// The source has deleted the topic, and an import has already reported the records that were
+    /// never copied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) abandoned: bool,
     /// The state file has only `next` for this partition, as early releases wrote it.
@@ -58,8 +60,8 @@ impl PartitionImportCheckpoint {
         unread.saturating_add((skipped.count() + self.sent.len()) as u64)
     }
 
-    /// Whether this position belongs to the source's topic that was created at that time. A topic that was recreated
-    /// has other records at the same offsets.
+    /// Whether this position belongs to the source's topic that was created at that time. A topic
+    /// that was recreated has other records at the same offsets.
     pub(super) fn is_for_topic_created_at(&self, created_at: u64) -> bool {
         [0, created_at].contains(&self.created_at)
     }
@@ -72,7 +74,8 @@ pub(super) struct AbandonedPartitionImport {
     pub(super) records: u64,
 }
 
-/// The state file's key for a partition of the source topic `there` and the destination topic's incarnation.
+/// The state file's key for a partition of the source topic `there` and the destination topic's
+/// incarnation.
 pub(super) fn import_checkpoint_key(there: &str, incarnation: u64, index: u32) -> String {
     format!("{there}@{incarnation}/{index}")
 }
@@ -86,10 +89,12 @@ fn parse_key(key: &str) -> Option<(&str, u64, u32)> {
 #[derive(Default, Serialize, Deserialize)]
 struct Saved {
     from: String,
-    /// The identity of the cluster that has the records; 0: not known. Topics of two clusters can have equal incarnations.
+    /// The identity of the cluster that has the records; 0: not known. Topics of two clusters can
+    /// have equal incarnations.
     #[serde(default)]
     cluster: u64,
-    /// The next offset by `TOPIC@INCARNATION/PARTITION`, so that a recreated destination topic is imported again.
+    /// The next offset by `TOPIC@INCARNATION/PARTITION`, so that a recreated destination topic is
+    /// imported again.
     next: BTreeMap<String, u64>,
     /// The complete import checkpoint of each partition, with the same keys as `next`.
     #[serde(default)]
@@ -143,8 +148,9 @@ impl ImportCheckpointFile {
         })
     }
 
-    /// Refuses a destination cluster other than the one that the checkpoints are for. Starting over would lose the
-    /// checkpoints, and would import everything into a restored cluster a second time.
+    /// Refuses a destination cluster other than the one that the checkpoints are for. Starting over
+    /// would lose the checkpoints, and would import everything into a restored cluster a second
+    /// time.
     pub(super) fn bind_to_cluster(&mut self, cluster: u64) -> CliResult {
         if cluster == 0 {
             return Ok(());
@@ -163,8 +169,9 @@ impl ImportCheckpointFile {
         Ok(())
     }
 
-    /// Returns the partly imported partitions for which `is_deleted` holds, given the source topic's name and the
-    /// destination topic's id. Only one run reports each, since no later run could complete it.
+    /// Returns the partly imported partitions for which `is_deleted` holds, given the source
+    /// topic's name and the destination topic's id. Only one run reports each, since no later run
+    /// could complete it.
     pub(super) fn abandon_deleted_partitions(
         &mut self,
         is_deleted: impl Fn(&str, u64, &PartitionImportCheckpoint) -> bool,
@@ -215,7 +222,8 @@ impl ImportCheckpointFile {
         self.save()
     }
 
-    /// Writes and syncs the state file. A stale file after a power cut would cause duplicate imports.
+    /// Writes and syncs the state file. A stale file after a power cut would cause duplicate
+    /// imports.
     pub(super) fn save(&self) -> CliResult {
         let text = serde_json::to_string_pretty(&self.saved)?;
         replace_atomically(&self.path, &text, 0o644)?;
@@ -224,8 +232,8 @@ impl ImportCheckpointFile {
     }
 }
 
-/// Opens the checkpoint file's directory and a separate lock file. The checkpoint file is replaced on save, so it
-/// cannot hold a lock.
+/// Opens the checkpoint file's directory and a separate lock file. The checkpoint file is replaced
+/// on save, so it cannot hold a lock.
 fn beside(path: &Path) -> std::io::Result<(File, File)> {
     let path = std::path::absolute(path)?;
     let directory = path.parent().unwrap_or(&path);

@@ -1,7 +1,8 @@
 //! Writes imported records to one destination partition, without duplicates.
 //!
-//! The digests of a batch are saved before it is sent. When its answer is lost, or the command was ended, the partition
-//! is searched for them, and only the records that are not there are sent again.
+//! The digests of a batch are saved before it is sent. When its answer is lost, or the command was
+//! ended, the partition is searched for them, and only the records that are not there are sent
+//! again.
 
 use super::state::{ImportCheckpointFile, ImportSkipReason, PartitionImportCheckpoint};
 use crate::connect::CliSession;
@@ -15,7 +16,8 @@ use narad_wire::limits::{BATCH_MAX_BYTES, PRODUCER_GIVE_UP_MS};
 use narad_wire::view::TopicView;
 use std::time::{Duration, Instant};
 
-/// How long an unconfirmed batch may still take to arrive, for example through a node's ingress WAL.
+/// How long an unconfirmed batch may still take to arrive, for example through a node's ingress
+/// WAL.
 const ARRIVAL: Duration = Duration::from_secs(2);
 /// Delay between polls of the partition, and between retries.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -90,12 +92,13 @@ impl ImportPartitionWriter<'_> {
         self.save_checkpoint()
     }
 
-    /// Sends the batch once, and removes records with a known outcome from the unconfirmed set `sent`. Returns one of
-    /// the failures.
+    /// Sends the batch once, and removes records with a known outcome from the unconfirmed set
+    /// `sent`. Returns one of the failures.
     async fn send(&mut self, batch: &[RecordToImport]) -> CliResult<Option<WireError>> {
         let options = ProducerOptions {
             batch_bytes: BATCH_MAX_BYTES,
-            // The batch goes out in one produce request at the flush, which keeps its records in order.
+            // The batch goes out in one produce request at the flush, which keeps its records in
+            // order.
             linger: GIVE_UP,
             // Disable the producer's retries, which would resend without checking for duplicates.
             give_up: Duration::ZERO,
@@ -162,7 +165,8 @@ impl ImportPartitionWriter<'_> {
         Ok(arrived as u64)
     }
 
-    /// Searches the destination partition, and removes the records found there from the unconfirmed set `sent`.
+    /// Searches the destination partition, and removes the records found there from the unconfirmed
+    /// set `sent`.
     async fn look(&mut self) -> Result<(), WireError> {
         let (name, position) = (&self.topic.name, &mut self.position);
         let topic = self.session.describe_topic(name).await?;

@@ -1,4 +1,5 @@
-//! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
+//! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a
+//! real run follows it.
 
 use super::withheld::{count_blocked_records, explain_blocked_records, ignore_limits_of_consumers};
 use super::{BATCH, RedriveArgs};
@@ -54,7 +55,8 @@ pub(super) struct RedriveDestinationCounts {
     stays: u64,
 }
 
-/// A partition's offset limits for a redrive: below them, matching records are moved and other records are requeued.
+/// A partition's offset limits for a redrive: below them, matching records are moved and other
+/// records are requeued.
 #[derive(Clone, Copy, Default)]
 struct Bounds {
     move_below: Offset,
@@ -79,13 +81,16 @@ pub(super) struct RedrivePlan<'a> {
     pub(super) expected: Count,
     /// The number of dead letters that match the filters but are too large for the destination.
     pub(super) too_large: u64,
-    /// The number of matching dead letters that an ordered topic blocks behind an unmoved record with the same key.
+    /// The number of matching dead letters that an ordered topic blocks behind an unmoved record
+    /// with the same key.
     pub(super) behind_key: u64,
-    /// The number of records requeued in the dead-letter topic, which its child topics then get again.
+    /// The number of records requeued in the dead-letter topic, which its child topics then get
+    /// again.
     requeued: u64,
     /// The error with which the destination topic refuses all records from this user.
     pub(super) refused: Option<CliError>,
-    /// Why some matching dead letters cannot be leased: the records in front of them cannot be requeued.
+    /// Why some matching dead letters cannot be leased: the records in front of them cannot be
+    /// requeued.
     pub(super) stuck: Option<CliError>,
 }
 
@@ -123,7 +128,8 @@ pub(super) fn no_destination_error(from: &TopicView, records: u64) -> CliError {
     CliError::usage(message, hint)
 }
 
-/// Extracts the error from producing an empty probe batch, which passes the same checks as a real one.
+/// Extracts the error from producing an empty probe batch, which passes the same checks as a real
+/// one.
 fn refusal<T>(produced: Result<T, WireError>) -> Option<CliError> {
     let error = produced.err()?;
     (error.code() == Some(ErrorCode::Refused)).then(|| error.into())
@@ -203,13 +209,15 @@ impl<'a> RedrivePlan<'a> {
         Ok(scans)
     }
 
-    /// The error of each destination topic that refuses records, with the number of dead letters left unmoved by it.
+    /// The error of each destination topic that refuses records, with the number of dead letters
+    /// left unmoved by it.
     pub(super) fn destination_refusals(&self) -> impl Iterator<Item = (&CliError, u64)> {
         let all = self.closed.iter().zip(&self.shares);
         all.filter_map(|(refusal, share)| Some((refusal.as_ref()?, share.stays)))
     }
 
-    /// Whether the dead letters come from a child topic with a delivery delay, which they need not wait for again.
+    /// Whether the dead letters come from a child topic with a delivery delay, which they need not
+    /// wait for again.
     pub(super) fn skips_child_topic_delay(&self, to: &TopicView) -> bool {
         to.delay_ms > 0 && to.settings.dead_letter == self.from.name
     }
@@ -221,7 +229,8 @@ impl<'a> RedrivePlan<'a> {
         self.to.iter().position(|to| to.name == name)
     }
 
-    /// The names of the destination topics that have records in this redrive, or of all destinations if none has.
+    /// The names of the destination topics that have records in this redrive, or of all
+    /// destinations if none has.
     pub(super) fn destination_names(
         &self,
         records: fn(&RedriveDestinationCounts) -> u64,
@@ -281,7 +290,8 @@ impl<'a> RedrivePlan<'a> {
             max_bytes: BATCH.max_bytes,
         };
         let mut scan = Scan::default();
-        // For an ordered topic: the keys of the records that are not redriven, and how many records they block.
+        // For an ordered topic: the keys of the records that are not redriven, and how many records
+        // they block.
         let (mut held_keys, mut behind) = (HashSet::new(), 0);
         while ask.from < ask.to {
             let batch = session.peek_once_full(name, ask).await?;
@@ -358,7 +368,8 @@ impl<'a> RedrivePlan<'a> {
             let withheld = count_blocked_records(partition)
                 + partition.backlog.delayed
                 + partition.backlog.spent;
-            // Partition owners report how many records they withhold from delivery, but not which ones.
+            // Partition owners report how many records they withhold from delivery, but not which
+            // ones.
             exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
             expected += moves.min(scan.waiting.saturating_sub(withheld));
             self.waiting += scan.waiting;

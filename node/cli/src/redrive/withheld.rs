@@ -3,7 +3,8 @@
 use narad_core::defaults::LEASES_MAX;
 use narad_wire::view::{Block, Count, PartitionView, TopicView};
 
-/// Stops counting records as blocked if only a low `max_leases` or the rate blocks them, since a redrive ignores both.
+/// Stops counting records as blocked if only a low `max_leases` or the rate blocks them, since a
+/// redrive ignores both.
 pub(super) fn ignore_limits_of_consumers(topic: &mut TopicView) {
     let bound = u64::from(topic.settings.max_leases);
     if topic.all_settings.paused {
@@ -18,7 +19,8 @@ pub(super) fn ignore_limits_of_consumers(topic: &mut TopicView) {
     }
 }
 
-/// Counts the due records that their partition does not deliver, for reasons other than per-key ordering.
+/// Counts the due records that their partition does not deliver, for reasons other than per-key
+/// ordering.
 pub(super) const fn count_blocked_records(partition: &PartitionView) -> u64 {
     let backlog = &partition.backlog;
     backlog.blocked.saturating_sub(backlog.behind_key)

@@ -41,7 +41,8 @@ fn draining(partitions: u32, size: u64, done: u64) -> Draining {
     }
 }
 
-/// The forecasts in seconds, at every other second from 0 to `until_s`, of a drain with its limit at each second.
+/// The forecasts in seconds, at every other second from 0 to `until_s`, of a drain with its limit
+/// at each second.
 fn forecasts(until_s: u64, at: impl Fn(u64) -> (Draining, u64)) -> Vec<Option<u64>> {
     let (start, mut pace) = (Instant::now(), DrainPace::default());
     let forecast = |second| {
@@ -110,7 +111,8 @@ fn a_throttle_gives_a_time_at_once_and_a_changed_one_ends_the_old_pace() {
     });
     assert_eq!((seen[0], seen[9]), (Some(1_000), Some(982)));
     assert_eq!(seen[10..], [None, Some(96), Some(94)]);
-    // A burst does not promise more than the limit, and a limit that is not reached promises nothing.
+    // A burst does not promise more than the limit, and a limit that is not reached promises
+    // nothing.
     let at_pace = |mib, limit| forecasts(4, |second| (large(second * mib), limit * MIB))[2];
     assert_eq!(at_pace(100, 10), Some(960));
     assert!(at_pace(10, 100).unwrap().abs_diff(996) < 30);

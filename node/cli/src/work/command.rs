@@ -1,7 +1,8 @@
 //! The child process that `narad work` runs for one record.
 //!
-//! Invariants: a command has a session of its own, so the terminal's signals do not reach it; a job ends
-//! only when its supervisor has ended all of its processes; whatever it reads or writes, memory stays bounded.
+//! Invariants: a command has a session of its own, so the terminal's signals do not reach it; a job
+//! ends only when its supervisor has ended all of its processes; whatever it reads or writes,
+//! memory stays bounded.
 
 use super::program::{WorkerProgram, is_text_file};
 use super::slots::{Supervisor, Supervisors};
@@ -26,13 +27,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// How long processes that keep standard error open may outlast the command undisturbed: enough for a `tee` to finish.
+/// How long processes that keep standard error open may outlast the command undisturbed: enough for
+/// a `tee` to finish.
 const LINGER: Duration = Duration::from_secs(1);
 /// Interval between checks whether that time is over, in ms.
 const LOOK_MS: u8 = 100;
 /// The read buffer's size: a pipe's capacity, so that one read empties the pipe.
 const READ_BYTES: usize = 64 << 10;
-/// The reads after the job's end: enough for the largest pipe, but a process that survives may write for ever.
+/// The reads after the job's end: enough for the largest pipe, but a process that survives may
+/// write for ever.
 const LAST_READS_MAX: usize = 16;
 /// What is read of a line for the reason. Colour codes may take most of it.
 const LINE_MAX_BYTES: usize = 8 * NACK_REASON_MAX_BYTES;
@@ -63,8 +66,8 @@ impl WorkerProgram {
         });
         started.map_err(|error| {
             let hint = match errno(&error) {
-                // The worker itself started with the same arguments and limits, so the record's variables must have
-                // caused the failure.
+                // The worker itself started with the same arguments and limits, so the record's
+                // variables must have caused the failure.
                 Some(Errno::E2BIG) if record_bytes > 0 => {
                     let why = format!("its key and headers, {record_bytes} bytes, do not fit into the environment");
                     return SpawnError::Record(why.into());
@@ -88,15 +91,16 @@ pub(super) struct ChildProcessExit {
 }
 
 impl ChildProcessExit {
-    /// Whether the child process died of a stop signal, or exited with the code by which shells report that.
+    /// Whether the child process died of a stop signal, or exited with the code by which shells
+    /// report that.
     pub(super) fn is_by_stop_signal(&self) -> bool {
         let told = || Some(self.status.code()? - 128);
         let signal = self.status.signal().or_else(told);
         matches!(signal, Some(libc::SIGHUP | libc::SIGINT | libc::SIGTERM))
     }
 
-    /// Whether the exit code is one by which shells, `env` and the dynamic loader report that a program could not
-    /// start.
+    /// Whether the exit code is one by which shells, `env` and the dynamic loader report that a
+    /// program could not start.
     pub(super) fn is_spawn_failure(&self) -> bool {
         matches!(self.status.code(), Some(126 | 127))
     }
@@ -143,8 +147,8 @@ fn read_report(mut line: &UnixStream) -> Option<i32> {
 
 impl RunningChildProcess {
     fn spawn(call: &File, task: &Task, supervisors: &Supervisors) -> io::Result<Self> {
-        // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may read it late, in
-        // part or never.
+        // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may
+        // read it late, in part or never.
         let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
         input.write_all_at(&task.record.value, 0)?;
         let (errors, far_errors) = io::pipe()?;
@@ -194,8 +198,8 @@ impl RunningChildProcess {
         })
     }
 
-    /// Waits for the job's processes. If `end` resolves before the command has exited, they are terminated and the job
-    /// gets that failure, whatever the exit code.
+    /// Waits for the job's processes. If `end` resolves before the command has exited, they are
+    /// terminated and the job gets that failure, whatever the exit code.
     pub(super) async fn wait_or_terminate(
         mut self,
         end: impl Future<Output = Failure>,
@@ -221,7 +225,8 @@ impl RunningChildProcess {
         let Some(status) = status else {
             return Err(cut.expect("the end has come"));
         };
-        // The command dies with a supervisor that is killed, and only that can end without a report.
+        // The command dies with a supervisor that is killed, and only that can end without a
+        // report.
         let status = status.unwrap_or(ExitStatus::from_raw(libc::SIGKILL));
         Ok(ChildProcessExit { status, last_line })
     }

@@ -1,6 +1,7 @@
 //! Finds the descendants of this process in `/proc`.
 //!
-//! Invariants: nothing here allocates or takes a lock, since it runs in a fork of a program with threads.
+//! Invariants: nothing here allocates or takes a lock, since it runs in a fork of a program with
+//! threads.
 
 use nix::fcntl::{OFlag, open};
 use nix::libc;
@@ -14,7 +15,8 @@ use std::os::fd::{AsRawFd, RawFd};
 
 /// The process groups that one search finds. The next search finds further ones.
 const GROUPS_MAX: usize = 4_096;
-/// The longest chain of parents that is followed, so that process ids which are used again make no endless loop.
+/// The longest chain of parents that is followed, so that process ids which are used again make no
+/// endless loop.
 const DEPTH_MAX: usize = 4_096;
 
 /// What `/proc/PID/stat` says about a process.
@@ -104,7 +106,8 @@ impl ProcessGroups {
     }
 }
 
-/// Calls `visit` with each name in a directory that is a number, and with the descriptor that reads the directory.
+/// Calls `visit` with each name in a directory that is a number, and with the descriptor that reads
+/// the directory.
 pub(super) fn for_each_number(directory: &CStr, mut visit: impl FnMut(i32, RawFd)) {
     let Ok(listing) = open(
         directory,
@@ -115,7 +118,8 @@ pub(super) fn for_each_number(directory: &CStr, mut visit: impl FnMut(i32, RawFd
     };
     let (fd, mut buffer) = (listing.as_raw_fd(), [0_u8; 4_096]);
     loop {
-        // SAFETY: the kernel writes at most the buffer's length. The C library's `opendir` would allocate.
+        // SAFETY: the kernel writes at most the buffer's length. The C library's `opendir` would
+        // allocate.
         let count =
             unsafe { libc::syscall(libc::SYS_getdents64, fd, buffer.as_mut_ptr(), buffer.len()) };
         let Ok(count @ 1..) = usize::try_from(count) else {

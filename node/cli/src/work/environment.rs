@@ -13,7 +13,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 const VALUE_MAX_BYTES: usize = 127 << 10;
 const OMITTED: &str = "NARAD_OMITTED";
 
-/// The child's environment variables, and the size in bytes of those derived from the record's key and headers.
+/// The child's environment variables, and the size in bytes of those derived from the record's key
+/// and headers.
 pub(super) fn variables_for_job(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
     let inherited = std::env::vars_os().filter(|(name, _)| {
         let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
@@ -38,7 +39,8 @@ pub(super) fn variables_for_job(task: &Task) -> (BTreeMap<OsString, OsString>, u
 
 fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     let mut headers: Vec<_> = record.extras.headers().collect();
-    // A producer's header `narad_reason` must not spoof the variable of the system header `narad.reason`.
+    // A producer's header `narad_reason` must not spoof the variable of the system header
+    // `narad.reason`.
     headers.sort_by_key(|(name, _)| !name.starts_with(RESERVED_HEADER_PREFIX));
     let headers = headers.into_iter().map(|(name, value)| {
         let name = name.replace(|one: char| !one.is_ascii_alphanumeric(), "_");

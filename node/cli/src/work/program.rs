@@ -1,7 +1,8 @@
 //! Locates the program that `narad work` runs, and detects when it cannot be started.
 //!
-//! Invariants: the program is looked up anew for each record, since a deployment may replace it. Only text is given to
-//! the shell when it has no `#!` line: the shell would take an empty file for a job that is done.
+//! Invariants: the program is looked up anew for each record, since a deployment may replace it.
+//! Only text is given to the shell when it has no `#!` line: the shell would take an empty file for
+//! a job that is done.
 
 use super::launch;
 use crate::error::{CliError, CliResult};
@@ -17,7 +18,8 @@ use std::path::{Path, PathBuf};
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
 /// Bytes read from the start of a file to decide whether it is text.
 const HEAD_BYTES: u64 = 256;
-/// Known script interpreters, named without version suffixes, and the file extensions of their scripts.
+/// Known script interpreters, named without version suffixes, and the file extensions of their
+/// scripts.
 const INTERPRETERS: [&str; 10] = [
     "sh", "bash", "dash", "zsh", "python", "pypy", "node", "ruby", "perl", "php",
 ];
@@ -27,7 +29,8 @@ const SCRIPT_ENDINGS: [&str; 9] = ["sh", "py", "js", "mjs", "cjs", "ts", "rb", "
 pub(super) struct WorkerProgram {
     name: PathBuf,
     args: Vec<OsString>,
-    /// The interpreter's script: the first non-option argument, if it named a file when the worker started.
+    /// The interpreter's script: the first non-option argument, if it named a file when the worker
+    /// started.
     script: Option<PathBuf>,
     had_directory: bool,
 }
@@ -53,12 +56,13 @@ impl WorkerProgram {
         }
     }
 
-    /// Whether the program is an interpreter whose script argument `first` does not exist, which would look like a
-    /// failed job.
+    /// Whether the program is an interpreter whose script argument `first` does not exist, which
+    /// would look like a failed job.
     fn lacks_script(&self, first: &OsString) -> bool {
         let name = self.name.file_name().unwrap_or_default().to_string_lossy();
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-        // An interpreter's other options may take code, a module or a search path instead of a script file.
+        // An interpreter's other options may take code, a module or a search path instead of a
+        // script file.
         let mut options = self.args.iter().take_while(|arg| *arg != first);
         let is_plain = options.all(|option| option == "-u" || option == "-B");
         let path = Path::new(first);
@@ -108,8 +112,8 @@ impl WorkerProgram {
         CliError::new("command", message, hint)
     }
 
-    /// Reports if the working directory or the script has disappeared since the start. An interpreter's exit code
-    /// would not reveal that.
+    /// Reports if the working directory or the script has disappeared since the start. An
+    /// interpreter's exit code would not reveal that.
     pub(super) fn missing_file_reason(&self) -> Option<String> {
         if self.had_directory && std::env::current_dir().is_err() {
             return Some("the working directory is gone".into());
@@ -119,7 +123,8 @@ impl WorkerProgram {
         Some(format!("{lost:?} cannot be read any more"))
     }
 
-    /// Writes down the `execve` call that runs the file at `path`, directly or, with `by_shell`, as a shell script.
+    /// Writes down the `execve` call that runs the file at `path`, directly or, with `by_shell`, as
+    /// a shell script.
     pub(super) fn prepare_execve(
         &self,
         path: &Path,

@@ -4,10 +4,12 @@
 //! It is a subreaper, so the job's processes stay its descendants, whatever their group or session
 //! and whichever of their parents exit. Each job has a connection, its line. There it writes three
 //! numbers: the error of the start or 0, the command's wait status, and one of the `ENDED_` codes
-//! once no process is left. When the worker shuts the line down, or dies, it terminates what is left.
+//! once no process is left. When the worker shuts the line down, or dies, it terminates what is
+//! left.
 //!
 //! Invariants: it is a fork of a program with threads, so it makes only system calls, and allocates
-//! nothing. It signals no process of another job, and takes no job while a process of the last lives.
+//! nothing. It signals no process of another job, and takes no job while a process of the last
+//! lives.
 
 use super::descendants;
 use super::launch::{self, Streams};
@@ -33,7 +35,8 @@ pub(super) const ORDER_FILES: usize = 4;
 pub(super) const ENDED_ALONE: i32 = 0;
 /// The supervisor had to end processes, and all have ended.
 pub(super) const ENDED_BY_SIGNALS: i32 = 1;
-/// How often SIGKILL is sent, since processes can fork meanwhile. Those of another user, or on a hung disk, outlast it.
+/// How often SIGKILL is sent, since processes can fork meanwhile. Those of another user, or on a
+/// hung disk, outlast it.
 const KILL_ROUNDS: u32 = 20;
 /// The time between those rounds.
 const KILL_PAUSE: Duration = Duration::from_millis(100);
@@ -48,7 +51,8 @@ pub(super) fn serve(orders: &UnixStream, worker: Pid) -> io::Result<()> {
     prctl::set_child_subreaper(true)?;
     prctl::set_name(c"narad-job")?;
 
-    // SAFETY: the default disposition installs no handler. An inherited `SIG_IGN` would discard exit statuses.
+    // SAFETY: the default disposition installs no handler. An inherited `SIG_IGN` would discard
+    // exit statuses.
     unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
     let wanted = [
         Signal::SIGCHLD,
@@ -180,7 +184,8 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// Waits for `time`, or without one until the worker ends the job. Returns true as soon as no process is left.
+    /// Waits for `time`, or without one until the worker ends the job. Returns true as soon as no
+    /// process is left.
     fn wait(&mut self, time: Option<Duration>) -> bool {
         let end = time.map(|time| Instant::now() + time);
         while !self.reap() {
@@ -198,7 +203,8 @@ impl Job<'_> {
         true
     }
 
-    /// Handles the pending signals and collects the processes that have exited. Returns whether none is left.
+    /// Handles the pending signals and collects the processes that have exited. Returns whether
+    /// none is left.
     fn reap(&mut self) -> bool {
         while let Ok(Some(info)) = self.signals.read_signal() {
             let stop = Signal::try_from(info.ssi_signo.cast_signed()).ok();
@@ -231,8 +237,8 @@ impl Job<'_> {
             })
     }
 
-    /// Signals whole groups, which a fork cannot escape. No group of the job has other members, since a process can
-    /// join only the groups of its own session.
+    /// Signals whole groups, which a fork cannot escape. No group of the job has other members,
+    /// since a process can join only the groups of its own session.
     fn signal_all(&self, signals: &[Signal]) {
         // All are found first, so that the processes which a cleanup starts get no signal.
         for group in descendants::ProcessGroups::find(self.command).iter() {

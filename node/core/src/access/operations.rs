@@ -1,6 +1,7 @@
 //! The table of operations: what each needs, and which RPC methods and HTTP routes lead to it.
 //!
-//! A test compares it with the schema and the route table, and calls every entry with and without the grant.
+//! A test compares it with the schema and the route table, and calls every entry with and without
+//! the grant.
 
 use super::Action::{self, Consume, Create, Produce};
 
@@ -13,9 +14,11 @@ pub enum RequiredPermission {
     Login,
     /// The caller needs this grant, or the `admin` grant, on the topic.
     Grant(Action),
-    /// The caller must be the topic's creator and still have the `create` grant on it, or have `admin` on it.
+    /// The caller must be the topic's creator and still have the `create` grant on it, or have
+    /// `admin` on it.
     Creator,
-    /// The caller must be the user that the request is about, or have the `admin` grant on all topics.
+    /// The caller must be the user that the request is about, or have the `admin` grant on all
+    /// topics.
     SameUser,
     /// The caller needs the `admin` grant on all topics (`*`).
     Admin,
@@ -62,7 +65,8 @@ operations! {
     Produce: RequiredPermission::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
     /// Ends a job by its dedup id. Unlike [`Self::Produce`], it is refused to removed nodes.
     Cancel: RequiredPermission::Grant(Produce), ["cancel", "POST /v1/topics/{topic}/cancel"];
-    /// Reads records, settles leases, and sees who holds them. A redrive also needs [`Self::Produce`] for each record that it moves.
+    /// Reads records, settles leases, and sees who holds them. A redrive also needs
+    /// [`Self::Produce`] for each record that it moves.
     Consume: RequiredPermission::Grant(Consume), [
         "consume", "ack", "nack", "extend", "postpone", "reject", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
@@ -75,7 +79,8 @@ operations! {
     ];
     /// Creates a topic.
     CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
-    /// Alters, pauses, purges or deletes a topic, or settles others' records. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
+    /// Alters, pauses, purges or deletes a topic, or settles others' records. Attaching needs this
+    /// on both topics, and [`Self::Consume`] on the parent.
     ChangeTopic: RequiredPermission::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
         "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
@@ -116,13 +121,14 @@ impl Operation {
         Self::WAYS[at].1
     }
 
-    /// Whether the permission is checked even while access control is off. Otherwise anybody could add an
-    /// administrator to an open cluster.
+    /// Whether the permission is checked even while access control is off. Otherwise anybody could
+    /// add an administrator to an open cluster.
     pub const fn always_requires_authorization(self) -> bool {
         matches!(self, Self::ManageUsers | Self::Account)
     }
 
-    /// Whether a removed node needs this operation to learn of its removal and hand over its records.
+    /// Whether a removed node needs this operation to learn of its removal and hand over its
+    /// records.
     pub(super) const fn is_allowed_for_removed_node(self) -> bool {
         matches!(self, Self::Peer | Self::Locate | Self::Produce)
     }

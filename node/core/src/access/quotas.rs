@@ -1,7 +1,8 @@
 //! Quotas: the partitions that a user may create, and the bytes that a topic may hold.
 //!
-//! Invariants: a user's quota is checked in the Raft entry that creates the partitions, so concurrent requests cannot
-//! exceed it together. A topic counts as below its quota only once every owner has reported its size.
+//! Invariants: a user's quota is checked in the Raft entry that creates the partitions, so
+//! concurrent requests cannot exceed it together. A topic counts as below its quota only once every
+//! owner has reported its size.
 
 use super::AccessChange;
 use crate::ids::{PartitionIndex, PartitionKey, RaftIndex, TopicId};
@@ -66,8 +67,8 @@ impl MetaState {
         let _ = self.apply_user_change(index, user, &AccessChange::Created { topic }, at_ms);
     }
 
-    /// The commands that mark topics as having reached their byte quota, or as being below it again. `size` gives a
-    /// partition's bytes, if its owner has reported them.
+    /// The commands that mark topics as having reached their byte quota, or as being below it
+    /// again. `size` gives a partition's bytes, if its owner has reported them.
     pub fn byte_quota_update_commands(
         &self,
         size: impl Fn(PartitionKey) -> Option<u64>,

@@ -55,7 +55,8 @@ impl MetaState {
             AccessChange::Grants { revoke, grant } => {
                 let user = known?;
                 let revoke = revoke.as_ref().unwrap_or(&user.grants);
-                // Revoking a mistyped grant must fail, or the operator would think that access was removed.
+                // Revoking a mistyped grant must fail, or the operator would think that access was
+                // removed.
                 if let Some(lacking) = revoke.difference(&user.grants).next() {
                     return Err(bad(format!("{name} has no grant {lacking}")));
                 }

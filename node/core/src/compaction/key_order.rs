@@ -1,18 +1,20 @@
 //! Keeps an ordered topic's log in key order through its compactions (J6).
 //!
-//! Acks can be lost, with the journal or in a promotion, and every record on the disk then comes again. So a key's
-//! finished record must not outlast its newer one, or it would run last.
+//! Acks can be lost, with the journal or in a promotion, and every record on the disk then comes
+//! again. So a key's finished record must not outlast its newer one, or it would run last.
 //!
-//! Invariants: a finished record is removed only with or after all finished records before it. That holds if the ranges
-//! are compacted in order, up to the first failure, and by acks that were read from the last segment to the first.
+//! Invariants: a finished record is removed only with or after all finished records before it. That
+//! holds if the ranges are compacted in order, up to the first failure, and by acks that were read
+//! from the last segment to the first.
 
 use super::{CompactionPlanner, PlanningContext, SegmentUsage, URGENT_DONE_SHARE};
 use crate::leases::OffsetRange;
 use alloc::vec::Vec;
 
 impl CompactionPlanner {
-    /// Sorts a [plan](Self::plan), and adds each earlier segment that has a finished record. The result ends where
-    /// those would cost more than the plan frees; the log is then within twice its unfinished records.
+    /// Sorts a [plan](Self::plan), and adds each earlier segment that has a finished record. The
+    /// result ends where those would cost more than the plan frees; the log is then within twice
+    /// its unfinished records.
     pub fn in_key_order(
         &self,
         plan: &[OffsetRange],

@@ -1,9 +1,10 @@
 //! What a read has told about the sizes of a segment's unfinished records.
 //!
-//! Sizes are kept for short parts of the segment. A finished record makes only its own part uncertain, so only that part
-//! is ever read again.
+//! Sizes are kept for short parts of the segment. A finished record makes only its own part
+//! uncertain, so only that part is ever read again.
 //!
-//! Invariants: the parts are in offset order and do not overlap; the true size lies between the two bounds.
+//! Invariants: the parts are in offset order and do not overlap; the true size lies between the two
+//! bounds.
 
 use crate::ids::Offset;
 use crate::leases::OffsetRange;
@@ -96,7 +97,8 @@ impl UnfinishedRecordSizes {
         self.counted = None;
     }
 
-    /// Counts each part's unfinished records, unless the segment still has as many as at the last count.
+    /// Counts each part's unfinished records, unless the segment still has as many as at the last
+    /// count.
     pub(super) fn recount(&mut self, unfinished: u64, count: impl Fn(OffsetRange) -> u64) {
         if self.counted.replace(unfinished) == Some(unfinished) {
             return;

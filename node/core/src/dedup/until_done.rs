@@ -1,22 +1,25 @@
-//! Deduplication without a time window: an id rejects duplicates for as long as its record is unfinished.
+//! Deduplication without a time window: an id rejects duplicates for as long as its record is
+//! unfinished.
 //!
-//! The lease table is asked whenever an id is looked up. So an id is free the moment that its record is done, for
-//! whatever cause, and an ack costs nothing here. A sweep only frees memory.
+//! The lease table is asked whenever an id is looked up. So an id is free the moment that its
+//! record is done, for whatever cause, and an ack costs nothing here. A sweep only frees memory.
 //!
-//! Invariants: the table has every unfinished record with an id, also several with one id; a duplicate is never
-//! dropped for a record that another owner may have finished, or that has had its last delivery.
+//! Invariants: the table has every unfinished record with an id, also several with one id; a
+//! duplicate is never dropped for a record that another owner may have finished, or that has had
+//! its last delivery.
 
 use super::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use crate::ids::{MonoMs, Offset, WallMs};
 use crate::leases::{LeaseTable, OffsetRange, UnfinishedJob};
 use alloc::vec::Vec;
 
-/// The most records with one id that a lookup checks, newest first. Exhausted ones pile up while their dead-letter topic
-/// is missing, and an older one can run only after a crash or a change of settings.
+/// The most records with one id that a lookup checks, newest first. Exhausted ones pile up while
+/// their dead-letter topic is missing, and an older one can run only after a crash or a change of
+/// settings.
 const RECORDS_PER_LOOKUP_MAX: usize = 8;
 
-/// The table key of a record. This mode needs no time, so that field holds the offset, which distinguishes records
-/// with the same id.
+/// The table key of a record. This mode needs no time, so that field holds the offset, which
+/// distinguishes records with the same id.
 const fn entry(id: TimestampedIdHash, offset: Offset) -> TimestampedIdHash {
     TimestampedIdHash {
         accepted: WallMs(offset.0),
@@ -37,7 +40,8 @@ impl DedupTable {
         }
     }
 
-    /// As [`Self::deduplicate_batch`], but a record is a duplicate if a job that may still run has its id.
+    /// As [`Self::deduplicate_batch`], but a record is a duplicate if a job that may still run has
+    /// its id.
     ///
     /// # Errors
     /// [`AdmitError`]; no id is noted then.
@@ -48,14 +52,16 @@ impl DedupTable {
         leases: &LeaseTable,
         has_room: bool,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
-        // Sweeping more ids than are added keeps the ids of finished records a small fraction of the table.
+        // Sweeping more ids than are added keeps the ids of finished records a small fraction of
+        // the table.
         self.sweep_finished_ids(leases, 4 * ids.len());
         let first_copy = |table: &mut Self, id| table.find_runnable(id, leases);
         self.admit_by(ids, base, has_room, first_copy, entry)
     }
 
-    /// Ends the unfinished records below `hwm` that have this id, and returns them as they were. `None` while the
-    /// partition is between two owners. The caller saves the lease table before it answers.
+    /// Ends the unfinished records below `hwm` that have this id, and returns them as they were.
+    /// `None` while the partition is between two owners. The caller saves the lease table before it
+    /// answers.
     #[must_use]
     pub fn cancel_by_dedup_id(
         &mut self,
@@ -110,8 +116,8 @@ impl DedupTable {
         Ok(None)
     }
 
-    /// The last unfinished record with this id below `end`. Removes finished entries on the way, so a frequently reused
-    /// id stays cheap.
+    /// The last unfinished record with this id below `end`. Removes finished entries on the way, so
+    /// a frequently reused id stays cheap.
     fn last_unfinished(
         &mut self,
         id: TimestampedIdHash,

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - a record leaves the WAL only when its owner has confirmed that it is durable, when it is
-//!   durable in the WAL again under another partition, or when a Raft read barrier has confirmed that its
-//!   topic is deleted;
+//!   durable in the WAL again under another partition, or when a Raft read barrier has confirmed
+//!   that its topic is deleted;
 //! - the records of one partition are sent in sequence order, one batch at a time, because the
 //!   owner detects duplicates by the highest sequence that it has appended;
 //! - each partition is retried independently, so one that is frozen or unreachable delays no other,
@@ -67,7 +67,8 @@ pub struct WalDispatchMachine {
     sends_to: BTreeMap<NodeId, usize>,
     /// Topics whose deletion a Raft read barrier has confirmed. A topic id is never reused.
     gone: BTreeSet<TopicId>,
-    /// Topics missing from the local metadata, whose deletion a Raft read barrier has yet to confirm.
+    /// Topics missing from the local metadata, whose deletion a Raft read barrier has yet to
+    /// confirm.
     missing: BTreeSet<TopicId>,
     /// The topics whose deletion the running Raft read barrier will confirm or refute.
     barrier_topics: Option<BTreeSet<TopicId>>,

@@ -54,11 +54,13 @@ struct Pending {
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct PartitionSendQueue {
     pending: VecDeque<Pending>,
-    /// The number of pending records whose producer chose the partition, so that they cannot be rerouted.
+    /// The number of pending records whose producer chose the partition, so that they cannot be
+    /// rerouted.
     pinned: usize,
     /// The queue has seen every WAL record of its partition below this sequence number.
     pub(super) known_to: WalSeq,
-    /// Records at or above `known_to` were read and did not fit in the queue, so they must be reread from the WAL.
+    /// Records at or above `known_to` were read and did not fit in the queue, so they must be
+    /// reread from the WAL.
     pub(super) overflowed: bool,
     pub(super) in_flight: Option<InFlightBatch>,
     /// The earliest time of the next attempt; `None` means at once.

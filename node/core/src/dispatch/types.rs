@@ -15,12 +15,14 @@ pub const BATCH_BYTES: u64 = 512 << 10;
 pub const BATCHES_IN_FLIGHT_MAX: usize = 64;
 /// The maximum number of batches in flight to one node.
 pub const NODE_BATCHES_IN_FLIGHT_MAX: usize = 8;
-/// The maximum number of queued records of one partition; the rest stay in the WAL until there is room.
+/// The maximum number of queued records of one partition; the rest stay in the WAL until there is
+/// room.
 pub const PARTITION_QUEUED_RECORDS_MAX: usize = 4_096;
-/// Records that a partition may queue even when the dispatcher's total limit is reached. An overflowed queue is
-/// refilled below half of this.
+/// Records that a partition may queue even when the dispatcher's total limit is reached. An
+/// overflowed queue is refilled below half of this.
 pub const GUARANTEED_QUEUE_RECORDS: usize = 64;
-/// The maximum number of queued records in all, not counting [`GUARANTEED_QUEUE_RECORDS`] for each partition.
+/// The maximum number of queued records in all, not counting [`GUARANTEED_QUEUE_RECORDS`] for each
+/// partition.
 pub const TOTAL_QUEUED_RECORDS_MAX: usize = 131_072;
 /// Records read from the WAL at once.
 pub const RECORDS_PER_WAL_READ: usize = 4_096;
@@ -96,7 +98,8 @@ pub enum DispatchInput {
         /// The records are durable under the other partition.
         durable: bool,
     },
-    /// A Raft read barrier has ended. An earlier `Applied` input carried the metadata that it confirmed.
+    /// A Raft read barrier has ended. An earlier `Applied` input carried the metadata that it
+    /// confirmed.
     Barrier {
         /// Whether the Raft read barrier succeeded.
         confirmed: bool,
@@ -105,8 +108,8 @@ pub enum DispatchInput {
     Tick,
 }
 
-/// I/O that the dispatcher asks its caller to perform. The effects of one step must be started in order, so that a
-/// read does not find records that an earlier effect marked as done.
+/// I/O that the dispatcher asks its caller to perform. The effects of one step must be started in
+/// order, so that a read does not find records that an earlier effect marked as done.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DispatchEffect {
     /// Read the WAL and answer with `Read`.
@@ -142,14 +145,15 @@ pub enum DispatchEffect {
         /// The WAL sequence numbers of the records that are done.
         seqs: Vec<WalSeq>,
     },
-    /// Mark these records as done without sending them: a Raft read barrier has confirmed that their topic is
-    /// deleted.
+    /// Mark these records as done without sending them: a Raft read barrier has confirmed that
+    /// their topic is deleted.
     Discard {
         /// The deleted topic.
         topic: TopicId,
         /// The WAL sequence numbers of the records to discard.
         seqs: Vec<WalSeq>,
     },
-    /// Run a Raft read barrier, pass the resulting metadata in as `Applied`, and then report `Barrier`.
+    /// Run a Raft read barrier, pass the resulting metadata in as `Applied`, and then report
+    /// `Barrier`.
     Barrier,
 }

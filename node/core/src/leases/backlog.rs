@@ -27,21 +27,23 @@ pub struct Backlog {
     pub scheduled: u64,
     /// The number of records that are due, but blocked from delivery.
     pub blocked: u64,
-    /// Why the blocked records are not delivered. `None` if there are none, or their owner runs a release before
-    /// 0.10.0.
+    /// Why the blocked records are not delivered. `None` if there are none, or their owner runs a
+    /// release before 0.10.0.
     pub blocked_by: Option<Block>,
     /// The number of blocked records known to wait for an earlier record of their key.
     pub behind_key: u64,
-    /// The number of records that have used up their deliveries, and are not in the dead-letter topic yet.
+    /// The number of records that have used up their deliveries, and are not in the dead-letter
+    /// topic yet.
     pub spent: u64,
-    /// Duplicates that were dropped by their dedup ids since the owner opened the partition. They are not in the log.
+    /// Duplicates that were dropped by their dedup ids since the owner opened the partition. They
+    /// are not in the log.
     pub duplicates: u64,
     /// How long the oldest lease has been held.
     pub oldest_lease_ms: u64,
     /// How long the oldest record has been due without being delivered.
     pub oldest_ready_ms: u64,
-    /// In a topic that deletes acked records: the approximate bytes of acked records that the oldest unfinished record
-    /// keeps on disk.
+    /// In a topic that deletes acked records: the approximate bytes of acked records that the
+    /// oldest unfinished record keeps on disk.
     pub pinned_bytes: u64,
 }
 
@@ -120,7 +122,8 @@ impl LeaseTable {
         gaps(self.ack_frontier(), self.unfinished_entries_from(Offset(0)))
     }
 
-    /// The first acked ranges above the frontier ([`Self::done_ranges`]), as many as a move's manifest carries.
+    /// The first acked ranges above the frontier ([`Self::done_ranges`]), as many as a move's
+    /// manifest carries.
     pub fn acked_ranges(&self) -> Vec<OffsetRange> {
         if self.done_count_above_frontier() == 0 {
             return Vec::new();
@@ -162,8 +165,8 @@ impl LeaseTable {
         })
     }
 
-    /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out
-    /// [fresh records](Self::first_undelivered), whose times are in the log.
+    /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves
+    /// out [fresh records](Self::first_undelivered), whose times are in the log.
     pub fn backlog_breakdown(&self, now: MonoMs, hwm: Offset) -> Backlog {
         let scheduled = self.not_due_count_below(END, now);
         let delayed = self.waiting.count_not_due(now, END) + scheduled;
@@ -215,7 +218,8 @@ impl LeaseTable {
         backlog
     }
 
-    /// Why these due records are not delivered, although no earlier record of their key blocks them.
+    /// Why these due records are not delivered, although no earlier record of their key blocks
+    /// them.
     fn block(&self, records: u64, now: MonoMs) -> Block {
         let timed = self.scheduled.len() as u64 - self.scheduled.count_not_due(now, END);
         if self.policy.paused {
@@ -246,8 +250,8 @@ impl LeaseTable {
         fresh.min().filter(|first| *first < hwm)
     }
 
-    /// The first range of records in `within` that are neither done nor leased, or a prefix of that range. If there is
-    /// none, returns an empty range at the end of `within`.
+    /// The first range of records in `within` that are neither done nor leased, or a prefix of that
+    /// range. If there is none, returns an empty range at the end of `within`.
     pub fn first_unleased_unfinished_range(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
         let waiting = self
             .unfinished_entries_from(within.from)

@@ -16,9 +16,9 @@ impl LeaseTable {
             .filter(|_| self.is_in_charge())
     }
 
-    /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
-    /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
-    /// and then [skips](Self::mark_done) them.
+    /// Up to `max` due records that have used up their deliveries, in offset order. They stay in
+    /// the table, but take no late ack any more. The caller makes them durable in the dead-letter
+    /// topic, and then [skips](Self::mark_done) them.
     pub fn reserve_for_dead_letter(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
         self.expire(now);
         if !self.is_in_charge() {
@@ -29,7 +29,8 @@ impl LeaseTable {
         OffsetRange::from_sorted_offsets(offsets)
     }
 
-    /// Whether an unfinished record has had its last delivery, so that it only waits to become a dead letter.
+    /// Whether an unfinished record has had its last delivery, so that it only waits to become a
+    /// dead letter.
     pub fn is_out_of_deliveries(&self, offset: Offset) -> bool {
         [&self.exhausted, &self.waiting, &self.behind]
             .into_iter()
@@ -44,8 +45,8 @@ impl LeaseTable {
         self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 
-    /// Keeps an exhausted record's reason, and returns whether there was room. A table is restored before it has its
-    /// policy, so the record may still be among the waiting ones.
+    /// Keeps an exhausted record's reason, and returns whether there was room. A table is restored
+    /// before it has its policy, so the record may still be among the waiting ones.
     pub(super) fn store_exhausted_reason(&mut self, offset: Offset, reason: &str) -> bool {
         let job = self.exhausted.get(offset).or(self.waiting.get(offset));
         let is_kept = job.is_some() && self.exhausted_reasons.len() < STORED_NACK_REASONS_MAX;
@@ -56,7 +57,8 @@ impl LeaseTable {
         is_kept
     }
 
-    /// Lets a job wait for a retry that is no longer exhausted, because the topic's limit has changed.
+    /// Lets a job wait for a retry that is no longer exhausted, because the topic's limit has
+    /// changed.
     pub(super) fn revive(&mut self, job: Job) {
         self.wait(job);
         if let Some(reason) = self.exhausted_reasons.remove(&job.offset) {

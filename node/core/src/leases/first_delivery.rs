@@ -6,7 +6,8 @@ use super::{LeaseTable, OffsetRange};
 use crate::ids::{Offset, WallMs};
 
 impl LeaseTable {
-    /// Records a lease granted at `now`. Returns the time of the record's first lease, if this table granted that.
+    /// Records a lease granted at `now`. Returns the time of the record's first lease, if this
+    /// table granted that.
     pub fn track_first_lease_time(
         &mut self,
         offset: Offset,

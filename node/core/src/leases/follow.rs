@@ -1,7 +1,9 @@
-//! Sends a lease table's changes to the journal file and to a move's target, and rebuilds a table from such updates.
+//! Sends a lease table's changes to the journal file and to a move's target, and rebuilds a table
+//! from such updates.
 //!
-//! Invariants: an update's size is proportional to the changes, and bounded; records below the frontier are left out;
-//! a hint never revives a record that is done; nothing at or beyond a log's end is applied.
+//! Invariants: an update's size is proportional to the changes, and bounded; records below the
+//! frontier are left out; a hint never revives a record that is done; nothing at or beyond a log's
+//! end is applied.
 
 use super::{
     ChangeTracker, END, Held, Job, JobSnapshot, JobStateChange, LeaseTable, LeaseTableUpdate,
@@ -14,7 +16,8 @@ use crate::ids::{MonoMs, Offset};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// An exhausted record's reason counts as one change per this many bytes, so that reasons do not make an update larger.
+/// An exhausted record's reason counts as one change per this many bytes, so that reasons do not
+/// make an update larger.
 const CHANGE_BYTES: usize = 64;
 
 /// A destination of a lease table's updates: the journal file or a move's target.
@@ -62,7 +65,8 @@ impl LeaseTable {
         self.trackers[follower as usize] = Some(ChangeTracker::default());
     }
 
-    /// Starts sending the whole lease table to the journal or a move's target, in addition to new changes.
+    /// Starts sending the whole lease table to the journal or a move's target, in addition to new
+    /// changes.
     pub fn start_full_sync(&mut self, follower: LeaseUpdateReceiver) {
         let tracker = self.trackers[follower as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
@@ -86,8 +90,8 @@ impl LeaseTable {
         }
     }
 
-    /// Builds the next lease update for the journal or a move's target. Recent changes go first, so a full sync does
-    /// not delay them.
+    /// Builds the next lease update for the journal or a move's target. Recent changes go first, so
+    /// a full sync does not delay them.
     pub fn next_sync_update(
         &mut self,
         follower: LeaseUpdateReceiver,
@@ -110,8 +114,9 @@ impl LeaseTable {
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
         tracker.sort_and_merge_ranges();
-        // If the owner dies, the receiver must not have a key's later ack without the earlier one, or the older record
-        // would run last. So changes beyond the scan are left to the scan, which sends them in order.
+        // If the owner dies, the receiver must not have a key's later ack without the earlier one,
+        // or the older record would run last. So changes beyond the scan are left to the scan,
+        // which sends them in order.
         if let Some(scan) = tracker.scan.filter(|_| self.policy.ordered) {
             tracker.dirty.retain_mut(|run| {
                 run.to = run.to.min(scan);
@@ -193,7 +198,8 @@ impl LeaseTable {
         self.unseen.insert_all_from(end);
     }
 
-    /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`], after a time in which nobody could extend it.
+    /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`], after a time in which nobody
+    /// could extend it.
     pub fn extend_leases_by_grace(&mut self, now: MonoMs) {
         let until = now.plus_ms(RESTORED_LEASE_GRACE_MS);
         while let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at < until) {
@@ -246,8 +252,8 @@ impl LeaseTable {
         )
     }
 
-    /// Adds the state of a range's records to an update until its size budget is used up, and returns the offset
-    /// reached.
+    /// Adds the state of a range's records to an update until its size budget is used up, and
+    /// returns the offset reached.
     fn describe(
         &self,
         run: OffsetRange,

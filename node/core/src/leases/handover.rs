@@ -1,7 +1,7 @@
 //! How a lease table moves with its partition.
 //!
-//! The target follows the source's table during the catch-up. After the ownership change it asks for the last
-//! changes: the handover. The first such call closes the source's table.
+//! The target follows the source's table during the catch-up. After the ownership change it asks
+//! for the last changes: the handover. The first such call closes the source's table.
 //!
 //! Invariants: at most one table grants or settles a lease of a record, unless the target gives up
 //! waiting; a lost, late or repeated call loses no change; the freeze does none of this work.
@@ -16,7 +16,8 @@ use crate::meta::{Assignment, EpochEndCause};
 pub struct LeaseSyncCursor(LeaseSyncRequest);
 
 impl LeaseSyncCursor {
-    /// Creates the sync cursor of a move's target that has no lease state yet. `id` is drawn at random.
+    /// Creates the sync cursor of a move's target that has no lease state yet. `id` is drawn at
+    /// random.
     pub const fn new(id: u64) -> Self {
         Self(LeaseSyncRequest {
             stream: id,
@@ -32,8 +33,8 @@ impl LeaseSyncCursor {
         self.0
     }
 
-    /// Whether the target should apply the lease update that answers `call`. If so, its next request acknowledges the
-    /// update.
+    /// Whether the target should apply the lease update that answers `call`. If so, its next
+    /// request acknowledges the update.
     #[must_use]
     pub fn accept_response(&mut self, call: LeaseSyncRequest) -> bool {
         let is_latest = call == self.0;
@@ -56,9 +57,11 @@ pub enum LeaseHandoverSource {
         /// The end of the log when the source froze.
         end: Offset,
     },
-    /// The previous owner is dead, so the new owner uses the leases copied before the forced promotion.
+    /// The previous owner is dead, so the new owner uses the leases copied before the forced
+    /// promotion.
     Promoted,
-    /// There are no leases to fetch: there was no move, or the previous owner's copy has been deleted.
+    /// There are no leases to fetch: there was no move, or the previous owner's copy has been
+    /// deleted.
     Nothing,
 }
 
@@ -82,9 +85,9 @@ impl LeaseHandoverSource {
 }
 
 impl LeaseTable {
-    /// Prepares the source's [next update](Self::next_sync_update) for a call of its target. Returns
-    /// false if the call gets no update: it is late, or it is a handover while this table still
-    /// awaits its own.
+    /// Prepares the source's [next update](Self::next_sync_update) for a call of its target.
+    /// Returns false if the call gets no update: it is late, or it is a handover while this table
+    /// still awaits its own.
     #[must_use]
     pub fn accept_sync_request(&mut self, call: LeaseSyncRequest) -> bool {
         let tracker = self.trackers[LeaseUpdateReceiver::Target as usize].as_ref();
@@ -105,7 +108,8 @@ impl LeaseTable {
         true
     }
 
-    /// Suspends delivering and settling the records below `end` until the previous owner has handed over its leases.
+    /// Suspends delivering and settling the records below `end` until the previous owner has handed
+    /// over its leases.
     pub fn suspend_until_handover(&mut self, end: Offset) {
         self.uncertain_below = Some(end);
     }
@@ -115,7 +119,8 @@ impl LeaseTable {
         self.uncertain_below.is_some()
     }
 
-    /// Applies a lease update from the partition's previous owner. The last update ends the handover.
+    /// Applies a lease update from the partition's previous owner. The last update ends the
+    /// handover.
     pub fn apply_handover_update(&mut self, update: &LeaseTableUpdate, now: MonoMs) {
         if let Some(end) = self.uncertain_below {
             self.apply_sync_update(update, end, now, 0);
@@ -124,8 +129,8 @@ impl LeaseTable {
         }
     }
 
-    /// Stops waiting for the previous owner's leases and continues with the known state. Records may be delivered
-    /// twice.
+    /// Stops waiting for the previous owner's leases and continues with the known state. Records
+    /// may be delivered twice.
     pub fn give_up_handover(&mut self, now: MonoMs) {
         self.uncertain_below = None;
         self.empty_bucket(now);

@@ -1,7 +1,7 @@
 //! One unfinished record's delivery state, and how it is saved and moved.
 //!
-//! Invariants: a [`JobSnapshot`] has no field for the [`Standing`], so that every release reads it. Only this file knows
-//! the marks that stand for one.
+//! Invariants: a [`JobSnapshot`] has no field for the [`Standing`], so that every release reads it.
+//! Only this file knows the marks that stand for one.
 
 use super::{JobSnapshot, ReasonRef};
 use crate::ids::{MonoMs, Nonce, Offset};
@@ -10,8 +10,9 @@ use crate::ids::{MonoMs, Nonce, Offset};
 const REJECTED_MARK: u8 = u8::MAX;
 /// The most silences that are counted.
 pub(super) const SILENCES_MAX: u8 = REJECTED_MARK - 1;
-/// A postponed job's snapshot has its last nonce with this bit flipped, which no lease matches. Without any nonce or
-/// delivery it would be restored as a job that waits for its producer's due time.
+/// A postponed job's snapshot has its last nonce with this bit flipped, which no lease matches.
+/// Without any nonce or delivery it would be restored as a job that waits for its producer's due
+/// time.
 const POSTPONED_MARK: u64 = 1 << 63;
 
 /// What has become of a job's last lease.
@@ -79,7 +80,8 @@ impl Job {
         self
     }
 
-    /// Describes a job that waits, or is leased `since` then. A lease's reason is left out, so leases need no texts.
+    /// Describes a job that waits, or is leased `since` then. A lease's reason is left out, so
+    /// leases need no texts.
     pub(super) fn to_snapshot(self, since: Option<MonoMs>, now: MonoMs) -> JobSnapshot {
         let (nonce, silences) = match self.standing {
             Standing::Settled => (None, self.silences),

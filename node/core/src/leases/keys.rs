@@ -1,11 +1,13 @@
 //! Enforces per-key delivery order in an ordered topic.
 //!
-//! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index_key) each unfinished record. The first of
-//! a key is its *head*, and the others wait behind it. None of this is saved or moved: a new owner reads the log again,
-//! so lost state cannot put a record before an earlier one of its key.
+//! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index_key) each
+//! unfinished record. The first of a key is its *head*, and the others wait behind it. None of this
+//! is saved or moved: a new owner reads the log again, so lost state cannot put a record before an
+//! earlier one of its key.
 //!
-//! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a record stays the head
-//! until it is done; the key's other records were never taken, or were delivered behind the head in such a run.
+//! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a
+//! record stays the head until it is done; the key's other records were never taken, or were
+//! delivered behind the head in such a run.
 
 use super::{END, Job, LeaseTable, OffsetRange, OffsetRangeSet};
 use crate::budget::{KEY_BLOCKED_RECORD_BYTES, MEMORY_PER_ORDERED_KEY_BYTES};
@@ -13,11 +15,12 @@ use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The most records that scheduling one delayed record may force into the key index: a few reads, and less than 1 MiB.
+/// The most records that scheduling one delayed record may force into the key index: a few reads,
+/// and less than 1 MiB.
 const UNREAD_MAX: u64 = 4_096;
 
-/// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that share one only
-/// wait for each other.
+/// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that
+/// share one only wait for each other.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct KeyOrderIndex {
     /// Every unfinished record below this offset is indexed.
@@ -28,13 +31,13 @@ pub(super) struct KeyOrderIndex {
     queues: BTreeMap<u64, VecDeque<Offset>>,
     /// The total number of records in all per-key queues.
     behind: u64,
-    /// The number of finished records still in the queues. Their keys are unknown, so they stay until they reach the
-    /// front.
+    /// The number of finished records still in the queues. Their keys are unknown, so they stay
+    /// until they reach the front.
     dropped: u64,
     /// Never-delivered records that nothing blocks: each is the first of its key, or has no key.
     free: BTreeSet<Offset>,
-    /// Records reserved in a batch behind their key's first record: the key of each, and its predecessor in that
-    /// batch.
+    /// Records reserved in a batch behind their key's first record: the key of each, and its
+    /// predecessor in that batch.
     followers: BTreeMap<Offset, (u64, Option<Offset>)>,
 }
 
@@ -137,7 +140,8 @@ impl KeyOrderIndex {
 }
 
 impl LeaseTable {
-    /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted` records can be taken.
+    /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted`
+    /// records can be taken.
     pub fn next_key_index_offset(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
         if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
             return None;
@@ -153,8 +157,8 @@ impl LeaseTable {
         (next < hwm && (self.has_unindexed_job() || (is_short && has_room))).then_some(next)
     }
 
-    /// Notes the hash of a record's key. The caller goes on from [`Self::next_key_index_offset`] without a gap, and
-    /// [skips](Self::mark_done) what cannot be read.
+    /// Notes the hash of a record's key. The caller goes on from [`Self::next_key_index_offset`]
+    /// without a gap, and [skips](Self::mark_done) what cannot be read.
     pub fn index_key(&mut self, offset: Offset, key: Option<u64>) {
         if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
             return;
@@ -174,7 +178,8 @@ impl LeaseTable {
         {
             queue.push_back(offset);
             self.keys.behind += 1;
-            // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as never delivered.
+            // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as
+            // never delivered.
             if !is_unseen && !self.restore_job_behind_head(offset, key) {
                 if let Some(job) = self.scheduled.get(offset) {
                     self.later.insert(Job::fresh(offset, job.due));
@@ -193,7 +198,8 @@ impl LeaseTable {
         }
     }
 
-    /// Makes a record deliverable, now or at its due time, once no earlier record of its key blocks it.
+    /// Makes a record deliverable, now or at its due time, once no earlier record of its key blocks
+    /// it.
     fn free(&mut self, offset: Offset) {
         let Some(job) = self.later.remove(offset) else {
             self.keys.free.insert(offset);
@@ -204,8 +210,9 @@ impl LeaseTable {
         self.mark_changed(OffsetRange::single_offset(offset));
     }
 
-    /// Whether a record may be scheduled before its key is known. Every record before it has to be indexed then,
-    /// whatever the memory, and no retry goes out meanwhile. So only a few may be left to read.
+    /// Whether a record may be scheduled before its key is known. Every record before it has to be
+    /// indexed then, whatever the memory, and no retry goes out meanwhile. So only a few may be
+    /// left to read.
     pub(super) fn may_schedule_before_indexing(&self, offset: Offset) -> bool {
         let unseen = self.unseen.offset_count().saturating_sub(END.0 - offset.0);
         let unread =
@@ -233,7 +240,8 @@ impl LeaseTable {
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
             let mut popped =
                 core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
-            // An operator's command, retention or damage may have removed some of the queued records.
+            // An operator's command, retention or damage may have removed some of the queued
+            // records.
             let is_open = |next: &_| {
                 let is_open = self.unseen.contains(*next) || keys.followers.contains_key(next);
                 keys.dropped -= u64::from(!is_open);

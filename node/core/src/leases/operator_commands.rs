@@ -1,7 +1,8 @@
 //! Operator commands on a lease table: listing unfinished jobs, purging, and giving a job back.
 //!
-//! Invariants: no command is accepted during a handover, which could undo it; a purge ends below an offset that was
-//! read before it was requested; no command delivers a record before its own due time.
+//! Invariants: no command is accepted during a handover, which could undo it; a purge ends below an
+//! offset that was read before it was requested; no command delivers a record before its own due
+//! time.
 
 use super::follow::UnfinishedEntry;
 use super::{Held, Job, LeaseTable, OffsetRange};
@@ -70,7 +71,8 @@ impl LeaseTable {
         }
     }
 
-    /// Whether the table accepts operator commands. It does not while the partition is changing owners.
+    /// Whether the table accepts operator commands. It does not while the partition is changing
+    /// owners.
     pub const fn accepts_operator_commands(&self) -> bool {
         self.is_in_charge()
     }
@@ -85,8 +87,8 @@ impl LeaseTable {
         leases.filter_map(move |held| Some(self.listed(&held.job, Some(held.since?), now)))
     }
 
-    /// The unfinished records of a range, in offset order. Records without any delivery state are left out unless
-    /// `with_fresh`.
+    /// The unfinished records of a range, in offset order. Records without any delivery state are
+    /// left out unless `with_fresh`.
     pub fn list_unfinished_jobs(
         &self,
         within: OffsetRange,
@@ -146,16 +148,16 @@ impl LeaseTable {
             && sets.iter().all(|set| set.get(offset).is_none())
     }
 
-    /// Ends every record below `end`, whatever its state, and returns how many were not done. `None` unless the table
-    /// [accepts commands](Self::accepts_operator_commands).
+    /// Ends every record below `end`, whatever its state, and returns how many were not done.
+    /// `None` unless the table [accepts commands](Self::accepts_operator_commands).
     #[must_use]
     pub fn purge(&mut self, end: Offset) -> Option<u64> {
         self.accepts_operator_commands()
             .then(|| self.mark_done_below(end))
     }
 
-    /// Makes a record due now that is leased or waits for a retry. An ended lease does not count as a delivery, and takes
-    /// no ack any more.
+    /// Makes a record due now that is leased or waits for a retry. An ended lease does not count as
+    /// a delivery, and takes no ack any more.
     ///
     /// # Errors
     /// [`GiveBackError`]; nothing has changed then.

@@ -17,12 +17,13 @@ pub struct DeliveryPolicy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
-    /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches) several records of one
-    /// key.
+    /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches)
+    /// several records of one key.
     pub runs: bool,
     /// The topic is paused, so no record is delivered.
     pub paused: bool,
-    /// In an SQS queue, a record whose last lease has run out is exhausted only when it would next be delivered.
+    /// In an SQS queue, a record whose last lease has run out is exhausted only when it would next
+    /// be delivered.
     pub exhausted_on_receive: bool,
     /// In an SQS FIFO queue: how long after they were sent its messages are due.
     pub queue_delay_ms: Option<u64>,
@@ -44,14 +45,14 @@ impl Default for DeliveryPolicy {
 }
 
 impl DeliveryPolicy {
-    /// Whether records that wait for a retry count toward the lease limit. A topic sets a low limit to get ordered
-    /// delivery, which a new record overtaking a retry would break.
+    /// Whether records that wait for a retry count toward the lease limit. A topic sets a low limit
+    /// to get ordered delivery, which a new record overtaking a retry would break.
     pub(super) const fn counts_retries_as_leases(&self) -> bool {
         (self.max_leases as usize) < LEASES_MAX
     }
 
-    /// The due time of a record that carries `at`. For a message that was `sent` to a FIFO queue, the queue's present delay
-    /// counts instead.
+    /// The due time of a record that carries `at`. For a message that was `sent` to a FIFO queue,
+    /// the queue's present delay counts instead.
     pub fn due_time(&self, at: Option<WallMs>, sent: Option<WallMs>) -> Option<WallMs> {
         match sent.zip(self.queue_delay_ms) {
             None => at,
@@ -72,8 +73,9 @@ impl DeliveryPolicy {
         self.is_at_delivery_limit(job) && !(self.exhausted_on_receive && job.is_undecided())
     }
 
-    /// Whether a job is delivered in isolation, as a suspected poison message. One expired lease is common, as when a
-    /// worker's machine fails, and isolation is slow. So it takes two, unless this is the job's last delivery.
+    /// Whether a job is delivered in isolation, as a suspected poison message. One expired lease is
+    /// common, as when a worker's machine fails, and isolation is slow. So it takes two, unless
+    /// this is the job's last delivery.
     pub(super) fn needs_isolated_delivery(&self, job: &Job) -> bool {
         self.max_deliveries.is_some_and(|max| {
             job.silences >= 2 || (job.silences == 1 && job.deliveries.saturating_add(1) >= max)

@@ -1,8 +1,9 @@
-//! The delay of an SQS FIFO queue, which applies to the messages that the queue holds whenever it changes.
+//! The delay of an SQS FIFO queue, which applies to the messages that the queue holds whenever it
+//! changes.
 //!
-//! The log says when a message was sent, and [`LeaseTable::due_time`] adds the present delay before every lease. After a
-//! change the owner *reviews* the records whose noted times may be wrong. So does every new owner, since saved and moved
-//! times do not say which delay they are of.
+//! The log says when a message was sent, and [`LeaseTable::due_time`] adds the present delay before
+//! every lease. After a change the owner *reviews* the records whose noted times may be wrong. So
+//! does every new owner, since saved and moved times do not say which delay they are of.
 //!
 //! Invariants: a message that a consumer has had is not delayed again.
 
@@ -35,8 +36,9 @@ impl LeaseTable {
         self.review_from.filter(|_| self.is_in_charge())
     }
 
-    /// The next record to be read and [rescheduled](Self::reschedule): one that has a noted time, or any unfinished one from
-    /// `recent` on. The records before `recent` were sent longer ago than the delay.
+    /// The next record to be read and [rescheduled](Self::reschedule): one that has a noted time,
+    /// or any unfinished one from `recent` on. The records before `recent` were sent longer ago
+    /// than the delay.
     pub fn next_due_time_to_review(&self, recent: Offset) -> Offset {
         let from = self.review_from.unwrap_or(END);
         let noted = [&self.scheduled, &self.later].map(|set| set.iter_from_offset(from).next());

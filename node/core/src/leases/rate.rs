@@ -1,9 +1,11 @@
-//! A partition's share of its topic's `max_rate`: a token bucket, from which every lease takes one token.
+//! A partition's share of its topic's `max_rate`: a token bucket, from which every lease takes one
+//! token.
 //!
 //! The bucket is neither saved nor moved. It begins empty, so no restart or move adds a token.
 //!
-//! Invariants: in any time, the leases that were not given back unread are at most the share's worth plus the burst
-//! (J13); a table that awaits its handover has no tokens, since the previous owner still spends its own.
+//! Invariants: in any time, the leases that were not given back unread are at most the share's
+//! worth plus the burst (J13); a table that awaits its handover has no tokens, since the previous
+//! owner still spends its own.
 
 use super::{GrantedLease, LeaseTable, OffsetRange};
 use crate::consumers::LeaseHolderHash;
@@ -26,7 +28,8 @@ pub struct RateShare {
     pub partitions: u32,
 }
 
-/// The bucket counts in *drops*, which are chosen so that a token and a millisecond's inflow are whole numbers.
+/// The bucket counts in *drops*, which are chosen so that a token and a millisecond's inflow are
+/// whole numbers.
 impl RateShare {
     fn drops_per_token(self) -> u64 {
         self.rate.per.ms() * u64::from(self.partitions.max(1))
@@ -116,8 +119,9 @@ impl TokenBucket {
         true
     }
 
-    /// Leaves the bucket as if a lease had not been granted. That may return less than a token: the bucket would have
-    /// overflowed meanwhile, and a whole token would let the later leases exceed the burst.
+    /// Leaves the bucket as if a lease had not been granted. That may return less than a token: the
+    /// bucket would have overflowed meanwhile, and a whole token would let the later leases exceed
+    /// the burst.
     pub(super) fn refund(&mut self, nonce: Nonce, now: MonoMs) {
         self.refill(now);
         let Some(place) = self.spent.iter().rposition(|(of, _)| *of == nonce) else {
@@ -179,8 +183,8 @@ impl LeaseTable {
         result
     }
 
-    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and a low bound of leases
-    /// are meant for workers, so they do not hold for this call.
+    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and a
+    /// low bound of leases are meant for workers, so they do not hold for this call.
     pub fn reserve_for_redrive(
         &mut self,
         now: MonoMs,

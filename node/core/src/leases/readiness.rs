@@ -1,6 +1,7 @@
 //! Tells, without reading the log, whether a consume could get anything from a partition.
 //!
-//! Invariants: the answer changes only with the table or the log's end, or at the time that comes with it.
+//! Invariants: the answer changes only with the table or the log's end, or at the time that comes
+//! with it.
 
 use super::LeaseTable;
 use crate::ids::{MonoMs, Offset};
@@ -20,8 +21,8 @@ pub enum Readiness {
 }
 
 impl LeaseTable {
-    /// The partition's readiness, and when a due time or a token next changes it. The end of a lease is not
-    /// foreseen: [`Self::expire`] changes the table.
+    /// The partition's readiness, and when a due time or a token next changes it. The end of a
+    /// lease is not foreseen: [`Self::expire`] changes the table.
     pub fn readiness(
         &self,
         hwm: Offset,

@@ -1,10 +1,11 @@
 //! Why the last delivery of a waiting record failed.
 //!
-//! Retries mostly share a few texts, so a job has only a [`ReasonRef`] to one. An exhausted record's text is
-//! [kept apart](super::exhausted), so retries cannot take its room.
+//! Retries mostly share a few texts, so a job has only a [`ReasonRef`] to one. An exhausted
+//! record's text is [kept apart](super::exhausted), so retries cannot take its room.
 //!
-//! Invariants: a reason ends with its record's next lease, unless that is given back; a text is kept exactly while a
-//! job refers to it; an update has the texts of its own jobs, each once, and no others.
+//! Invariants: a reason ends with its record's next lease, unless that is given back; a text is
+//! kept exactly while a job refers to it; an update has the texts of its own jobs, each once, and
+//! no others.
 
 use super::{Job, JobStateChange, LeaseTable, OffsetRange, ReasonRef, Standing};
 use crate::budget::MEMORY_PER_REASON_BYTES;
@@ -48,7 +49,8 @@ pub(super) struct ReasonTexts {
 }
 
 impl ReasonTexts {
-    /// Refers to a text once more. A new one is kept only within the bounds, and if the table `may_grow`.
+    /// Refers to a text once more. A new one is kept only within the bounds, and if the table
+    /// `may_grow`.
     fn acquire(&mut self, text: &str, may_grow: bool) -> ReasonRef {
         let text = cut_to_limit(text);
         if let Some(&index) = self.by_text.get(text) {
@@ -117,7 +119,8 @@ impl ReasonTexts {
 }
 
 impl Job {
-    /// Whether the job can have a consumer's reason: its last lease may have ended in a nack or a reject.
+    /// Whether the job can have a consumer's reason: its last lease may have ended in a nack or a
+    /// reject.
     pub(super) const fn may_have_reason(&self) -> bool {
         self.deliveries > 0 && matches!(self.standing, Standing::Settled | Standing::Rejected)
     }

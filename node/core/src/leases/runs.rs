@@ -1,18 +1,18 @@
 //! Delivers several records of one key in one response (a *run*), as an SQS FIFO queue does.
 //!
-//! A run begins with the key's first unfinished record, its *head*. Each later record (a *follower*) has its own lease
-//! and delivery count.
+//! A run begins with the key's first unfinished record, its *head*. Each later record (a
+//! *follower*) has its own lease and delivery count.
 //!
-//! Invariants: a follower is leased only in an answer that has every earlier unfinished record of its key; a follower
-//! that comes back waits until it is the head, or joins the head's next run.
+//! Invariants: a follower is leased only in an answer that has every earlier unfinished record of
+//! its key; a follower that comes back waits until it is the head, or joins the head's next run.
 
 use super::{Held, Job, LeaseTable, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
 impl LeaseTable {
-    /// Reserves records like [`Self::reserve_for_delivery`]. If the policy allows same-key batches, takes all it can of
-    /// one key before the next.
+    /// Reserves records like [`Self::reserve_for_delivery`]. If the policy allows same-key batches,
+    /// takes all it can of one key before the next.
     pub fn reserve_same_key_batches(
         &mut self,
         now: MonoMs,
@@ -44,7 +44,8 @@ impl LeaseTable {
         OffsetRange::from_sorted_offsets(offsets)
     }
 
-    /// Reserves the records that follow a key's first unfinished record, up to the first that is not ready.
+    /// Reserves the records that follow a key's first unfinished record, up to the first that is
+    /// not ready.
     fn reserve_followers(
         &mut self,
         head: Offset,
@@ -82,8 +83,8 @@ impl LeaseTable {
         jobs.iter().map(|job| job.offset).collect()
     }
 
-    /// Whether a reserved record must be withheld, because the previous record of its key was deferred, unreadable or
-    /// did not fit the response.
+    /// Whether a reserved record must be withheld, because the previous record of its key was
+    /// deferred, unreadable or did not fit the response.
     pub(super) fn is_predecessor_unleased(&self, offset: Offset) -> bool {
         let is_leased = |at| self.held.get(&at).is_some_and(|held| held.since.is_some());
         self.keys.is_batched_behind_head(offset)
@@ -93,8 +94,8 @@ impl LeaseTable {
                 .is_some_and(is_leased)
     }
 
-    /// Keeps the lease and delivery count of a restored job that is not the first of its key. Returns whether it had
-    /// either.
+    /// Keeps the lease and delivery count of a restored job that is not the first of its key.
+    /// Returns whether it had either.
     pub(super) fn restore_job_behind_head(&mut self, offset: Offset, key: u64) -> bool {
         let waiting = self.waiting.get(offset).filter(|job| job.deliveries > 0);
         let is_kept = self.policy.runs

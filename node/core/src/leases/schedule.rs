@@ -1,20 +1,21 @@
 //! Delayed delivery of records whose producer set a due time.
 //!
-//! That time is in the log, and [`LeaseTable::defer_if_not_due`] compares it with the clock before every lease. What
-//! the table remembers only saves reads, so losing it releases nothing early.
+//! That time is in the log, and [`LeaseTable::defer_if_not_due`] compares it with the clock before
+//! every lease. What the table remembers only saves reads, so losing it releases nothing early.
 //!
-//! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted clock is adjusted,
-//! scheduled jobs shift with it.
+//! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted
+//! clock is adjusted, scheduled jobs shift with it.
 
 use super::{Held, Job, LeaseTable, OffsetRange};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
-/// The smallest change that counts as a clock adjustment, since wall and monotonic clocks are not read at the same
-/// instant.
+/// The smallest change that counts as a clock adjustment, since wall and monotonic clocks are not
+/// read at the same instant.
 const STEP_MIN_MS: u64 = 20;
 
-/// The due time of a job whose record is to be read again as soon as the clock is trusted. No step of the clock moves it.
+/// The due time of a job whose record is to be read again as soon as the clock is trusted. No step
+/// of the clock moves it.
 pub(super) const UNKNOWN_DUE_TIME: MonoMs = MonoMs(0);
 
 /// One reading of a node's clocks.
@@ -33,7 +34,8 @@ impl ClockSnapshot {
         self.is_trusted && at.0 <= self.wall.0
     }
 
-    /// Converts a wall time to monotonic time. The result is unknown while the wall clock is untrusted.
+    /// Converts a wall time to monotonic time. The result is unknown while the wall clock is
+    /// untrusted.
     const fn to_mono(self, at: WallMs) -> MonoMs {
         match self.is_trusted {
             true => self.mono.plus_ms(at.0.saturating_sub(self.wall.0)),
@@ -53,27 +55,27 @@ impl ClockSnapshot {
 }
 
 impl LeaseTable {
-    /// Gives the lease table the current wall and monotonic time. Call it before [`Self::reserve_for_delivery`], and
-    /// before the table is saved.
+    /// Gives the lease table the current wall and monotonic time. Call it before
+    /// [`Self::reserve_for_delivery`], and before the table is saved.
     pub fn set_clock(&mut self, clock: ClockSnapshot) {
         let known = self.clock.get_or_insert(clock);
-        // The correction of an untrusted clock is not applied either: a handover may have brought correct due times
-        // meanwhile.
+        // The correction of an untrusted clock is not applied either: a handover may have brought
+        // correct due times meanwhile.
         let is_sure =
             core::mem::replace(&mut known.is_trusted, clock.is_trusted) && clock.is_trusted;
         let step_ms = clock.boot_time().0.saturating_sub(known.boot_time().0);
         if step_ms.unsigned_abs() >= STEP_MIN_MS {
             *known = clock;
-            // A wrong shift would be saved and moved with the jobs, so in doubt their due times are reread from the
-            // log.
+            // A wrong shift would be saved and moved with the jobs, so in doubt their due times are
+            // reread from the log.
             let step_ms = if is_sure { step_ms } else { i64::MAX };
             self.scheduled.shift_due_times_earlier(step_ms);
             self.later.shift_due_times_earlier(step_ms);
         }
     }
 
-    /// Notes the due time of a record that was never taken, so that no consumer has to read past it. Without room
-    /// for it, [`Self::defer_if_not_due`] finds it later.
+    /// Notes the due time of a record that was never taken, so that no consumer has to read past
+    /// it. Without room for it, [`Self::defer_if_not_due`] finds it later.
     pub fn schedule_delayed_record(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) {
         let has_room = !self.out_of_memory
             && self.tracked_job_count() + self.later.len() < WAITING_RECORDS_MAX;
@@ -97,7 +99,8 @@ impl LeaseTable {
         }
     }
 
-    /// Whether a reserved record must not be [granted](Self::grant), because its time has not come. It waits then.
+    /// Whether a reserved record must not be [granted](Self::grant), because its time has not come.
+    /// It waits then.
     #[must_use]
     pub fn defer_if_not_due(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) -> bool {
         if clock.has_passed(at) {

@@ -1,7 +1,8 @@
 //! Ends leases: by a consumer's ack, nack or other request, or by expiry.
 //!
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
-//! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
+//! has expired, until the record is reserved for somebody else. A delivery is taken off the count
+//! at most once.
 
 use super::job::SILENCES_MAX;
 use super::{Held, Job, LeaseTable, OffsetRange, Standing};
@@ -25,16 +26,16 @@ pub enum Settle {
         /// The delay in ms.
         delay_ms: u64,
     },
-    /// Reject the record: it goes to the dead-letter topic, whatever its delivery count. Without such a topic it is
-    /// delivered again.
+    /// Reject the record: it goes to the dead-letter topic, whatever its delivery count. Without
+    /// such a topic it is delivered again.
     Reject,
     /// Prolong the lease.
     Extend {
         /// The new duration, counted from now.
         visibility_ms: u64,
     },
-    /// The record never reached the application. It is due again at once, the delivery does not count, and
-    /// its token is returned.
+    /// The record never reached the application. It is due again at once, the delivery does not
+    /// count, and its token is returned.
     Undeliver,
     /// The record was sent, and its consumer's connection ended before it confirmed that. The first
     /// time is taken for an accident. After that the delivery counts, since the record itself may
@@ -61,8 +62,8 @@ impl fmt::Display for StaleLease {
 
 impl core::error::Error for StaleLease {}
 
-/// The nonce that a job stores while its lease does not count as a delivery. Encoding the mark in the nonce saves and
-/// moves it with the lease; an older release treats such a lease as stale.
+/// The nonce that a job stores while its lease does not count as a delivery. Encoding the mark in
+/// the nonce saves and moves it with the lease; an older release treats such a lease as stale.
 const fn uncounted(nonce: Nonce) -> Nonce {
     Nonce(!nonce.0)
 }
@@ -80,7 +81,8 @@ impl LeaseTable {
     /// [`StaleLease`] when the lease is not valid.
     ///
     /// # Panics
-    /// Unless [`Self::is_authoritative_for_offset`] holds, since the answer could be wrong or the change lost.
+    /// Unless [`Self::is_authoritative_for_offset`] holds, since the answer could be wrong or the
+    /// change lost.
     pub fn settle(
         &mut self,
         offset: Offset,
@@ -108,7 +110,8 @@ impl LeaseTable {
         let valid = found.filter(|(job, _)| is_its_lease(job) && !is_late(job));
         let (mut job, since) = valid.ok_or(StaleLease { offset })?;
         if job.nonce != nonce {
-            // The consumer received the record after all, so its request decides whether the delivery counts.
+            // The consumer received the record after all, so its request decides whether the
+            // delivery counts.
             (job.nonce, job.deliveries) = (nonce, job.deliveries.saturating_add(1));
         }
         self.take_job(offset);

@@ -1,5 +1,5 @@
-//! Tracks which offsets of a lease table have changed and must be sent to one receiver (the journal or a move's
-//! target).
+//! Tracks which offsets of a lease table have changed and must be sent to one receiver (the journal
+//! or a move's target).
 //!
 //! Invariants: an offset is forgotten only once an update that describes it has arrived. Describing
 //! an offset too often does no harm, so the list may be made coarser to bound its memory.
@@ -8,7 +8,8 @@ use super::OffsetRange;
 use crate::ids::Offset;
 use alloc::vec::Vec;
 
-/// The number of changed ranges at which the list is compacted: 2 MiB, and more than accumulate between two saves.
+/// The number of changed ranges at which the list is compacted: 2 MiB, and more than accumulate
+/// between two saves.
 const RUNS_MAX: usize = 1 << 17;
 
 /// The lease changes not yet sent to one receiver (the journal or a move's target).
@@ -18,7 +19,8 @@ pub(super) struct ChangeTracker {
     pub(super) dirty: Vec<OffsetRange>,
     /// The offset at which sending the whole table continues.
     pub(super) scan: Option<Offset>,
-    /// The changed ranges and the full-sync position that the last update consumed, kept so that it can be resent.
+    /// The changed ranges and the full-sync position that the last update consumed, kept so that it
+    /// can be resent.
     pub(super) sent: (Vec<OffsetRange>, Option<Offset>),
     /// The latest lease sync request from a move's target.
     pub(super) call: Option<LeaseSyncRequest>,

@@ -1,9 +1,10 @@
-//! The format in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a new field needs a
-//! new version there, or a place behind the update, where older releases do not look.
+//! The format in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a
+//! new field needs a new version there, or a place behind the update, where older releases do not
+//! look.
 //!
-//! Invariants: only the frontier and [`JobStateChange::Done`] mean that a record is done. Everything else is
-//! a hint, so an update that is lost or repeated costs at most a redelivery. Times are relative,
-//! because no two tables share a monotonic clock.
+//! Invariants: only the frontier and [`JobStateChange::Done`] mean that a record is done.
+//! Everything else is a hint, so an update that is lost or repeated costs at most a redelivery.
+//! Times are relative, because no two tables share a monotonic clock.
 
 use super::OffsetRange;
 use crate::ids::{Nonce, Offset};
@@ -18,7 +19,8 @@ pub struct JobSnapshot {
     pub offset: Offset,
     /// How often the record was delivered.
     pub deliveries: u32,
-    /// Consecutive leases that ended without an ack or a nack. 255 without a nonce: the record was rejected.
+    /// Consecutive leases that ended without an ack or a nack. 255 without a nonce: the record was
+    /// rejected.
     pub silences: u8,
     /// Time until the record's lease expires or it is due. Negative if that is over.
     pub due_in_ms: i64,
@@ -38,7 +40,8 @@ pub enum JobStateChange {
     Done(OffsetRange),
     /// This record is leased or waits.
     Job(JobSnapshot),
-    /// Why the last delivery of this exhausted record failed. It follows the record's [`JobStateChange::Job`].
+    /// Why the last delivery of this exhausted record failed. It follows the record's
+    /// [`JobStateChange::Job`].
     Reason(Offset, String),
 }
 

@@ -12,7 +12,8 @@ use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The most jobs in a chunk: one memory page at most, because a chunk is scanned after every change.
+/// The most jobs in a chunk: one memory page at most, because a chunk is scanned after every
+/// change.
 const CHUNK_MAX: usize = 128;
 /// The fewest jobs in a chunk: enough to make the chunk's own memory overhead negligible.
 const CHUNK_MIN: usize = 32;
@@ -32,7 +33,8 @@ struct Chunk {
 /// A set of waiting jobs, indexed by offset and by due time.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct WaitingJobs {
-    /// The chunks of jobs, keyed by offset. Each has the jobs from its key up to the next chunk's key.
+    /// The chunks of jobs, keyed by offset. Each has the jobs from its key up to the next chunk's
+    /// key.
     chunks: BTreeMap<Offset, Chunk>,
     /// The first due time and the key of each chunk.
     by_due: BTreeSet<(MonoMs, Offset)>,

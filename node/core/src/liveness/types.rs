@@ -1,7 +1,7 @@
 //! The inputs, effects and timeouts of the leader's failure detector.
 //!
-//! Invariants: heartbeat < lease, and lease + drift < dead-after < force-promote-after. The defaults satisfy this, and
-//! the detector accepts no timeouts that do not.
+//! Invariants: heartbeat < lease, and lease + drift < dead-after < force-promote-after. The
+//! defaults satisfy this, and the detector accepts no timeouts that do not.
 
 use crate::defaults::{
     CLOCK_DRIFT_MS, DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, HEARTBEAT_MS, MEMBERS_MAX,
@@ -16,13 +16,15 @@ use core::fmt;
 pub struct LivenessTimeouts {
     /// Interval of heartbeats.
     pub heartbeat_ms: u64,
-    /// How long an answered heartbeat lets the owner of a moving partition append, counted from its sending.
+    /// How long an answered heartbeat lets the owner of a moving partition append, counted from its
+    /// sending.
     pub lease_ms: u64,
     /// Allowance for drift between two clocks over a lease.
     pub drift_ms: u64,
     /// Silence after which a member is marked dead.
     pub dead_after_ms: u64,
-    /// How long a member must be silent before the targets of its moving partitions may become their owners by force.
+    /// How long a member must be silent before the targets of its moving partitions may become
+    /// their owners by force.
     pub force_promote_after_ms: u64,
     /// The least time between two quorum rounds, so that heartbeats share them.
     pub round_spacing_ms: u64,
@@ -134,7 +136,8 @@ pub enum LivenessEffect {
         beat: HeartbeatId,
         /// Commit index that must be applied at the sender before the lease counts (R10).
         commit: RaftIndex,
-        /// The length of the granted write lease, counted from the heartbeat's sending, in ms; 0 renews nothing.
+        /// The length of the granted write lease, counted from the heartbeat's sending, in ms; 0
+        /// renews nothing.
         lease_ms: u64,
         /// The leader's term.
         term: RaftTerm,

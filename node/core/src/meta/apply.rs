@@ -1,8 +1,8 @@
 //! Applies one command to the metadata.
 //!
-//! Invariants: applying is total and deterministic (state, command and log index in, state and reply out), a refused
-//! command changes nothing but `applied`, and no command may be applied at an index that is not above the last one,
-//! because indexes become identities.
+//! Invariants: applying is total and deterministic (state, command and log index in, state and
+//! reply out), a refused command changes nothing but `applied`, and no command may be applied at an
+//! index that is not above the last one, because indexes become identities.
 
 use crate::features::Feature;
 use crate::ids::{NodeId, PartitionKey, RaftIndex};

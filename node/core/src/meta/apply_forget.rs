@@ -1,8 +1,10 @@
-//! Applies the command that forgets a dead node permanently: its partitions restart empty on other nodes.
+//! Applies the command that forgets a dead node permanently: its partitions restart empty on other
+//! nodes.
 //!
-//! Invariants: only a dead node is forgotten, and only if it has not come back since the operator checked; every
-//! partition gets a living owner; the new epoch starts empty, and records in other nodes' old copies are dispatched
-//! into it; the forgotten node's state is never mistaken for a member's.
+//! Invariants: only a dead node is forgotten, and only if it has not come back since the operator
+//! checked; every partition gets a living owner; the new epoch starts empty, and records in other
+//! nodes' old copies are dispatched into it; the forgotten node's state is never mistaken for a
+//! member's.
 
 use super::apply::ApplyResult;
 use crate::ids::{DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
@@ -19,9 +21,9 @@ impl MetaState {
         self.assignments().filter(move |(_, a)| a.owner == *node)
     }
 
-    /// The partitions of `node` that have no possible next owner, because every eligible member keeps an old copy
-    /// (R1), in key order. Old copies are reclaimed only while an owner serves, so waiting does not help; adding a
-    /// node does.
+    /// The partitions of `node` that have no possible next owner, because every eligible member
+    /// keeps an old copy (R1), in key order. Old copies are reclaimed only while an owner serves,
+    /// so waiting does not help; adding a node does.
     pub fn partitions_without_next_owner(&self, node: &NodeId) -> Vec<PartitionKey> {
         let receivers: Vec<&NodeId> = self
             .members

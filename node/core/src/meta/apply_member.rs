@@ -1,8 +1,8 @@
 //! Applies commands about members: registration, marking dead or alive, draining and removal.
 //!
-//! Invariants: a death is counted once and only for the process that was silent (R6, R11); a drain flag survives
-//! everything but its own cancelling and the removal; a member is removed only when it holds no needed data; a removed
-//! id or a wiped disk never rejoins unnoticed.
+//! Invariants: a death is counted once and only for the process that was silent (R6, R11); a drain
+//! flag survives everything but its own cancelling and the removal; a member is removed only when
+//! it holds no needed data; a removed id or a wiped disk never rejoins unnoticed.
 
 use super::apply::{ApplyResult, bad_settings_refusal};
 use crate::defaults::{MEMBER_FIELD_MAX_BYTES, MEMBERS_MAX, PAST_NODE_INCARNATIONS_MAX};
@@ -81,7 +81,8 @@ impl MetaState {
         }
     }
 
-    /// The member, if its incarnation, death count and status are still those that the command expects.
+    /// The member, if its incarnation, death count and status are still those that the command
+    /// expects.
     fn lively(
         &mut self,
         id: &NodeId,
@@ -217,7 +218,8 @@ impl MetaState {
         let status = self.member_status(id)?;
         let changed = self.members[id].draining_changed;
         if changed != drain {
-            // The drain was cancelled since, and perhaps restarted, so the node may have accepted records in between.
+            // The drain was cancelled since, and perhaps restarted, so the node may have accepted
+            // records in between.
             return Err(Refusal::ChangedSince { changed });
         }
         // A dead node cannot have said that its ingress WAL is empty.

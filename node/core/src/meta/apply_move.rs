@@ -1,12 +1,13 @@
-//! Applies the Raft commands of a partition move: setting the target, the handoff, the ownership change and
-//! forced promotion.
+//! Applies the Raft commands of a partition move: setting the target, the handoff, the ownership
+//! change and forced promotion.
 //!
-//! Invariants: of all commands about one move only those that name its current owner, target, move id and handoff id
-//! take effect (R5); a target is set and cleared only while the owner lives (R14) and never to a node that still keeps
-//! an old copy (R1); every ownership change leaves an entry for the copy that it ended (R7, R9); a forced promotion
-//! belongs to one death of the owner (R6).
+//! Invariants: of all commands about one move only those that name its current owner, target, move
+//! id and handoff id take effect (R5); a target is set and cleared only while the owner lives (R14)
+//! and never to a node that still keeps an old copy (R1); every ownership change leaves an entry
+//! for the copy that it ended (R7, R9); a forced promotion belongs to one death of the owner (R6).
 //!
-//! Preconditions that can never hold again are checked first, so that a stale command gets a final refusal.
+//! Preconditions that can never hold again are checked first, so that a stale command gets a final
+//! refusal.
 
 use super::apply::ApplyResult;
 use super::apply_topic::check_owner_and_epoch;
@@ -142,8 +143,8 @@ impl MetaState {
         if current.handoff.is_some() {
             return Err(Refusal::HandoffRecorded);
         }
-        // The controller cancels handoffs of dead nodes and into draining ones; without these two guards the target
-        // would begin them again in a loop.
+        // The controller cancels handoffs of dead nodes and into draining ones; without these two
+        // guards the target would begin them again in a loop.
         self.living_owner(now)?;
         if !self.can_receive_partitions(target) {
             return Err(Refusal::CannotReceive);

@@ -7,8 +7,8 @@ use crate::ids::{RaftIndex, TopicName};
 use alloc::format;
 use alloc::sync::Arc;
 
-/// The limit on all tags and policies of a cluster, which every snapshot holds: 800 bytes per topic at the topic
-/// limit.
+/// The limit on all tags and policies of a cluster, which every snapshot holds: 800 bytes per topic
+/// at the topic limit.
 const TEXTS_MAX_BYTES: usize = 8 << 20;
 
 impl MetaState {

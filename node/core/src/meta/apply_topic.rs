@@ -1,8 +1,9 @@
-//! Applies commands that create, alter and delete topics, and owners' reports that a copy is opened or reclaimed.
+//! Applies commands that create, alter and delete topics, and owners' reports that a copy is opened
+//! or reclaimed.
 //!
-//! Invariants: a name belongs to at most one living topic; an incarnation is the log index of its creation and never
-//! comes back; settings and partition counts are in range; a copy counts as reclaimed only for the owner and the ended
-//! epoch that it belonged to.
+//! Invariants: a name belongs to at most one living topic; an incarnation is the log index of its
+//! creation and never comes back; settings and partition counts are in range; a copy counts as
+//! reclaimed only for the owner and the ended epoch that it belonged to.
 
 use super::apply::{ApplyResult, bad_settings_refusal};
 use super::children::check_retention_covers_delay;
@@ -194,7 +195,8 @@ impl MetaState {
         self.store_grown(index, topic, partitions, full)
     }
 
-    /// Checks that a topic may be created with `partitions` partitions, or grow to that number from `has`.
+    /// Checks that a topic may be created with `partitions` partitions, or grow to that number from
+    /// `has`.
     fn check_partitions(&mut self, has: usize, partitions: u32) -> Result<(), Refusal> {
         if partitions == 0 || partitions > PARTITIONS_MAX {
             return Err(bad_settings_refusal(format!(

@@ -1,4 +1,5 @@
-//! Finds the partitions that differ between two metadata versions, in time proportional to the changes.
+//! Finds the partitions that differ between two metadata versions, in time proportional to the
+//! changes.
 
 use super::{MetaState, Topic};
 use crate::ids::{PartitionKey, TopicId};

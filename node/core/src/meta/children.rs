@@ -1,7 +1,8 @@
 //! Applies the commands that attach a child topic to its parent, and detach it.
 //!
-//! Invariants: a child has one parent and no children; a parent keeps records for longer than its children's delays; a
-//! child's beginning is never above a record that was committed after its attach.
+//! Invariants: a child has one parent and no children; a parent keeps records for longer than its
+//! children's delays; a child's beginning is never above a record that was committed after its
+//! attach.
 
 use super::apply::{ApplyResult, bad_settings_refusal};
 use super::state::{AttachedChildTopic, ChildAttachmentSpec};
@@ -121,7 +122,8 @@ impl MetaState {
             ));
         }
         for (tail, now) in attachment.tails.iter().zip(parent.partitions.iter()) {
-            // A forced promotion may have truncated the parent's log below the end offset reported for the attach.
+            // A forced promotion may have truncated the parent's log below the end offset reported
+            // for the attach.
             if tail.is_some_and(|(epoch, _)| epoch != now.epoch) {
                 return Err(Refusal::ChangedSince {
                     changed: now.changed,
@@ -167,7 +169,8 @@ impl MetaState {
             .for_each(|child| self.detach_parent_and_children(child.topic));
     }
 
-    /// Lowers the children's start offsets in a partition to `hwm`, because later offsets will be reused.
+    /// Lowers the children's start offsets in a partition to `hwm`, because later offsets will be
+    /// reused.
     pub(super) fn clamp_child_start_offsets(&mut self, key: PartitionKey, hwm: Offset) {
         self.change_topic(key.topic, |parent| {
             for child in parent

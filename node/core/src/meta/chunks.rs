@@ -1,7 +1,7 @@
 //! A list and a sorted map whose clones share all but the chunks that change.
 //!
-//! Every Raft entry makes a version of the metadata, so a version must not cost what the whole state does. Both are
-//! compared, hashed and serialised as a `Vec` and a `BTreeMap` are.
+//! Every Raft entry makes a version of the metadata, so a version must not cost what the whole
+//! state does. Both are compared, hashed and serialised as a `Vec` and a `BTreeMap` are.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -11,8 +11,8 @@ use core::hash::{Hash, Hasher};
 use core::ops::{Index, IndexMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Entries per chunk. A change copies one chunk and a pointer to every chunk; these costs are about equal at 10,000
-/// entries.
+/// Entries per chunk. A change copies one chunk and a pointer to every chunk; these costs are about
+/// equal at 10,000 entries.
 const CHUNK: usize = 64;
 
 /// A list that only grows. Every chunk but the last is full.

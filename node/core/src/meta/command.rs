@@ -1,7 +1,7 @@
 //! The metadata commands that Raft replicates, and their replies and refusals.
 //!
-//! Invariants: a command carries every value that its guard (its precondition) checks, so that it means the same
-//! whenever it is applied.
+//! Invariants: a command carries every value that its guard (its precondition) checks, so that it
+//! means the same whenever it is applied.
 
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
@@ -14,9 +14,10 @@ use alloc::vec::Vec;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// A change of the metadata. Encoded as JSON in the Raft log, tagged by name. A release that does not know a command,
-/// or a field of one, stops before it rather than apply half of it. So a new field has a default for older logs
-/// (`default`), and is left out of the log while it has that value (`skip_serializing_if`).
+/// A change of the metadata. Encoded as JSON in the Raft log, tagged by name. A release that does
+/// not know a command, or a field of one, stops before it rather than apply half of it. So a new
+/// field has a default for older logs (`default`), and is left out of the log while it has that
+/// value (`skip_serializing_if`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
@@ -41,13 +42,16 @@ pub enum Command {
         /// Program version.
         version: String,
     },
-    /// Marks a member dead, because the leader has had no heartbeat from it for the dead-after timeout.
+    /// Marks a member dead, because the leader has had no heartbeat from it for the dead-after
+    /// timeout.
     MarkDead {
         /// The node to mark dead.
         id: NodeId,
-        /// The id of the node's process that went silent. The command is refused if a newer process has registered.
+        /// The id of the node's process that went silent. The command is refused if a newer process
+        /// has registered.
         incarnation: NodeIncarnation,
-        /// How often the member was marked dead before. A duplicate of this command finds a higher count.
+        /// How often the member was marked dead before. A duplicate of this command finds a higher
+        /// count.
         deaths: DeathGeneration,
     },
     /// Marks a dead member alive, because it sends heartbeats again.
@@ -56,7 +60,8 @@ pub enum Command {
         id: NodeId,
         /// The id of the node's process that sends heartbeats again.
         incarnation: NodeIncarnation,
-        /// The member's expected death count; a stale command is refused once the member has died again.
+        /// The member's expected death count; a stale command is refused once the member has died
+        /// again.
         deaths: DeathGeneration,
     },
     /// Start or cancel draining a node, which moves all partitions off it.
@@ -70,16 +75,18 @@ pub enum Command {
     RemoveMember {
         /// The node to remove.
         id: NodeId,
-        /// The log index at which the drain began. Checks made during one drain are not valid for a later one.
+        /// The log index at which the drain began. Checks made during one drain are not valid for a
+        /// later one.
         #[serde(default)]
         drain: RaftIndex,
     },
-    /// Forget a dead member permanently. Its partitions restart empty on living members; records only on its disk are
-    /// lost unless they are salvaged.
+    /// Forget a dead member permanently. Its partitions restart empty on living members; records
+    /// only on its disk are lost unless they are salvaged.
     ForgetMember {
         /// The dead node to forget.
         id: NodeId,
-        /// The member's death count when the operator accepted the loss; refused if the member has come back since.
+        /// The member's death count when the operator accepted the loss; refused if the member has
+        /// come back since.
         deaths: DeathGeneration,
         /// Members that inherit none of its partitions, unless no other can.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -96,8 +103,8 @@ pub enum Command {
         /// The topic's settings.
         settings: TopicSettings,
     },
-    /// As [`Command::CreateTopic`], but avoids nodes with full disks. It is a separate command, so that an older
-    /// release stops at it instead of placing the topic differently.
+    /// As [`Command::CreateTopic`], but avoids nodes with full disks. It is a separate command, so
+    /// that an older release stops at it instead of placing the topic differently.
     CreateTopicAvoiding {
         /// The topic's name.
         name: TopicName,
@@ -156,8 +163,9 @@ pub enum Command {
         /// The settings to change; other values are ignored.
         change: Vec<Setting>,
     },
-    /// As [`Self::SetTopicSettings`], but a dead-letter topic that the change keeps need not exist. It is a command of
-    /// its own because every node must go on refusing that in the entries of older releases.
+    /// As [`Self::SetTopicSettings`], but a dead-letter topic that the change keeps need not exist.
+    /// It is a command of its own because every node must go on refusing that in the entries of
+    /// older releases.
     AlterWithoutDeadLetter {
         /// The topic's id.
         topic: TopicId,
@@ -190,8 +198,9 @@ pub enum Command {
         epoch: Epoch,
         /// The id of the running move that this command expects and replaces, if any.
         replaces: Option<MoveId>,
-        /// The Raft index of the metadata from which the move was planned: refused when the assignment changed after
-        /// it, so that a repeated command cannot revive a move that was ended since.
+        /// The Raft index of the metadata from which the move was planned: refused when the
+        /// assignment changed after it, so that a repeated command cannot revive a move that was
+        /// ended since.
         seen: RaftIndex,
         /// The node to move the partition to.
         target: NodeId,
@@ -204,7 +213,8 @@ pub enum Command {
         key: PartitionKey,
         /// The id of the move to cancel.
         move_id: MoveId,
-        /// The target cancels because its disk is full. The leader then plans the move to another node.
+        /// The target cancels because its disk is full. The leader then plans the move to another
+        /// node.
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
         no_room: bool,
     },
@@ -251,7 +261,8 @@ pub enum Command {
         epoch: Epoch,
         /// The new owner, which must be the move's target, or the command is refused.
         target: NodeId,
-        /// The id that the running move must have: that of the move in which the target reached the source.
+        /// The id that the running move must have: that of the move in which the target reached the
+        /// source.
         move_id: MoveId,
         /// The owner's death count when the promotion timeout elapsed.
         deaths: DeathGeneration,
@@ -260,7 +271,8 @@ pub enum Command {
         /// The last high-watermark that the owner reported.
         told_hwm: Offset,
     },
-    /// Report that a previous owner has deleted its old copy of a partition, after any salvage of its records.
+    /// Report that a previous owner has deleted its old copy of a partition, after any salvage of
+    /// its records.
     MarkReclaimed {
         /// The partition whose old copy was deleted.
         key: PartitionKey,
@@ -294,9 +306,11 @@ pub enum Command {
     },
     /// Atomically create or alter a topic and set its SQS queue attributes.
     WithQueue {
-        /// The new SQS attributes. Refused unless their `changed` index equals that of the current ones (0 if none).
+        /// The new SQS attributes. Refused unless their `changed` index equals that of the current
+        /// ones (0 if none).
         queue: alloc::boxed::Box<crate::meta::SqsQueueMetadata>,
-        /// The wrapped command: a topic creation, perhaps within a quota, or [`Self::AlterWithoutDeadLetter`].
+        /// The wrapped command: a topic creation, perhaps within a quota, or
+        /// [`Self::AlterWithoutDeadLetter`].
         change: alloc::boxed::Box<Command>,
     },
     /// The leader has found that a topic has reached its quota of bytes, or is below it again.
@@ -308,10 +322,11 @@ pub enum Command {
         /// Whether the topic has reached its byte quota, and so refuses new records.
         full: bool,
     },
-    /// Permanently allow records with headers, due times or dedup ids. An older release stops at this entry, so it
-    /// cannot strip them.
+    /// Permanently allow records with headers, due times or dedup ids. An older release stops at
+    /// this entry, so it cannot strip them.
     AllowExtras,
-    /// Allow compacted segments, for good. An older release stops at this entry, so it never owns one.
+    /// Allow compacted segments, for good. An older release stops at this entry, so it never owns
+    /// one.
     AllowCompaction,
     /// Free the dedup ids of purged records.
     ForgetIds {
@@ -330,8 +345,8 @@ pub enum Command {
         /// The cluster's new id.
         cluster: ClusterId,
     },
-    /// Record a recovery from a lost Raft quorum. It is written into the chosen surviving node's log while that node
-    /// is stopped.
+    /// Record a recovery from a lost Raft quorum. It is written into the chosen surviving node's
+    /// log while that node is stopped.
     Recovered {
         /// The recovery's id, and the last log entry that it kept.
         recovery: QuorumRecovery,
@@ -345,7 +360,8 @@ pub enum Reply {
     /// The command took effect at this log index, or is a repeat of one that did.
     Done {
         /// The log index: for SetTarget the move id, for BeginHandoff the handoff id, for
-        /// CreateTopic that of [`topic_id_for_raft_index`](crate::meta::MetaState::topic_id_for_raft_index).
+        /// CreateTopic that of
+        /// [`topic_id_for_raft_index`](crate::meta::MetaState::topic_id_for_raft_index).
         index: RaftIndex,
     },
     /// A precondition of the command failed; nothing changed.
@@ -412,12 +428,14 @@ pub enum Refusal {
         /// Current epoch.
         epoch: Epoch,
     },
-    /// The command's move is not the partition's running move. A retry with that move id can never succeed.
+    /// The command's move is not the partition's running move. A retry with that move id can never
+    /// succeed.
     OtherMove {
         /// The id of the partition's running move, if any.
         current: Option<MoveId>,
     },
-    /// The command's handoff is not the move's current one. A retry with that handoff id can never succeed.
+    /// The command's handoff is not the move's current one. A retry with that handoff id can never
+    /// succeed.
     OtherHandoff {
         /// The id of the move's current handoff, if any.
         current: Option<HandoffId>,
@@ -434,12 +452,13 @@ pub enum Refusal {
     TargetHoldsOldCopy,
     /// Target and owner are the same node.
     TargetIsOwner,
-    /// The target has reported too little disk space for the partition. The leader checks this before it proposes a
-    /// manual move, since the metadata has no disk sizes.
+    /// The target has reported too little disk space for the partition. The leader checks this
+    /// before it proposes a manual move, since the metadata has no disk sizes.
     NoRoom {
         /// Bytes of the partition.
         needed: u64,
-        /// The disk space that the target has for further moves, after those already running, in bytes.
+        /// The disk space that the target has for further moves, after those already running, in
+        /// bytes.
         room: u64,
     },
     /// The assignment changed after the state on which the command was decided (final).

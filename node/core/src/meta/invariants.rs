@@ -1,6 +1,8 @@
-//! Checks the invariants of the metadata after a command, for tests, the simulator and model checks.
+//! Checks the invariants of the metadata after a command, for tests, the simulator and model
+//! checks.
 //!
-//! The checks change nothing. A violation is a bug in a command's preconditions; no command may cause one.
+//! The checks change nothing. A violation is a bug in a command's preconditions; no command may
+//! cause one.
 
 use crate::ids::{DeathGeneration, Epoch, PartitionKey};
 use crate::meta::{Assignment, MetaState};

@@ -1,8 +1,8 @@
 //! The metadata that Raft replicates: members, topics, assignments, and the commands that change
 //! them: [`MetaState::apply`] holds the rules.
 //!
-//! Invariants: every guard is evaluated here, when a command is applied, so a duplicate or late command can only fail;
-//! the result depends on the state, the command and its log index alone.
+//! Invariants: every guard is evaluated here, when a command is applied, so a duplicate or late
+//! command can only fail; the result depends on the state, the command and its log index alone.
 
 mod apply;
 mod apply_forget;

@@ -1,8 +1,9 @@
 //! Chooses the owner nodes of new partitions.
 //!
-//! Invariants: only living, non-draining members receive; the topic is spread with counts within one; what is left
-//! over goes to the nodes with the smallest load, so a balanced cluster stays balanced; a child partition is off its
-//! parent's node wherever the counts allow it; the same state gives the same placement on every node.
+//! Invariants: only living, non-draining members receive; the topic is spread with counts within
+//! one; what is left over goes to the nodes with the smallest load, so a balanced cluster stays
+//! balanced; a child partition is off its parent's node wherever the counts allow it; the same
+//! state gives the same placement on every node.
 
 use crate::ids::NodeId;
 use crate::meta::{MetaState, Topic};
@@ -41,8 +42,8 @@ pub(super) fn choose_partition_owners(
         .collect()
 }
 
-/// For each new partition, the node to avoid: the one with its parent partition, or else with its first child's
-/// partition.
+/// For each new partition, the node to avoid: the one with its parent partition, or else with its
+/// first child's partition.
 fn related_slots(
     state: &MetaState,
     topic: &Topic,
@@ -69,8 +70,8 @@ fn related_slots(
         .collect()
 }
 
-/// How many partitions each eligible node gets: the same number, and one more for those with the smallest load
-/// (counting moves at their target).
+/// How many partitions each eligible node gets: the same number, and one more for those with the
+/// smallest load (counting moves at their target).
 fn quotas(
     state: &MetaState,
     count: usize,
@@ -96,12 +97,14 @@ fn quotas(
     quota
 }
 
-/// Gives each node its quota of partitions, placing as few as possible on the node of their parent or child.
+/// Gives each node its quota of partitions, placing as few as possible on the node of their parent
+/// or child.
 fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
     let mut left = quota.to_vec();
     let mut placed: Vec<usize> = Vec::with_capacity(avoid.len());
     for (index, bad) in avoid.iter().enumerate() {
-        // Pick the node with the most partitions still to receive; break ties from a rotating start.
+        // Pick the node with the most partitions still to receive; break ties from a rotating
+        // start.
         let start = index % left.len();
         let pick = (0..left.len())
             .map(|step| (start + step) % left.len())
@@ -113,7 +116,8 @@ fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
         if Some(pick) != *bad {
             continue;
         }
-        // Only the parent's node had quota left: swap with an earlier partition if neither then conflicts.
+        // Only the parent's node had quota left: swap with an earlier partition if neither then
+        // conflicts.
         let trade = (0..index).find(|other| placed[*other] != pick && avoid[*other] != Some(pick));
         if let Some(other) = trade {
             placed.swap(other, index);

@@ -1,8 +1,9 @@
-//! Checks that a joining node's metadata comes from this cluster, and that its Raft log has not diverged.
+//! Checks that a joining node's metadata comes from this cluster, and that its Raft log has not
+//! diverged.
 //!
-//! Invariants: a Raft log is continued only by the cluster that wrote it; a log with committed entries that a quorum
-//! recovery lost is never continued, because Raft would assume that both sides have them; a topic known only to the
-//! lost quorum is not treated as deleted.
+//! Invariants: a Raft log is continued only by the cluster that wrote it; a log with committed
+//! entries that a quorum recovery lost is never continued, because Raft would assume that both
+//! sides have them; a topic known only to the lost quorum is not treated as deleted.
 
 use super::apply::{ApplyResult, bad_settings_refusal};
 use super::state::{QuorumRecovery, RaftLogPosition};
@@ -21,8 +22,8 @@ pub struct MetadataProvenance {
     pub has_log: bool,
     /// The latest quorum recovery that the node has applied.
     pub recovery: Option<RecoveryId>,
-    /// The last entry that the node has applied. Later committed entries do not count: they may hold a recovery newer
-    /// than `recovery`.
+    /// The last entry that the node has applied. Later committed entries do not count: they may
+    /// hold a recovery newer than `recovery`.
     pub applied: RaftLogPosition,
 }
 
@@ -38,10 +39,11 @@ pub enum ProvenanceMismatch {
     },
     /// The node has metadata of some cluster, but was never a member of this one.
     NeverMember,
-    /// The node has metadata, but this cluster has another disk registered under its id. (An empty disk may replace a
-    /// lost one.)
+    /// The node has metadata, but this cluster has another disk registered under its id. (An empty
+    /// disk may replace a lost one.)
     OtherDisk,
-    /// The node has committed entries that this cluster's log lacks, because one side went through a quorum recovery.
+    /// The node has committed entries that this cluster's log lacks, because one side went through
+    /// a quorum recovery.
     Diverged,
 }
 
@@ -107,8 +109,8 @@ impl MetaState {
         self.recoveries.last().map(|recovery| recovery.id)
     }
 
-    /// The id of a topic created at log `index`. Indexes are reused after a quorum recovery, so the high bits hold the
-    /// number of recoveries.
+    /// The id of a topic created at log `index`. Indexes are reused after a quorum recovery, so the
+    /// high bits hold the number of recoveries.
     pub fn topic_id_for_raft_index(&self, index: RaftIndex) -> TopicId {
         TopicId(((self.recoveries.len() as u64) << TOPIC_ID_RAFT_INDEX_BITS) | index.0)
     }
@@ -122,8 +124,8 @@ impl MetaState {
         )
     }
 
-    /// Whether this state has applied the log entry that would have created this topic id. If so, a missing topic was
-    /// deleted.
+    /// Whether this state has applied the log entry that would have created this topic id. If so, a
+    /// missing topic was deleted.
     pub fn has_applied_topic_creation(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
         match self.recoveries.get(recoveries) {
@@ -132,7 +134,8 @@ impl MetaState {
         }
     }
 
-    /// Whether a topic was deleted. A missing partition does not say so: its topic may have grown since this state.
+    /// Whether a topic was deleted. A missing partition does not say so: its topic may have grown
+    /// since this state.
     pub fn is_topic_deleted(&self, topic: TopicId) -> bool {
         self.has_applied_topic_creation(topic) && !self.topics.contains_key(&topic)
     }
@@ -144,8 +147,8 @@ impl MetaState {
         next.is_some_and(|next| index > next.kept.index)
     }
 
-    /// The number of quorum recoveries up to and including `recovery`; `None` if this state does not have that
-    /// recovery.
+    /// The number of quorum recoveries up to and including `recovery`; `None` if this state does
+    /// not have that recovery.
     fn known_until(&self, recovery: Option<RecoveryId>) -> Option<usize> {
         let Some(id) = recovery else {
             return Some(0);
@@ -154,9 +157,10 @@ impl MetaState {
         Some(at + 1)
     }
 
-    /// Whether node `id` joined only in log entries that a quorum recovery lost. It is then neither a member nor
-    /// removed, and this cluster may take over its data. `cluster` and `recovery` come from its disk; `recovery` is
-    /// the latest in its log, applied or not, and must be an earlier one of this cluster's history.
+    /// Whether node `id` joined only in log entries that a quorum recovery lost. It is then neither
+    /// a member nor removed, and this cluster may take over its data. `cluster` and `recovery` come
+    /// from its disk; `recovery` is the latest in its log, applied or not, and must be an earlier
+    /// one of this cluster's history.
     pub fn was_join_lost_in_recovery(
         &self,
         id: &NodeId,
@@ -169,8 +173,8 @@ impl MetaState {
         ours && !met && self.known_until(recovery).is_some_and(behind)
     }
 
-    /// Whether a log that is applied up to `applied`, with `recovery` as its latest quorum recovery, is a prefix of
-    /// this state's log.
+    /// Whether a log that is applied up to `applied`, with `recovery` as its latest quorum
+    /// recovery, is a prefix of this state's log.
     pub fn is_continuation_of_log(
         &self,
         recovery: Option<RecoveryId>,
@@ -179,15 +183,15 @@ impl MetaState {
         let Some(seen) = self.known_until(recovery) else {
             return false;
         };
-        // The first recovery that the node missed truncated the log, so the node must not have applied beyond that
-        // point.
+        // The first recovery that the node missed truncated the log, so the node must not have
+        // applied beyond that point.
         self.recoveries
             .get(seen)
             .is_none_or(|missed| applied <= missed.kept)
     }
 
-    /// Whether the node `id` with this metadata on `disk` may rejoin this cluster. `known`: Raft's membership has it
-    /// although it never registered (a founder).
+    /// Whether the node `id` with this metadata on `disk` may rejoin this cluster. `known`: Raft's
+    /// membership has it although it never registered (a founder).
     ///
     /// # Errors
     /// [`ProvenanceMismatch`].
@@ -206,8 +210,8 @@ impl MetaState {
         if !heritage.has_log {
             return Ok(());
         }
-        // A node whose join was lost in a quorum recovery is unknown here, yet belongs to this cluster: its log
-        // decides whether it may rejoin.
+        // A node whose join was lost in a quorum recovery is unknown here, yet belongs to this
+        // cluster: its log decides whether it may rejoin.
         let ours = heritage.cluster.is_some() && heritage.cluster == self.cluster;
         let met = known || self.members.contains_key(id) || self.removed.contains_key(id);
         if !ours && !met {

@@ -1,7 +1,7 @@
 //! A topic's SQS attributes, tags and redrive history, as the metadata stores them.
 //!
-//! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
-//! proposer has seen; no member is of a release that does not know queues.
+//! Invariants: a queue changes in one entry with its topic's creation or settings, and only from
+//! the state that its proposer has seen; no member is of a release that does not know queues.
 
 use super::settings::DedupScope;
 use crate::features::Feature;
@@ -25,8 +25,8 @@ pub struct SqsQueueMetadata {
     pub created: WallMs,
     /// When an attribute was last set.
     pub modified: WallMs,
-    /// The default delivery delay of the queue's messages. In a FIFO queue, a change applies to the messages that it
-    /// holds.
+    /// The default delivery delay of the queue's messages. In a FIFO queue, a change applies to the
+    /// messages that it holds.
     pub delay_s: u32,
     /// The default long-poll time of a receive, in seconds.
     pub wait_s: u32,
@@ -63,8 +63,8 @@ pub struct Redrive {
     pub started: WallMs,
     /// The number of records that were waiting when the redrive started.
     pub wanted: u64,
-    /// Each partition's end when the redrive started. Later records stay, so records that fail again do not loop.
-    /// Emptied when the redrive ends.
+    /// Each partition's end when the redrive started. Later records stay, so records that fail
+    /// again do not loop. Emptied when the redrive ends.
     pub ends: Vec<Offset>,
     /// Records that the redrive is known to have moved.
     pub moved: u64,
@@ -76,7 +76,8 @@ pub struct Redrive {
 }
 
 impl Redrive {
-    /// Whether this is an SQS message move task, which creates new messages, and either moves them all or fails.
+    /// Whether this is an SQS message move task, which creates new messages, and either moves them
+    /// all or fails.
     pub const fn is_sqs_move_task(&self) -> bool {
         self.report.is_none()
     }

@@ -62,7 +62,8 @@ impl fmt::Display for BadRate {
 impl core::error::Error for BadRate {}
 
 impl Rate {
-    /// Reads a rate. `off` and the empty text mean none. `0` is refused, since it could mean no limit or no delivery.
+    /// Reads a rate. `off` and the empty text mean none. `0` is refused, since it could mean no
+    /// limit or no delivery.
     pub fn parse(text: &str) -> Result<Option<Self>, BadRate> {
         let text = text.trim().to_ascii_lowercase();
         if matches!(&*text, "" | "off") {

@@ -9,7 +9,8 @@ use crate::ids::{Epoch, Offset, PartitionIndex, TopicName, WallMs};
 use core::hash::Hasher;
 use serde::{Deserialize, Serialize};
 
-/// Calls a macro with one row a setting: help, names, stored type and default, type on the wire, unit of the flag.
+/// Calls a macro with one row a setting: help, names, stored type and default, type on the wire,
+/// unit of the flag.
 #[macro_export]
 macro_rules! topic_settings {
     ($then:ident) => {
@@ -18,7 +19,8 @@ macro_rules! topic_settings {
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
             /// Delete records at this age: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
-            /// Delete records once newer ones take so much of a partition, as in 10GiB; about an eighth more is kept (default: keep all)
+            /// Delete records once newer ones take so much of a partition, as in 10GiB; about an
+            /// eighth more is kept (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
             /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
@@ -26,17 +28,22 @@ macro_rules! topic_settings {
             MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
             /// The dead-letter topic; "" for none
             DeadLetter dead_letter: Option<TopicName> = None, String, TOPIC;
-            /// Records of a partition that consumers hold at a time; below the default of 1024, retries count too
+            /// Records of a partition that consumers hold at a time; below the default of 1024,
+            /// retries count too
             MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
             /// Has no effect on nodes from release 0.5.0 on
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
-            /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the default)
+            /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the
+            /// default)
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
-            /// Refuse produce once the topic holds so much, as in 50GiB; only for administrators (default: no quota)
+            /// Refuse produce once the topic holds so much, as in 50GiB; only for administrators
+            /// (default: no quota)
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
-            /// How long a record's dedup id makes repeats be dropped, as in 10m (default: 5m; at most 24h)
+            /// How long a record's dedup id makes repeats be dropped, as in 10m (default: 5m; at
+            /// most 24h)
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
-            /// Deliver each key's records in order. Only at creation; produce then waits out a move's freeze, and fails while the owner is dead
+            /// Deliver each key's records in order. Only at creation; produce then waits out a
+            /// move's freeze, and fails while the owner is dead
             Ordered ordered: bool = false, bool, BOOL;
             /// Delete records once they are acked and every child has them
             DeleteAcked delete_acked: bool = false, bool, BOOL;
@@ -44,15 +51,18 @@ macro_rules! topic_settings {
             FeedOnly feed_only: bool = false, bool, BOOL;
             /// Deliver nothing; produce and acks go on
             Paused paused: bool = false, bool, BOOL;
-            /// A dedup id counts until its job is done, and producers may cancel jobs by id. Such a topic cannot grow
+            /// A dedup id counts until its job is done, and producers may cancel jobs by id. Such a
+            /// topic cannot grow
             DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
-            /// Start at most so many deliveries, retries included, as in 100/s, 5/min or 1/h; each partition has an equal share (default: off)
+            /// Start at most so many deliveries, retries included, as in 100/s, 5/min or 1/h; each
+            /// partition has an equal share (default: off)
             MaxRate max_rate: Option<Rate> = None, String, RATE;
         }
     };
 }
 
-/// The rows that every release knows. Later ones are stored only when set, since older releases refuse unknown fields.
+/// The rows that every release knows. Later ones are stored only when set, since older releases
+/// refuse unknown fields.
 const ALWAYS_STORED: usize = 8;
 
 macro_rules! stored {
@@ -158,7 +168,8 @@ impl Backoff {
 pub struct DedupScope {
     /// Records with the same dedup id are duplicates even if their keys differ.
     pub across_keys: bool,
-    /// Deduplication restarts at this time: a record accepted later is never a duplicate of one accepted until then.
+    /// Deduplication restarts at this time: a record accepted later is never a duplicate of one
+    /// accepted until then.
     pub cleared: WallMs,
 }
 
@@ -180,8 +191,8 @@ impl DedupScope {
     }
 }
 
-/// The records of a partition whose dedup ids a purge has freed. They go by offset, because the clocks that accept
-/// records differ. This deletes nothing: at worst a repeat is stored once more.
+/// The records of a partition whose dedup ids a purge has freed. They go by offset, because the
+/// clocks that accept records differ. This deletes nothing: at worst a repeat is stored once more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PurgedDedupRange {
@@ -196,8 +207,8 @@ pub struct PurgedDedupRange {
 }
 
 impl PurgedDedupRange {
-    /// Whether the purge freed this record's dedup id. A record clearly younger than the purge only reuses a purged
-    /// offset, as after a forced promotion.
+    /// Whether the purge freed this record's dedup id. A record clearly younger than the purge only
+    /// reuses a purged offset, as after a forced promotion.
     pub fn contains_record(self, offset: Offset, accepted: WallMs) -> bool {
         offset < self.end && accepted.0 <= self.at.0.saturating_add(CLOCK_JUMP_MS)
     }

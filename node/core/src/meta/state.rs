@@ -1,8 +1,8 @@
 //! The data types of the replicated metadata: members, topics and partition assignments.
 //!
-//! Invariants: cloning a state is cheap (topics and members are shared until they change), because every applied
-//! version is handed to all shards; a state with parts that this release does not know is refused as a whole, not read
-//! without them (see [`Command`](crate::meta::Command)).
+//! Invariants: cloning a state is cheap (topics and members are shared until they change), because
+//! every applied version is handed to all shards; a state with parts that this release does not
+//! know is refused as a whole, not read without them (see [`Command`](crate::meta::Command)).
 
 pub(super) mod index;
 
@@ -63,8 +63,8 @@ pub struct Member {
     /// Log index of the member's latest registration.
     pub registered: RaftIndex,
     /// The member's latest earlier incarnations, newest last, at most
-    /// [`PAST_NODE_INCARNATIONS_MAX`](crate::defaults::PAST_NODE_INCARNATIONS_MAX): a registration of one of them is a
-    /// late one.
+    /// [`PAST_NODE_INCARNATIONS_MAX`](crate::defaults::PAST_NODE_INCARNATIONS_MAX): a registration
+    /// of one of them is a late one.
     #[serde(default)]
     pub past: Vec<NodeIncarnation>,
 }
@@ -92,13 +92,14 @@ pub enum EpochEndCause {
         /// The end offset of the old owner's log when it froze.
         captured_end: Offset,
     },
-    /// A forced promotion: records from the last reported high-watermark on may exist only on the old disk.
+    /// A forced promotion: records from the last reported high-watermark on may exist only on the
+    /// old disk.
     Promoted {
         /// High-watermark that the old owner last reported.
         told_hwm: Offset,
     },
-    /// A later owner was forgotten, so this copy may be the only one of its records: all that are unacked in it are
-    /// dispatched again.
+    /// A later owner was forgotten, so this copy may be the only one of its records: all that are
+    /// unacked in it are dispatched again.
     Forgotten,
 }
 
@@ -153,8 +154,8 @@ pub struct Topic {
     pub id: TopicId,
     /// The topic's name.
     pub name: TopicName,
-    /// A topic whose nodes this topic avoids where balance allows. Records are copied from it only if it lists this
-    /// topic as a child.
+    /// A topic whose nodes this topic avoids where balance allows. Records are copied from it only
+    /// if it lists this topic as a child.
     pub parent: Option<TopicName>,
     /// The topics that the topic feeds, in the order of their attachment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -205,7 +206,8 @@ pub struct MetaState {
     pub names: ChunkedMap<TopicName, TopicId>,
     /// Nodes that were removed, with the log index; one that comes back is told so.
     pub removed: BTreeMap<NodeId, RaftIndex>,
-    /// The removed nodes that were forgotten while dead. Their records are salvaged if they come back.
+    /// The removed nodes that were forgotten while dead. Their records are salvaged if they come
+    /// back.
     #[serde(default)]
     pub forgotten: BTreeSet<NodeId>,
     /// Copy rate limit of a node, bytes/s; the largest number is unlimited, `None` adapts to the
@@ -268,9 +270,10 @@ impl MetaState {
             .is_some_and(|m| m.status == MemberStatus::Alive)
     }
 
-    /// Whether `node` is about to leave the cluster: it is being drained and neither owns nor receives a partition, or
-    /// it was removed. It takes no record any more that it would have to pass on later, because it may be gone by
-    /// then. While it is being drained nothing is moved to it, so this stays true until the drain is cancelled.
+    /// Whether `node` is about to leave the cluster: it is being drained and neither owns nor
+    /// receives a partition, or it was removed. It takes no record any more that it would have to
+    /// pass on later, because it may be gone by then. While it is being drained nothing is moved to
+    /// it, so this stays true until the drain is cancelled.
     pub fn is_leaving(&self, node: &NodeId) -> bool {
         match self.members.get(node) {
             Some(member) if member.draining => {
@@ -337,7 +340,8 @@ impl Topic {
         }
     }
 
-    /// The lease duration for a consumer's request; a request for 0 gets the topic's visibility timeout.
+    /// The lease duration for a consumer's request; a request for 0 gets the topic's visibility
+    /// timeout.
     pub fn effective_lease_ms(&self, asked_ms: u32) -> u64 {
         match asked_ms {
             0 => self.settings.visibility_ms,
@@ -345,7 +349,8 @@ impl Topic {
         }
     }
 
-    /// Whether the topic only passes records to its children. Without a child, records wait as in any topic.
+    /// Whether the topic only passes records to its children. Without a child, records wait as in
+    /// any topic.
     pub fn only_feeds_children(&self) -> bool {
         self.settings.feed_only && !self.children.is_empty()
     }
@@ -361,8 +366,9 @@ pub struct ChildAttachmentSpec {
     pub delay_ms: u64,
     /// When the attachment was asked for.
     pub at: WallMs,
-    /// Epoch and high-watermark of each partition, where its owner answered. They are asked for before the command is
-    /// proposed, so it does not matter when an owner applies it. Empty: the child gets all that the parent holds.
+    /// Epoch and high-watermark of each partition, where its owner answered. They are asked for
+    /// before the command is proposed, so it does not matter when an owner applies it. Empty: the
+    /// child gets all that the parent holds.
     pub tails: Vec<Option<(Epoch, Offset)>>,
 }
 
@@ -383,8 +389,8 @@ pub struct AttachedChildTopic {
 }
 
 impl AttachedChildTopic {
-    /// The child's start offset in a partition of the parent; `None` if that partition's owner did not respond at the
-    /// attach.
+    /// The child's start offset in a partition of the parent; `None` if that partition's owner did
+    /// not respond at the attach.
     pub fn start_offset(&self, partition: PartitionIndex) -> Option<Offset> {
         self.begins
             .get(partition.0 as usize)
@@ -392,7 +398,8 @@ impl AttachedChildTopic {
             .unwrap_or(Some(Offset(0)))
     }
 
-    /// The time before which stored records need not be copied to the child, allowing for clock skew.
+    /// The time before which stored records need not be copied to the child, allowing for clock
+    /// skew.
     pub fn earliest_record_time(&self) -> WallMs {
         if self.begins.is_empty() {
             WallMs(0)

@@ -8,7 +8,8 @@ use alloc::sync::Arc;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// The most names of deleted users that are kept. Beyond that, every name is treated as possibly deleted.
+/// The most names of deleted users that are kept. Beyond that, every name is treated as possibly
+/// deleted.
 const RETIRED_MAX: usize = 10_000;
 
 /// Text that debug output does not show.
@@ -31,7 +32,8 @@ pub enum Action {
     Consume,
     /// Allows creating topics.
     Create,
-    /// Allows everything on the matching topics. On `*`, also allows managing users and the cluster.
+    /// Allows everything on the matching topics. On `*`, also allows managing users and the
+    /// cluster.
     Admin,
 }
 
@@ -147,7 +149,8 @@ pub struct AccessControlState {
 }
 
 impl AccessControlState {
-    /// Whether there is no access data. It is then not serialized, since older releases refuse unknown fields.
+    /// Whether there is no access data. It is then not serialized, since older releases refuse
+    /// unknown fields.
     pub fn is_empty(&self) -> bool {
         self.users.is_empty() && self.creations.is_empty() && self.retired.is_empty()
     }

@@ -1,15 +1,16 @@
 //! Turns the times that source and target measure during a copy into [`CopyTimes`].
 //!
-//! Invariants: only the target's time is counted, and each microsecond once; the source's times only explain the
-//! target's wait for bytes.
+//! Invariants: only the target's time is counted, and each microsecond once; the source's times
+//! only explain the target's wait for bytes.
 
 use super::bottleneck::CopyTimes;
 
-/// The parts of a copy work side by side, so a thread that also waits is not what holds it back, however much it
-/// computes in between.
+/// The parts of a copy work side by side, so a thread that also waits is not what holds it back,
+/// however much it computes in between.
 const PROCESSOR_BOUND_PERCENT: u64 = 85;
 
-/// The time that a source's thread spent on some bytes. Waits for requests and for new records are left out.
+/// The time that a source's thread spent on some bytes. Waits for requests and for new records are
+/// left out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceTimes {
     /// Waits for the rate limit and the limit on reads in flight.
@@ -39,7 +40,8 @@ fn is_processor_bound(busy_us: u64, working_us: u64) -> bool {
     busy_us.saturating_mul(100) >= working_us.saturating_mul(PROCESSOR_BOUND_PERCENT)
 }
 
-/// Adds the time of some copied bytes to `times`. `source` is `None` if the source's release does not measure.
+/// Adds the time of some copied bytes to `times`. `source` is `None` if the source's release does
+/// not measure.
 pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: Option<SourceTimes>) {
     times.throttle_us += target.throttle_us;
     let working_us = target.socket_us + target.disk_us;

@@ -4,10 +4,11 @@
 
 use core::fmt;
 
-/// Least measured time from which a bottleneck is named. In a shorter copy, one slow sync or wake-up would decide.
+/// Least measured time from which a bottleneck is named. In a shorter copy, one slow sync or
+/// wake-up would decide.
 const MEASURED_MIN_US: u64 = 100_000;
-/// A running copy is judged by its latest one or two spans of this much measured time: enough to even out a
-/// checkpoint, and little enough that an operator sees the effect of a change.
+/// A running copy is judged by its latest one or two spans of this much measured time: enough to
+/// even out a checkpoint, and little enough that an operator sees the effect of a change.
 const RECENT_SPAN_US: u64 = 3_000_000;
 
 /// The part of a copy that takes the most time.
@@ -24,7 +25,8 @@ pub enum Bottleneck {
     TargetDisk,
     /// Computing at either node, or waiting for a core.
     Processor,
-    /// The source's throttle, its disk or the link. A source before release 0.15.0 does not say which.
+    /// The source's throttle, its disk or the link. A source before release 0.15.0 does not say
+    /// which.
     SourceOrLink,
 }
 
@@ -63,7 +65,8 @@ impl fmt::Display for Bottleneck {
     }
 }
 
-/// The time that a copy has spent on each of its parts, in microseconds. Time with nothing to copy is in none of them.
+/// The time that a copy has spent on each of its parts, in microseconds. Time with nothing to copy
+/// is in none of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CopyTimes {
     /// Waits for the throttle of either node.
@@ -76,7 +79,8 @@ pub struct CopyTimes {
     pub target_disk_us: u64,
     /// Computing at either node, and waits for a core.
     pub processor_us: u64,
-    /// Waits for the bytes of a source before release 0.15.0, which does not say where its time went.
+    /// Waits for the bytes of a source before release 0.15.0, which does not say where its time
+    /// went.
     pub source_or_link_us: u64,
 }
 
@@ -114,7 +118,8 @@ impl CopyTimes {
     }
 }
 
-/// Names what holds a running copy back now. The totals would blame a throttle long after it was lifted.
+/// Names what holds a running copy back now. The totals would blame a throttle long after it was
+/// lifted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecentBottleneck {
     previous_span_start: CopyTimes,
@@ -122,7 +127,8 @@ pub struct RecentBottleneck {
 }
 
 impl RecentBottleneck {
-    /// Takes the copy's totals so far, and returns the part that took the most of its latest seconds.
+    /// Takes the copy's totals so far, and returns the part that took the most of its latest
+    /// seconds.
     pub fn observe(&mut self, totals: CopyTimes) -> Option<Bottleneck> {
         if totals.total_us_since(&self.span_start) >= RECENT_SPAN_US {
             self.previous_span_start = core::mem::replace(&mut self.span_start, totals);

@@ -1,5 +1,5 @@
-//! Decides when a move ends its catch-up (copying while the source serves) and freezes the partition. The *tail* is
-//! the bytes not yet copied.
+//! Decides when a move ends its catch-up (copying while the source serves) and freezes the
+//! partition. The *tail* is the bytes not yet copied.
 //!
 //! B is the copy bandwidth and W the partition's write rate.
 //!
@@ -16,33 +16,37 @@ use crate::defaults::{
 
 /// A smaller pass does not measure bandwidth, because round trips dominate its time.
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
-/// The uncopied bytes at which a move may freeze while its bandwidth is unmeasured: about what one round trip carries.
+/// The uncopied bytes at which a move may freeze while its bandwidth is unmeasured: about what one
+/// round trip carries.
 const LAG_BOUND_UNMEASURED_BYTES: u64 = 256 << 10;
 /// The floor of the computed limit on uncopied bytes at which a move may freeze: one block.
 const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 
-/// A first pass shorter than this many round trips shows no trend, because TCP's slow start takes up to ten of them.
+/// A first pass shorter than this many round trips shows no trend, because TCP's slow start takes
+/// up to ten of them.
 const SLOW_START_PASS_TRIPS: u64 = 100;
 
-/// A catch-up has stalled after this many consecutive copy passes that do not reduce the uncopied bytes.
+/// A catch-up has stalled after this many consecutive copy passes that do not reduce the uncopied
+/// bytes.
 const FLAT_PASSES: u32 = 3;
-/// A catch-up has stalled after this many consecutive passes that grow the uncopied bytes by a tenth. The limit is
-/// low, because the growth compounds.
+/// A catch-up has stalled after this many consecutive passes that grow the uncopied bytes by a
+/// tenth. The limit is low, because the growth compounds.
 const GROWING_PASSES: u32 = 2;
-/// If the uncopied tail shrinks by this factor, writes are proven slower than the copy; later growth by this factor is
-/// a burst.
+/// If the uncopied tail shrinks by this factor, writes are proven slower than the copy; later
+/// growth by this factor is a burst.
 const CLEAR_FACTOR: u64 = 2;
-/// Copy passes needed before writes count as proven slower than the copy, because one lull of a faster writer also
-/// shrinks the uncopied tail.
+/// Copy passes needed before writes count as proven slower than the copy, because one lull of a
+/// faster writer also shrinks the uncopied tail.
 const CLEAR_PASSES: u32 = 10;
-/// The intended duration of a short copy pass. Passes are short while the source diverts writes, so that the end of
-/// the diversion is noticed soon.
+/// The intended duration of a short copy pass. Passes are short while the source diverts writes, so
+/// that the end of the diversion is noticed soon.
 const SHORT_PASS_MS: u64 = 500;
-/// After a pass that did not shrink the tail, the next is a probe: a short pass of at least the tail divided by this.
-/// A whole pass would multiply the freeze by the ratio of write rate to bandwidth just to confirm the trend.
+/// After a pass that did not shrink the tail, the next is a probe: a short pass of at least the
+/// tail divided by this. A whole pass would multiply the freeze by the ratio of write rate to
+/// bandwidth just to confirm the trend.
 const PROBE_SHARE: u64 = 8;
-/// While writes are diverted, an uncopied tail that takes longer than this to copy is exempt from the rate limit, as
-/// it would be in the freeze.
+/// While writes are diverted, an uncopied tail that takes longer than this to copy is exempt from
+/// the rate limit, as it would be in the freeze.
 const STEERED_THROTTLED_MS: u64 = WRITE_STEERING_MAX_MS * 3 / 4;
 
 const _: () = {
@@ -75,8 +79,8 @@ pub enum CatchUpDecision {
 /// Why a catch-up gives up shrinking the uncopied tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CatchUpStallReason {
-    /// Several passes in a row have not shrunk the uncopied tail: the partition is written about as fast as it is
-    /// copied (W >= B).
+    /// Several passes in a row have not shrunk the uncopied tail: the partition is written about as
+    /// fast as it is copied (W >= B).
     TailNotShrinking,
     /// Too many passes have failed to shrink the uncopied tail.
     Passes,
@@ -89,7 +93,8 @@ pub struct CatchUpLimits {
     pub freeze_budget_ms: u64,
     /// The most uncopied bytes at which a move counts as caught up.
     pub lag_bound_max_bytes: u64,
-    /// The maximum number of passes that fail to shrink the uncopied tail, counted from its shortest so far.
+    /// The maximum number of passes that fail to shrink the uncopied tail, counted from its
+    /// shortest so far.
     pub passes_max: u32,
 }
 
@@ -152,7 +157,8 @@ impl CatchUpTracker {
         }
     }
 
-    /// Starts a new catch-up over the same link. Only the measured bandwidth and round trip are kept.
+    /// Starts a new catch-up over the same link. Only the measured bandwidth and round trip are
+    /// kept.
     pub fn restart(&mut self) {
         *self = Self {
             limits: self.limits,
@@ -207,7 +213,8 @@ impl CatchUpTracker {
     /// The largest tail that may be left to the freeze, in bytes.
     pub fn max_lag_for_freeze(&self) -> u64 {
         let most = self.limits.lag_bound_max_bytes;
-        // A freeze takes three round trips whatever its tail, so a wide link allows for half of one.
+        // A freeze takes three round trips whatever its tail, so a wide link allows for half of
+        // one.
         let budget_ms = (self.limits.freeze_budget_ms).max(self.round_trip_us.unwrap_or(0) / 2_000);
         let bound = self.measured.map_or(LAG_BOUND_UNMEASURED_BYTES, |rate| {
             rate.saturating_mul(budget_ms) / 1_000
@@ -259,7 +266,8 @@ impl CatchUpTracker {
         }
     }
 
-    /// The diversion of new records to other partitions that the target should request from the source.
+    /// The diversion of new records to other partitions that the target should request from the
+    /// source.
     pub fn write_steering_to_request(&self) -> Option<Steer> {
         self.stalled?.steer
     }
@@ -302,7 +310,8 @@ impl CatchUpTracker {
             self.written = self.written.saturating_add(written);
             let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
             let grew = at_most(copied, written, CATCH_UP_PROGRESS_PERCENT);
-            // A short trial pass may fall between two write bursts, so only a full pass resets the stall count.
+            // A short trial pass may fall between two write bursts, so only a full pass resets the
+            // stall count.
             let kept = self.deferred > 0 && self.stalled.is_none();
             let count = |passes: u32, more: bool| {
                 if more || kept {

@@ -1,12 +1,12 @@
-//! Following: the source sends each group as it becomes durable, so the link does not idle between two passes or
-//! during the handoff.
+//! Following: the source sends each group as it becomes durable, so the link does not idle between
+//! two passes or during the handoff.
 //!
 //! Invariants: these decisions affect only speed. Followed bytes are verified like any others.
 
 use crate::defaults::SMALL_PARTITION_BYTES;
 
-/// Small partitions share connections, and a followed one keeps one for itself. Below this write rate, its tail is a
-/// few packets even on a wide link.
+/// Small partitions share connections, and a followed one keeps one for itself. Below this write
+/// rate, its tail is a few packets even on a wide link.
 const SMALL_PARTITION_FOLLOWED_BYTES_PER_S: u64 = 64 << 10;
 /// The shortest request for bytes of a followed log. Shorter ones cost more in system calls.
 const STRIPE_MIN_BYTES: u64 = 256 << 10;
@@ -14,10 +14,12 @@ const STRIPE_MIN_BYTES: u64 = 256 << 10;
 pub const STRIPE_MAX_BYTES: u64 = 4 << 20;
 /// The streams take stripes in turn, so a stripe is also the error with which a tail is measured.
 const STRIPES_PER_TAIL: u64 = 32;
-/// A third of what one stream carries with TLS, and in a round trip with the kernel's default buffers.
+/// A third of what one stream carries with TLS, and in a round trip with the kernel's default
+/// buffers.
 const ONE_STREAM_BYTES_PER_S: u64 = 128 << 20;
 const ONE_STREAM_BYTES_PER_ROUND_TRIP: u64 = 1 << 20;
-/// What a quiet TCP connection may send without waiting for an acknowledgement, less the capture itself.
+/// What a quiet TCP connection may send without waiting for an acknowledgement, less the capture
+/// itself.
 const INITIAL_WINDOW_BYTES: u64 = 12 << 10;
 /// On a link this short, slow start costs less than a read from the source's disk.
 const SHORT_ROUND_TRIP_US: u64 = 500;
@@ -41,15 +43,15 @@ pub fn stripe_bytes(tail_bytes: u64, write_bytes_per_s: u64, round_trip_us: u64)
         .clamp(STRIPE_MIN_BYTES, STRIPE_MAX_BYTES)
 }
 
-/// Whether one stream is enough to follow the log. Two share a full link unevenly, so that one gets megabytes ahead and
-/// the tail seems to grow and shrink by as much.
+/// Whether one stream is enough to follow the log. Two share a full link unevenly, so that one gets
+/// megabytes ahead and the tail seems to grow and shrink by as much.
 pub const fn is_one_stream_enough(write_bytes_per_s: u64, round_trip_us: u64) -> bool {
     write_bytes_per_s <= ONE_STREAM_BYTES_PER_S
         && bytes_per_round_trip(write_bytes_per_s, round_trip_us) <= ONE_STREAM_BYTES_PER_ROUND_TRIP
 }
 
-/// Whether a following target also asks for the tail with the capture. That repeats the bytes that are on their way,
-/// over a quiet connection, where a long answer takes several round trips.
+/// Whether a following target also asks for the tail with the capture. That repeats the bytes that
+/// are on their way, over a quiet connection, where a long answer takes several round trips.
 pub const fn wants_tail_with_capture(
     lag_bytes: u64,
     write_bytes_per_s: u64,

@@ -6,7 +6,8 @@
 
 use crate::ids::{MonoMs, RaftIndex};
 
-/// The move lease of one shard, or of any other reader of the applied metadata. It covers all partitions of the shard.
+/// The move lease of one shard, or of any other reader of the applied metadata. It covers all
+/// partitions of the shard.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct MoveWriteLease {
     applied: RaftIndex,
@@ -52,8 +53,8 @@ impl MoveWriteLease {
         self.until
     }
 
-    /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`]. An expired lease equals one
-    /// that was never granted.
+    /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`]. An expired
+    /// lease equals one that was never granted.
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let live = |until: MonoMs| until > now;
         Self {

@@ -2,8 +2,8 @@
 //! when to stop copying ([`convergence`]), the lease that fences a moving partition's owner
 //! ([`lease`]) and how long that owner has been dead ([`owner_watch`]).
 //!
-//! Invariants: only the metadata ends a freeze; an unknown outcome is never treated as a refusal; no data on disk is
-//! deleted based on possibly stale local metadata.
+//! Invariants: only the metadata ends a freeze; an unknown outcome is never treated as a refusal;
+//! no data on disk is deleted based on possibly stale local metadata.
 
 pub mod attribution;
 pub mod bottleneck;

@@ -60,7 +60,8 @@ impl DeadOwnerTimer {
         }
     }
 
-    /// A copy with times relative to `now`, so that model checks treat timers that behave alike as equal.
+    /// A copy with times relative to `now`, so that model checks treat timers that behave alike as
+    /// equal.
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         Self {
             seen: self.seen.map(|(deaths, at)| (deaths, at.rebased(now))),

@@ -1,9 +1,9 @@
-//! The source's state machine in a partition move: when appends are allowed, when the partition freezes, and what ends
-//! the freeze.
+//! The source's state machine in a partition move: when appends are allowed, when the partition
+//! freezes, and what ends the freeze.
 //!
 //! Invariants:
-//! * once the capture (the final manifest) is sent, nothing is appended until the cancel of that same handoff is
-//!   applied here; time alone never reopens the partition;
+//! * once the capture (the final manifest) is sent, nothing is appended until the cancel of that
+//!   same handoff is applied here; time alone never reopens the partition;
 //! * while the applied assignment names a target, or a copy session is open, appends and their acks
 //!   need a running lease (rules R8, R13);
 //! * consuming stops only when the ownership change is applied here;
@@ -126,7 +126,8 @@ impl MoveSourceMachine {
         self.copy
     }
 
-    /// Checks that an append may begin. `lease_until` comes from [`super::MoveWriteLease::valid_until`].
+    /// Checks that an append may begin. `lease_until` comes from
+    /// [`super::MoveWriteLease::valid_until`].
     ///
     /// # Errors
     /// [`AppendRefusal`]; nothing was appended.
@@ -172,8 +173,8 @@ impl MoveSourceMachine {
         self.owner && matches!(self.gate, Gate::Closed { .. })
     }
 
-    /// Whether appends need a write lease from the leader: the partition has a move target or an open copy session
-    /// (rule R13).
+    /// Whether appends need a write lease from the leader: the partition has a move target or an
+    /// open copy session (rule R13).
     pub fn needs_write_lease(&self) -> bool {
         self.target.is_some() || self.session.is_some()
     }
@@ -440,7 +441,8 @@ impl MoveSourceMachine {
                 }
                 // This request is answered too once the appends in flight have finished.
                 Stage::Settling => {}
-                // Nothing was appended since the freeze, so the final manifest is the same as before.
+                // Nothing was appended since the freeze, so the final manifest is the same as
+                // before.
                 Stage::Captured => out.push(MoveSourceEffect::AnswerCapture { handoff_id }),
             },
             Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
@@ -555,7 +557,8 @@ impl MoveSourceMachine {
             && now.since(progress) >= self.freeze_ttl_ms
             && self.cancel_again.is_none_or(|again| now >= again)
         {
-            // Whether appends are allowed does not change until the cancel or the ownership change is applied here.
+            // Whether appends are allowed does not change until the cancel or the ownership change
+            // is applied here.
             self.cancel_again = Some(now.plus_ms(HANDOFF_CANCEL_RETRY_MS));
             out.push(MoveSourceEffect::ProposeCancel { handoff_id });
         }

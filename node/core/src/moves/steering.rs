@@ -1,5 +1,5 @@
-//! Steering: the source of a move that does not converge sends new records to the topic's other partitions, so that
-//! the uncopied tail shrinks.
+//! Steering: the source of a move that does not converge sends new records to the topic's other
+//! partitions, so that the uncopied tail shrinks.
 //!
 //! Steering lives in the source's memory and expires by the clock. No record's safety depends on
 //! it.
@@ -11,21 +11,22 @@ use crate::routing::Steer;
 /// The diversion of new records away from a moving partition, so that its copy can catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct WriteSteering {
-    /// Records have arrived that could be diverted to other partitions. Without any, more copy passes would only let
-    /// the uncopied tail grow.
+    /// Records have arrived that could be diverted to other partitions. Without any, more copy
+    /// passes would only let the uncopied tail grow.
     saw_steerable: bool,
     until: Option<MonoMs>,
     keyed_until: Option<MonoMs>,
 }
 
 impl WriteSteering {
-    /// Notes the arrival of a record that could be diverted: one without a key, or one from an ingress WAL.
+    /// Notes the arrival of a record that could be diverted: one without a key, or one from an
+    /// ingress WAL.
     pub fn note_steerable_record(&mut self) {
         self.saw_steerable = true;
     }
 
-    /// Starts diverting new records to other partitions, as the move's target requests. Repeated requests do not
-    /// extend the deadlines.
+    /// Starts diverting new records to other partitions, as the move's target requests. Repeated
+    /// requests do not extend the deadlines.
     pub fn start(&mut self, now: MonoMs, steer: Steer) {
         if !self.saw_steerable {
             return;
@@ -37,8 +38,8 @@ impl WriteSteering {
         }
     }
 
-    /// Which records are diverted from the moving partition at `now`. If the handoff is late, only keyed records stop
-    /// being diverted.
+    /// Which records are diverted from the moving partition at `now`. If the handoff is late, only
+    /// keyed records stop being diverted.
     pub fn active_at(self, now: MonoMs) -> Option<Steer> {
         self.until.filter(|until| now < *until)?;
         match self.keyed_until {

@@ -1,18 +1,18 @@
-//! The last bytes of a moving partition. The source keeps them in memory and sends them with its final manifest, so
-//! that the freeze waits for no disk read and no further round trip.
+//! The last bytes of a moving partition. The source keeps them in memory and sends them with its
+//! final manifest, so that the freeze waits for no disk read and no further round trip.
 //!
-//! Invariants: a tail holds durable bytes only, as they are on the disk (P3). It stands for a range only if it is exactly
-//! that range, and is verified like any other bytes.
+//! Invariants: a tail holds durable bytes only, as they are on the disk (P3). It stands for a range
+//! only if it is exactly that range, and is verified like any other bytes.
 
 use super::target::SegmentByteRange;
 use crate::manifest::SegmentId;
 use alloc::vec::Vec;
 
-/// The most log bytes that a move's source sends along with its final manifest. More would delay the other calls on
-/// its connection.
+/// The most log bytes that a move's source sends along with its final manifest. More would delay
+/// the other calls on its connection.
 pub const HANDOFF_TAIL_MAX_BYTES: usize = 512 << 10;
-/// The time from the source's last report until it stops appending, with room for a slow disk: three rounds of syncs
-/// and a Raft entry.
+/// The time from the source's last report until it stops appending, with room for a slow disk:
+/// three rounds of syncs and a Raft entry.
 const HANDOFF_MS: u64 = 50;
 /// Space for the block padding of a slow writer's group commits.
 const TAIL_MIN_BYTES: u64 = 16 << 10;
@@ -38,8 +38,8 @@ impl BufferedLogTail {
         }
     }
 
-    /// Appends a synced group commit to the buffered log tail. The buffer has at most twice [`HANDOFF_TAIL_MAX_BYTES`],
-    /// so old bytes are seldom moved.
+    /// Appends a synced group commit to the buffered log tail. The buffer has at most twice
+    /// [`HANDOFF_TAIL_MAX_BYTES`], so old bytes are seldom moved.
     #[must_use]
     pub fn with_group_appended(mut self, group: Self) -> Self {
         if (group.segment, group.from) != (self.segment, self.segment_byte_range().to) {
@@ -54,8 +54,8 @@ impl BufferedLogTail {
         self
     }
 
-    /// The buffered bytes that a move's target lacks, if the buffer has all of them. `staged` is the target's last
-    /// segment with its length.
+    /// The buffered bytes that a move's target lacks, if the buffer has all of them. `staged` is
+    /// the target's last segment with its length.
     pub fn part_missing_at_target(&self, staged: (SegmentId, u64)) -> Option<Self> {
         let from = if staged.0 == self.segment {
             staged.1
@@ -74,8 +74,8 @@ impl BufferedLogTail {
     }
 }
 
-/// The disk space that a move's target prepares for the last bytes to copy. An idle partition gets none, which saves a
-/// write.
+/// The disk space that a move's target prepares for the last bytes to copy. An idle partition gets
+/// none, which saves a write.
 pub fn estimate_handoff_tail_bytes(lag_bytes: u64, write_bytes_per_s: u64) -> u64 {
     let written = write_bytes_per_s.saturating_mul(HANDOFF_MS).div_ceil(1_000);
     match lag_bytes.saturating_add(written) {

@@ -1,12 +1,15 @@
-//! The target's worker for one move: a state machine that runs from the local check to the ownership change, with at
-//! most one operation outstanding. Only the bytes of a followed log arrive beside it.
+//! The target's worker for one move: a state machine that runs from the local check to the
+//! ownership change, with at most one operation outstanding. Only the bytes of a followed log
+//! arrive beside it.
 //!
 //! Invariants:
-//! * all possible work is done before the freeze, which covers only the tail, its check and the ownership change;
-//! * if the ownership change's answer is lost, the installed copy stays until a barrier shows the outcome, however
-//!   long that takes; only a definite refusal rolls the copy back into staging;
+//! * all possible work is done before the freeze, which covers only the tail, its check and the
+//!   ownership change;
+//! * if the ownership change's answer is lost, the installed copy stays until a barrier shows the
+//!   outcome, however long that takes; only a definite refusal rolls the copy back into staging;
 //! * the worker cancels any handoff that it cannot finish, and does not rely on a timeout;
-//! * the worker ends only when the metadata shows the end (ownership change, other move, no topic) or the node stops.
+//! * the worker ends only when the metadata shows the end (ownership change, other move, no topic)
+//!   or the node stops.
 
 mod catchup;
 mod handoff;
@@ -41,7 +44,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// A moved partition copy found in place at startup, whose ownership change may or may not have committed (rule R3).
+/// A moved partition copy found in place at startup, whose ownership change may or may not have
+/// committed (rule R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstalledCopyAtStartup {
     /// The partition copy that the move has installed on this node.
@@ -87,8 +91,8 @@ pub struct InboundMoveMachine {
     /// Staged segments that differ from the source's, although the source cannot have written to
     /// them since.
     decayed: Vec<SegmentId>,
-    /// The staged copy did not match the source's final manifest. It is copied again once the source answers, never
-    /// earlier, because it may be the last copy.
+    /// The staged copy did not match the source's final manifest. It is copied again once the
+    /// source answers, never earlier, because it may be the last copy.
     broken: bool,
     attempt: Option<OwnershipAttempt>,
     dead: Option<DeathGeneration>,
@@ -145,8 +149,8 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Creates the worker for a copy that was installed before a restart and whose ownership change is unknown (rule
-    /// R3). `assignment` is the currently applied one.
+    /// Creates the worker for a copy that was installed before a restart and whose ownership change
+    /// is unknown (rule R3). `assignment` is the currently applied one.
     pub fn resume_from_installed_copy(
         me: NodeId,
         found: InstalledCopyAtStartup,
@@ -213,8 +217,9 @@ impl InboundMoveMachine {
         self.state == MoveWorkerState::Ended
     }
 
-    /// Whether the source's new bytes may be staged beside the outstanding operation. That lasts from the check of the
-    /// prefixes (R4) to the capture. A forced promotion ends it, because the staged bytes are its capture.
+    /// Whether the source's new bytes may be staged beside the outstanding operation. That lasts
+    /// from the check of the prefixes (R4) to the capture. A forced promotion ends it, because the
+    /// staged bytes are its capture.
     pub fn is_following(&self) -> bool {
         let (MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step)) = self.state else {
             return false;
@@ -347,7 +352,8 @@ impl InboundMoveMachine {
         self.target_view().is_none() || self.view.as_ref().is_none_or(|a| a.epoch != self.epoch)
     }
 
-    /// Whether the applied metadata shows this node as the owner of the epoch that an ownership change would begin.
+    /// Whether the applied metadata shows this node as the owner of the epoch that an ownership
+    /// change would begin.
     fn owns_next(&self) -> bool {
         let next = self.epoch.next();
         let view = self.view.as_ref();
@@ -490,7 +496,8 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Handles an answer that does not fit the step, which is a bug in the I/O layer, by repeating the step.
+    /// Handles an answer that does not fit the step, which is a bug in the I/O layer, by repeating
+    /// the step.
     fn unexpected(
         &mut self,
         step: InboundMoveStep,
@@ -527,7 +534,8 @@ impl InboundMoveMachine {
         self.pause(step, ms, out);
     }
 
-    /// Retries a few times on a full disk, then gives up the move so that the partition can go to a node with space.
+    /// Retries a few times on a full disk, then gives up the move so that the partition can go to a
+    /// node with space.
     fn no_room(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
         self.note_error(why, out);
         if self.room_failures < DISK_FULL_RETRIES_MAX {

@@ -4,8 +4,8 @@ use super::view::MovablePartition;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// The size of the largest partition, if none has placement constraints. It remains an upper bound as partitions
-/// leave.
+/// The size of the largest partition, if none has placement constraints. It remains an upper bound
+/// as partitions leave.
 pub(super) fn largest_size_if_unconstrained(items: &VecDeque<MovablePartition>) -> Option<u64> {
     items.iter().try_fold(0, |most, item| {
         item.interchangeable.then(|| item.bytes.max(most))
@@ -14,9 +14,10 @@ pub(super) fn largest_size_if_unconstrained(items: &VecDeque<MovablePartition>) 
 
 /// Returns the indexes of the partitions worth comparing, and how many partitions were scanned.
 ///
-/// Among a topic's interchangeable partitions, the smallest is the cheapest on every target. So a node with thousands
-/// of them costs one visit per partition, not one per partition and target. The scan stops after `topics` topics if
-/// `largest` ([`largest_size_if_unconstrained`]) fits everywhere.
+/// Among a topic's interchangeable partitions, the smallest is the cheapest on every target. So a
+/// node with thousands of them costs one visit per partition, not one per partition and target. The
+/// scan stops after `topics` topics if `largest` ([`largest_size_if_unconstrained`]) fits
+/// everywhere.
 pub(super) fn select_move_candidates(
     items: &VecDeque<MovablePartition>,
     largest: Option<u64>,

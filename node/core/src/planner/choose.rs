@@ -14,15 +14,16 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 use core::cmp::Reverse;
 
-/// Each node's fair share of partitions: the mean rounded down (the floor), or one more (the ceiling).
+/// Each node's fair share of partitions: the mean rounded down (the floor), or one more (the
+/// ceiling).
 struct Shares {
     floor: usize,
     /// The node has a share. Any other receiver keeps what it has.
     has_share: Vec<bool>,
     /// The node's share of partitions is certainly the mean rounded up.
     has_ceiling: Vec<bool>,
-    /// The node is one of several with equal load, of which only some can keep one partition above the rounded-down
-    /// mean.
+    /// The node is one of several with equal load, of which only some can keep one partition above
+    /// the rounded-down mean.
     tied: Vec<bool>,
     /// How many of the equally loaded nodes must shed partitions down to the rounded-down mean.
     tied_down: usize,
@@ -66,8 +67,8 @@ impl Shares {
         let (mut receivers, total) = sharing_nodes(view);
         let floor = total / receivers.len().max(1);
         let ceilings = total % receivers.len().max(1);
-        // Inbound partitions cannot leave yet. A node that they keep above the mean gets a rounded-up share before
-        // fuller nodes that can shed.
+        // Inbound partitions cannot leave yet. A node that they keep above the mean gets a
+        // rounded-up share before fuller nodes that can shed.
         let rank = |n: usize| {
             let pinned = view.load[n].saturating_sub(view.movable[n].len());
             (pinned > floor, view.load[n])
@@ -97,8 +98,8 @@ impl Shares {
             full.iter().for_each(|n| shares.has_ceiling[*n] = true);
             return Some(shares);
         }
-        // More nodes exceed the mean than there are rounded-up shares. The fullest nodes get those shares, and ties
-        // are decided later.
+        // More nodes exceed the mean than there are rounded-up shares. The fullest nodes get those
+        // shares, and ties are decided later.
         let boundary = match ceilings {
             0 => return Some(shares),
             _ => rank(full[ceilings - 1]),
@@ -130,7 +131,8 @@ impl Shares {
             .set(self.comparisons.get().saturating_add(comparisons));
     }
 
-    /// Gives `node` a spare rounded-up share if its new partition put it above the rounded-down mean.
+    /// Gives `node` a spare rounded-up share if its new partition put it above the rounded-down
+    /// mean.
     fn filled(&mut self, view: &PlacementModel<'_>, node: usize) {
         if view.load[node] == self.floor + 1 && self.spare_ceilings > 0 && !self.has_ceiling[node] {
             self.spare_ceilings -= 1;
@@ -146,31 +148,33 @@ impl Shares {
     }
 }
 
-/// Ranks candidate moves; smaller is better. In order: sharing a node with a parent or child topic, topic spread,
-/// preferring a partition that already moves, bytes, the target's load, and a fixed tie-break.
+/// Ranks candidate moves; smaller is better. In order: sharing a node with a parent or child topic,
+/// topic spread, preferring a partition that already moves, bytes, the target's load, and a fixed
+/// tie-break.
 type Cost = (i64, i64, bool, u64, usize, PartitionKey, usize);
 
-/// Orders the partitions of a draining node: fewest possible targets first, then largest, since the remaining space
-/// may still suit smaller ones. Partitions that fit everywhere tie, so [`Cost`] decides.
+/// Orders the partitions of a draining node: fewest possible targets first, then largest, since the
+/// remaining space may still suit smaller ones. Partitions that fit everywhere tie, so [`Cost`]
+/// decides.
 type Tightness = (usize, Reverse<u64>);
 
 /// A source node and an index into its movable partitions.
 type ItemIndex = (usize, usize);
 
-/// The most unplaceable partitions of a node for which the planner makes space by redirecting planned moves. Each is
-/// compared with all moves; the next planning pass continues.
+/// The most unplaceable partitions of a node for which the planner makes space by redirecting
+/// planned moves. Each is compared with all moves; the next planning pass continues.
 const REDIRECT_MAX: usize = 64;
 
-/// The maximum number of comparisons in one pass; the next pass continues. This is a few tenths of a second on the
-/// control core, which must also answer heartbeats.
+/// The maximum number of comparisons in one pass; the next pass continues. This is a few tenths of
+/// a second on the control core, which must also answer heartbeats.
 const COMPARISONS_MAX: usize = 2_000_000;
 
-/// Scanned partitions that count as one comparison. Finding candidates and removing the chosen one is a linear memory
-/// scan, while a comparison takes several map lookups.
+/// Scanned partitions that count as one comparison. Finding candidates and removing the chosen one
+/// is a linear memory scan, while a comparison takes several map lookups.
 const SCANNED_PER_COMPARISON: usize = 16;
 
-/// How many topics the planner compares to choose a draining node's next move. All partitions leave, so their order
-/// hardly matters.
+/// How many topics the planner compares to choose a draining node's next move. All partitions
+/// leave, so their order hardly matters.
 const DRAINED_TOPICS_MAX: usize = 16;
 
 #[derive(Default)]
@@ -536,7 +540,8 @@ fn note_stuck(
         unplaced[item.owner].add(item.bytes, obstacle);
     }
     for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
-        // Only movable partitions count: an inbound partition cannot leave yet, but does not lack a target.
+        // Only movable partitions count: an inbound partition cannot leave yet, but does not lack a
+        // target.
         let mut items: Vec<&MovablePartition> = view.movable[node].iter().collect();
         items.sort_by_key(|item| (item.bytes, item.key));
         items.truncate(shares.surplus(view, node));

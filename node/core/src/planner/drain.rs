@@ -32,8 +32,8 @@ pub struct RaftMembershipView<'a> {
 pub struct RemainingDataReport {
     /// Undelivered records in the node's ingress WALs.
     pub undispatched: u64,
-    /// The undelivered WAL records addressed to a specific partition whose owner is dead, by owner. They cannot go
-    /// elsewhere.
+    /// The undelivered WAL records addressed to a specific partition whose owner is dead, by owner.
+    /// They cannot go elsewhere.
     pub waiting_for: BTreeMap<NodeId, u64>,
     /// Copies on the node's disk that it does not own.
     pub held_copies: u64,
@@ -216,8 +216,9 @@ impl fmt::Display for NodeRemovalObstacle {
     }
 }
 
-/// Lists every obstacle to the removal of `node`; an empty list allows the removal. `report` is the node's latest
-/// report, if any. Pass the current `plan` to include the reasons why partitions stay.
+/// Lists every obstacle to the removal of `node`; an empty list allows the removal. `report` is the
+/// node's latest report, if any. Pass the current `plan` to include the reasons why partitions
+/// stay.
 pub fn list_node_removal_obstacles(
     state: &MetaState,
     node: &NodeId,
@@ -418,7 +419,8 @@ impl fmt::Display for BlockerNeedingOperator {
 }
 
 impl NodeRemovalObstacle {
-    /// Whether this obstacle to a node's removal stays until an operator acts. The others clear by themselves.
+    /// Whether this obstacle to a node's removal stays until an operator acts. The others clear by
+    /// themselves.
     pub const fn needs_operator(&self) -> bool {
         match self {
             Self::NotMember
@@ -446,8 +448,8 @@ impl NodeRemovalObstacle {
     }
 }
 
-/// Lists what blocks the drain of `node`: those of its `holds` that need an operator, and concurrent drains that
-/// together would leave too few voters.
+/// Lists what blocks the drain of `node`: those of its `holds` that need an operator, and
+/// concurrent drains that together would leave too few voters.
 pub fn blockers_needing_operator(
     state: &MetaState,
     node: &NodeId,

@@ -44,8 +44,9 @@ use core::fmt;
 use slots::MoveInSlot;
 use view::PlacementModel;
 
-/// The maximum number of moves that one planning pass computes, however large the imbalance, because the pass runs on
-/// the control core between heartbeats. Further steps are planned once these have moved.
+/// The maximum number of moves that one planning pass computes, however large the imbalance,
+/// because the pass runs on the control core between heartbeats. Further steps are planned once
+/// these have moved.
 pub const PLAN_STEPS_MAX: usize = 4_096;
 
 /// Why a partition should move.
@@ -125,7 +126,8 @@ impl PlannedMove {
 /// The scope of a planned cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveCancelScope {
-    /// Cancel only the final handoff of ownership. The move continues, or is replanned in a later pass.
+    /// Cancel only the final handoff of ownership. The move continues, or is replanned in a later
+    /// pass.
     Handoff(HandoffId),
     /// Cancel the whole move, because the plan has no better target for the partition.
     Move(MoveId),
@@ -228,8 +230,8 @@ pub fn compute_rebalance_plan(
     plan_with_step_limit(state, disks, limits, max_steps)
 }
 
-/// Like [`compute_rebalance_plan`], but computes up to `max_steps` steps (at most [`PLAN_STEPS_MAX`]), for displaying
-/// later moves.
+/// Like [`compute_rebalance_plan`], but computes up to `max_steps` steps (at most
+/// [`PLAN_STEPS_MAX`]), for displaying later moves.
 pub fn plan_with_step_limit(
     state: &MetaState,
     disks: Option<ReportedDiskUsage<'_>>,
@@ -243,8 +245,8 @@ pub fn plan_with_step_limit(
         Vec::new()
     } else {
         let max_steps = max_steps.min(PLAN_STEPS_MAX);
-        // Balancing moves are normally planned together with drains, so that they can use the concurrency that drains
-        // leave.
+        // Balancing moves are normally planned together with drains, so that they can use the
+        // concurrency that drains leave.
         let mut chosen = choose::choose_rebalance_moves(&mut view, max_steps, false);
         if chosen.may_block_drain {
             view = PlacementModel::new(state, disks);

@@ -8,7 +8,8 @@ use crate::ids::{NodeId, PartitionKey};
 use crate::plural::count_with_noun;
 use core::fmt;
 
-/// The end of [`PlanNote::Unreported`] in every release. Clients know from it that a plan's size may be incomplete.
+/// The end of [`PlanNote::Unreported`] in every release. Clients know from it that a plan's size
+/// may be incomplete.
 pub const AWAITS_REPORTS: &str = "until sizes and free space are reported to this leader";
 
 /// A remark on a plan, for operators.

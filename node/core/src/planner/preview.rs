@@ -1,7 +1,7 @@
 //! The dry run of a drain: its moves, and how much has to move in all.
 //!
-//! Invariants: the totals count every partition that must leave, whether or not it can move now; an unknown size is
-//! counted as unknown.
+//! Invariants: the totals count every partition that must leave, whether or not it can move now; an
+//! unknown size is counted as unknown.
 
 use super::{
     ConcurrentMoveLimits, PlanNote, RebalancePlan, ReportedDiskUsage, compute_rebalance_plan,
@@ -12,7 +12,8 @@ use crate::reclaim::partition_log_was_created;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-/// The whole plan, without limits, as if `node` were draining. While rebalancing is paused, all its moves are for later.
+/// The whole plan, without limits, as if `node` were draining. While rebalancing is paused, all its
+/// moves are for later.
 pub fn preview_drain(
     state: &MetaState,
     node: &NodeId,

@@ -1,4 +1,5 @@
-//! Hands out a plan's waiting moves as running moves end, so that a long drain is not replanned for every move.
+//! Hands out a plan's waiting moves as running moves end, so that a long drain is not replanned for
+//! every move.
 //!
 //! A queue stays valid only while the metadata changes as its plan expects.
 
@@ -33,8 +34,8 @@ impl PendingMoveQueue {
         })
     }
 
-    /// Returns the planned moves that can start in `state`; carry them out before the next call. `None` means that a
-    /// new plan is needed.
+    /// Returns the planned moves that can start in `state`; carry them out before the next call.
+    /// `None` means that a new plan is needed.
     pub fn take_startable_moves(&mut self, state: Arc<MetaState>) -> Option<Vec<PlannedMove>> {
         if self.later.is_empty() || state.rebalance_paused || state.members != self.seen.members {
             return None;

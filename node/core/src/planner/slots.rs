@@ -1,7 +1,7 @@
 //! Limits the number of concurrent moves, per cluster and per node.
 //!
-//! A large partition takes a whole slot, since its copy uses disk and wire. A small one mostly waits for syncs and Raft
-//! writes, which moves can share, so it takes a part of a slot.
+//! A large partition takes a whole slot, since its copy uses disk and wire. A small one mostly
+//! waits for syncs and Raft writes, which moves can share, so it takes a part of a slot.
 
 use crate::defaults::{MAX_IN_FLIGHT_MOVES, MAX_MOVES_IN, MAX_MOVES_OUT, SMALL_PARTITION_BYTES};
 use crate::ids::{NodeId, PartitionKey};

@@ -28,7 +28,8 @@ pub(super) struct MovablePartition {
     pub(super) epoch: Epoch,
     /// The partition's running move, whose target can no longer receive.
     pub(super) replaces: Option<MoveId>,
-    /// The running move's handoff must be cancelled first, so a new move waits for the next planning pass.
+    /// The running move's handoff must be cancelled first, so a new move waits for the next
+    /// planning pass.
     pub(super) withheld: bool,
     /// The partition's size; 0 until its owner has reported it.
     pub(super) bytes: u64,
@@ -373,7 +374,8 @@ impl<'a> PlacementModel<'a> {
         self.fits_after_freeing_bytes(item, node, 0)
     }
 
-    /// Like [`PlacementModel::partition_fits_on_node`], but with `less` fewer bytes inbound to `node`.
+    /// Like [`PlacementModel::partition_fits_on_node`], but with `less` fewer bytes inbound to
+    /// `node`.
     pub(super) fn fits_after_freeing_bytes(
         &self,
         item: &MovablePartition,
@@ -425,7 +427,8 @@ impl<'a> PlacementModel<'a> {
         self.room[node]
     }
 
-    /// How many more of the partition's parent and child partitions are on `node` than on its owner.
+    /// How many more of the partition's parent and child partitions are on `node` than on its
+    /// owner.
     pub(super) fn parent_child_colocation_cost(&self, item: &MovablePartition, node: usize) -> i64 {
         self.related_partitions_on(item.key, node)
             - self.related_partitions_on(item.key, item.owner)

@@ -22,8 +22,8 @@ pub mod header {
     pub const FIRST_TOPIC: &str = "narad.first_topic";
     /// The original partition of a record that was dead-lettered twice.
     pub const FIRST_PARTITION: &str = "narad.first_partition";
-    /// `true` on a record of an ordered topic that was salvaged late from a former owner's disk. Not a dead-letter
-    /// header.
+    /// `true` on a record of an ordered topic that was salvaged late from a former owner's disk.
+    /// Not a dead-letter header.
     pub const SALVAGED: &str = "narad.salvaged";
     /// All header names of this module.
     pub const ALL_HEADER_NAMES: &[&str] = &[
@@ -58,8 +58,8 @@ pub struct DeadLetterHeaders<'a> {
 }
 
 impl Record {
-    /// The record as a dead letter. It keeps its producer's headers, and loses its due time. If it was a dead letter
-    /// before, its original topic and partition are kept.
+    /// The record as a dead letter. It keeps its producer's headers, and loses its due time. If it
+    /// was a dead letter before, its original topic and partition are kept.
     #[must_use]
     pub fn with_dead_letter_headers(mut self, story: DeadLetterHeaders<'_>) -> Self {
         let numbers = [
@@ -85,8 +85,8 @@ impl Record {
         self
     }
 
-    /// Prepares a dead letter for redrive. A record dead-lettered twice returns to a dead-letter topic, so it keeps
-    /// its original source in its headers.
+    /// Prepares a dead letter for redrive. A record dead-lettered twice returns to a dead-letter
+    /// topic, so it keeps its original source in its headers.
     #[must_use]
     pub fn for_redrive(mut self) -> Self {
         let old = self.extras.as_ref();
@@ -97,8 +97,8 @@ impl Record {
         self
     }
 
-    /// Prepares a record salvaged from a former owner's disk. In an ordered topic it gets a header, since it arrives
-    /// out of order.
+    /// Prepares a record salvaged from a former owner's disk. In an ordered topic it gets a header,
+    /// since it arrives out of order.
     #[must_use]
     pub fn salvaged(self, is_ordered: bool) -> Self {
         match is_ordered {

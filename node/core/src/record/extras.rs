@@ -11,8 +11,8 @@ const HAS_DEDUP_ID: u8 = 2;
 /// Never stored: the accepting node turns a delay into a time.
 const HAS_DELAY: u8 = 4;
 const HAS_ACCEPTED: u8 = 8;
-/// What a header takes in a Cap'n Proto message beside its name and value. Counting it keeps a batch of tiny
-/// headers within the size of a message.
+/// What a header takes in a Cap'n Proto message beside its name and value. Counting it keeps a
+/// batch of tiny headers within the size of a message.
 pub(super) const PER_HEADER_OVERHEAD_BYTES: usize = 32;
 /// Headers whose names begin with this are written by Narad.
 pub const RESERVED_HEADER_PREFIX: &str = "narad.";
@@ -147,7 +147,8 @@ impl<'a> ExtrasRef<'a> {
         Extras(bytes)
     }
 
-    /// A copy without the dedup id, so that a record stored again on purpose is not dropped as a duplicate.
+    /// A copy without the dedup id, so that a record stored again on purpose is not dropped as a
+    /// duplicate.
     pub fn without_dedup_id(self) -> Extras {
         self.with(|fields| (fields.dedup_id, fields.accepted) = (None, None))
     }

@@ -6,7 +6,8 @@ use crate::ids::WallMs;
 use alloc::string::String;
 use core::fmt;
 
-/// The limits on the number and total bytes of a producer's headers: at least what other queues allow.
+/// The limits on the number and total bytes of a producer's headers: at least what other queues
+/// allow.
 const HEADERS_MAX: (usize, usize) = (64, 64 << 10);
 /// Separate limits for Narad's own headers, so that every record has room for dead-letter headers.
 const OWN_HEADERS_MAX: (usize, usize) = (32, 8 << 10);
@@ -14,10 +15,12 @@ const OWN_HEADERS_MAX: (usize, usize) = (32, 8 << 10);
 const NAME_MAX_BYTES: usize = 256;
 /// The longest dedup id, as in SQS.
 const DEDUP_ID_MAX_BYTES: usize = 128;
-/// The earliest valid due time. A smaller value is before 2001, and was probably meant as seconds or as a delay.
+/// The earliest valid due time. A smaller value is before 2001, and was probably meant as seconds
+/// or as a delay.
 const AT_MIN: WallMs = WallMs(1_000_000_000_000);
 
-/// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths and fields take the last KiB.
+/// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths and fields
+/// take the last KiB.
 pub const EXTRAS_MAX_BYTES: usize = HEADERS_MAX.1
     + OWN_HEADERS_MAX.1
     + (HEADERS_MAX.0 + OWN_HEADERS_MAX.0) * PER_HEADER_OVERHEAD_BYTES
@@ -91,8 +94,8 @@ impl ExtrasRef<'_> {
             if !is_text || !(1..=NAME_MAX_BYTES).contains(&name.len()) {
                 return Err(InvalidExtras::Name(shown()));
             }
-            // Match the reserved prefix in any letter case: people and case-folding tools would take such a header for
-            // Narad's.
+            // Match the reserved prefix in any letter case: people and case-folding tools would
+            // take such a header for Narad's.
             let start = name.get(..RESERVED_HEADER_PREFIX.len()).unwrap_or_default();
             let (used, (count_max, bytes_max)) = match sender {
                 _ if !start.eq_ignore_ascii_case(RESERVED_HEADER_PREFIX.as_bytes()) => {
@@ -145,8 +148,8 @@ impl ExtrasRef<'_> {
             (None, delay_ms) => (WallMs((now.0 + 1).saturating_add(delay_ms)), delay_ms),
             (Some(_), _) => return Err(InvalidExtras::DelayAndTime),
         };
-        // Forwarded records skip this check: retention may have been lowered since they were accepted, and still keeps
-        // them.
+        // Forwarded records skip this check: retention may have been lowered since they were
+        // accepted, and still keeps them.
         match retention_ms.filter(|_| sender == Sender::Producer) {
             _ if wait_ms > DELAY_MAX_MS => Err(InvalidExtras::TooFar(wait_ms)),
             Some(retention_ms) if wait_ms >= retention_ms => Err(InvalidExtras::BeyondRetention {

@@ -1,21 +1,21 @@
 //! The throttle's input for each window, and the limits that it returns for the next.
 //!
-//! Invariants: in-flight limits are multiples of every block size; the limit under client load is always below the
-//! limit without it.
+//! Invariants: in-flight limits are multiples of every block size; the limit under client load is
+//! always below the limit without it.
 
-/// Length of the throttle's measurement window: long enough for a p99 at moderate load, short enough to react within a
-/// copy.
+/// Length of the throttle's measurement window: long enough for a p99 at moderate load, short
+/// enough to react within a copy.
 pub const THROTTLE_WINDOW_MS: u64 = 500;
-/// In-flight limit for all copies without client load. Disks reach their bandwidth below it: on those measured, 1 MiB
-/// was as fast as 8 MiB and delayed other requests a twentieth as long. An array that takes 10 ms per request of 1 MiB
-/// still gets 400 MiB/s.
+/// In-flight limit for all copies without client load. Disks reach their bandwidth below it: on
+/// those measured, 1 MiB was as fast as 8 MiB and delayed other requests a twentieth as long. An
+/// array that takes 10 ms per request of 1 MiB still gets 400 MiB/s.
 pub const IDLE_COPY_IN_FLIGHT_BYTES: u64 = 4 << 20;
-/// Highest in-flight limit under client load: one chunk, since no more goes to the disk at once. A disk whose overhead
-/// per request equals the time for 2 MiB still gets half of its speed.
+/// Highest in-flight limit under client load: one chunk, since no more goes to the disk at once. A
+/// disk whose overhead per request equals the time for 2 MiB still gets half of its speed.
 pub const BUSY_COPY_IN_FLIGHT_MAX_BYTES: u64 = 1 << 20;
-/// Lowest in-flight limit, and the initial one. Below it, system calls dominate. With both nodes of a move on one disk
-/// and two cores, 64 KiB gave less than half of the speed, and the clients' p99 was 1.6 ms at 128 KiB and 2.0 ms at
-/// 256 KiB.
+/// Lowest in-flight limit, and the initial one. Below it, system calls dominate. With both nodes of
+/// a move on one disk and two cores, 64 KiB gave less than half of the speed, and the clients' p99
+/// was 1.6 ms at 128 KiB and 2.0 ms at 256 KiB.
 pub const COPY_IN_FLIGHT_MIN_BYTES: u64 = 128 << 10;
 /// Granularity of the in-flight limit, a multiple of every block size. In smaller requests, system
 /// calls would dominate.
@@ -77,8 +77,8 @@ impl CopyThrottleLimits {
         low_priority: false,
     };
 
-    /// Whether copies under this in-flight limit leave gaps for client I/O: their reads and writes are serialized, and
-    /// each write is flushed.
+    /// Whether copies under this in-flight limit leave gaps for client I/O: their reads and writes
+    /// are serialized, and each write is flushed.
     pub const fn yields_to_client_io(in_flight_bytes: u64) -> bool {
         in_flight_bytes < IDLE_COPY_IN_FLIGHT_BYTES
     }

@@ -1,14 +1,16 @@
 //! Estimates the peak rate: the rate of unthrottled copies.
 //!
-//! Invariants: the estimate is never lowered by a throttled window, or by a window in which a copy or a limit began or
-//! ended. It rises to the median of unthrottled mid-copy windows. A single window raises it only if there are no such
-//! samples, or if copies exceeded the estimate despite a short disk queue or low priority.
+//! Invariants: the estimate is never lowered by a throttled window, or by a window in which a copy
+//! or a limit began or ended. It rises to the median of unthrottled mid-copy windows. A single
+//! window raises it only if there are no such samples, or if copies exceeded the estimate despite a
+//! short disk queue or low priority.
 
 use super::{ThrottleWindowStats, median, push_bounded};
 use alloc::collections::VecDeque;
 
-/// Unthrottled mid-copy windows whose median is the peak copy rate. Their maximum would overestimate it (half of that
-/// is more than half of a whole copy's rate), and windows in which a copy begins or ends underestimate it.
+/// Unthrottled mid-copy windows whose median is the peak copy rate. Their maximum would
+/// overestimate it (half of that is more than half of a whole copy's rate), and windows in which a
+/// copy begins or ends underestimate it.
 const PEAK_SAMPLES: usize = 8;
 
 /// How this node constrained copies during a window.
@@ -45,7 +47,8 @@ impl PeakCopyRate {
         self.samples.len() == PEAK_SAMPLES
     }
 
-    /// Updates the estimated peak copy rate from a finished measurement window. The estimate can only rise.
+    /// Updates the estimated peak copy rate from a finished measurement window. The estimate can
+    /// only rise.
     pub(super) fn raise_from_window(
         &mut self,
         window: ThrottleWindowStats,

@@ -1,26 +1,28 @@
-//! Tunes the depth of the disk queue: the in-flight bytes of partition copies, behind which clients' small writes
-//! wait.
+//! Tunes the depth of the disk queue: the in-flight bytes of partition copies, behind which
+//! clients' small writes wait.
 //!
-//! Invariants: the disk queue grows only when copies need it, and stays longer only if that raised their rate, so a
-//! machine that is slow for another reason does not get a deeper disk queue; an I/O depth that was too low is retried
-//! with exponential backoff.
+//! Invariants: the disk queue grows only when copies need it, and stays longer only if that raised
+//! their rate, so a machine that is slow for another reason does not get a deeper disk queue; an
+//! I/O depth that was too low is retried with exponential backoff.
 
 use super::{BUSY_COPY_IN_FLIGHT_MAX_BYTES, COPY_IN_FLIGHT_STEP_BYTES};
 use super::{COPY_IN_FLIGHT_MIN_BYTES, IDLE_COPY_IN_FLIGHT_BYTES, PROBE_EVERY_WINDOWS};
 
-/// Initial backoff before retrying an I/O depth that was too low. A disk may have been slow only briefly, and until
-/// the retry client traffic waits behind the longer disk queue. The backoff doubles with each repeated result, up to
-/// [`PROBE_EVERY_WINDOWS`].
+/// Initial backoff before retrying an I/O depth that was too low. A disk may have been slow only
+/// briefly, and until the retry client traffic waits behind the longer disk queue. The backoff
+/// doubles with each repeated result, up to [`PROBE_EVERY_WINDOWS`].
 pub(super) const DEPTH_DECREASE_BACKOFF_WINDOWS: u32 = 12;
-/// Initial backoff before retrying a longer disk queue that gained nothing. Each trial delays client traffic.
+/// Initial backoff before retrying a longer disk queue that gained nothing. Each trial delays
+/// client traffic.
 pub(super) const DEPTH_INCREASE_BACKOFF_WINDOWS: u32 = 24;
-/// The rate, in percent of the rate before, that a disk queue longer by a third must reach to be kept. It is above the
-/// noise.
+/// The rate, in percent of the rate before, that a disk queue longer by a third must reach to be
+/// kept. It is above the noise.
 const LONGER_GAIN_PERCENT: u64 = 104;
-/// The rate that a doubled disk queue must reach. It is higher because client traffic waits twice as long.
+/// The rate that a doubled disk queue must reach. It is higher because client traffic waits twice
+/// as long.
 const DOUBLED_GAIN_PERCENT: u64 = 108;
-/// Measurement windows without client load after which the node counts as idle. Load that starts then is new, unlike
-/// that of a client that calls occasionally.
+/// Measurement windows without client load after which the node counts as idle. Load that starts
+/// then is new, unlike that of a client that calls occasionally.
 const IDLE_WINDOWS: u32 = 4;
 
 /// A higher I/O depth on trial, which is kept only if it raises the copy rate.
@@ -40,18 +42,20 @@ struct Trial {
 pub(super) struct CopyIoDepthTuner {
     /// The current in-flight limit.
     pub(super) bytes: u64,
-    /// The lowest I/O depth that sufficed when copies were last throttled, at most [`BUSY_COPY_IN_FLIGHT_MAX_BYTES`].
-    /// Initially the minimum.
+    /// The lowest I/O depth that sufficed when copies were last throttled, at most
+    /// [`BUSY_COPY_IN_FLIGHT_MAX_BYTES`]. Initially the minimum.
     pub(super) sufficient_bytes: u64,
-    /// An I/O depth found too low for the guaranteed copy rate since the last probe of the peak copy rate; 0 if none.
+    /// An I/O depth found too low for the guaranteed copy rate since the last probe of the peak
+    /// copy rate; 0 if none.
     pub(super) too_short_bytes: u64,
     /// Measurement windows until an I/O depth that was too low is retried, and the next backoff.
     pub(super) shorter_backoff: (u32, u32),
     trial: Option<Trial>,
-    /// Measurement windows until a longer disk queue is retried after gaining nothing, and the next backoff.
+    /// Measurement windows until a longer disk queue is retried after gaining nothing, and the next
+    /// backoff.
     longer_backoff: (u32, u32),
-    /// An I/O depth at which copies miss the guaranteed copy rate although a longer disk queue gains nothing; 0 if
-    /// none.
+    /// An I/O depth at which copies miss the guaranteed copy rate although a longer disk queue
+    /// gains nothing; 0 if none.
     plateau_bytes: u64,
     /// Consecutive windows without client load.
     idle_windows: u32,
@@ -83,8 +87,8 @@ impl CopyIoDepthTuner {
         self.idle_windows = self.idle_windows.saturating_add(1);
     }
 
-    /// Notes client load, and returns whether the node was idle before. If so, the disk queue drops to the last
-    /// sufficient I/O depth.
+    /// Notes client load, and returns whether the node was idle before. If so, the disk queue drops
+    /// to the last sufficient I/O depth.
     pub(super) fn note_client_load(&mut self) -> bool {
         let new = self.clients_are_idle();
         if new {
@@ -100,7 +104,8 @@ impl CopyIoDepthTuner {
         self.idle_windows = 0;
     }
 
-    /// Returns to the last sufficient I/O depth because p99 is too high. Returns whether the disk queue was longer.
+    /// Returns to the last sufficient I/O depth because p99 is too high. Returns whether the disk
+    /// queue was longer.
     pub(super) fn revert_to_sufficient_depth(&mut self) -> bool {
         let longer = self.bytes > self.sufficient_bytes;
         if longer {
@@ -122,7 +127,8 @@ impl CopyIoDepthTuner {
         (self.plateau_bytes, self.longer_backoff) = (0, (0, DEPTH_INCREASE_BACKOFF_WINDOWS));
     }
 
-    /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside client load.
+    /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside
+    /// client load.
     pub(super) fn count_down_backoffs(&mut self, throttled: bool) {
         self.longer_backoff.0 = self.longer_backoff.0.saturating_sub(1);
         if throttled {
@@ -130,8 +136,8 @@ impl CopyIoDepthTuner {
         }
     }
 
-    /// Evaluates a running trial by the rate `reached`, and returns whether the I/O depth changed. `far_below_floor`:
-    /// that rate is below three quarters of the guaranteed copy rate.
+    /// Evaluates a running trial by the rate `reached`, and returns whether the I/O depth changed.
+    /// `far_below_floor`: that rate is below three quarters of the guaranteed copy rate.
     pub(super) fn evaluate_trial(&mut self, reached: u64, far_below_floor: bool) -> bool {
         let Some(trial) = self.trial.take() else {
             return false;
@@ -148,8 +154,9 @@ impl CopyIoDepthTuner {
             && self.bytes < BUSY_COPY_IN_FLIGHT_MAX_BYTES
             && (far_below_floor || !trial.extended)
         {
-            // Copies are guaranteed half of their peak rate, and a disk with a high cost per request needs far larger
-            // requests. A disk that was only briefly slow does not, and may have recovered by the second step.
+            // Copies are guaranteed half of their peak rate, and a disk with a high cost per
+            // request needs far larger requests. A disk that was only briefly slow does not, and
+            // may have recovered by the second step.
             let longer = if trial.extended {
                 self.bytes * 4
             } else {
@@ -172,7 +179,8 @@ impl CopyIoDepthTuner {
         true
     }
 
-    /// Lowers the copies' I/O depth, unless the lower depth is known to be insufficient. Returns whether it did.
+    /// Lowers the copies' I/O depth, unless the lower depth is known to be insufficient. Returns
+    /// whether it did.
     pub(super) fn try_decrease_depth(&mut self) -> bool {
         if self.bytes <= self.too_short_bytes {
             // The I/O depth that was found too low suffices after all.
@@ -194,11 +202,13 @@ impl CopyIoDepthTuner {
         changes
     }
 
-    /// Starts a trial of a disk queue longer by a third, because throttled copies achieve only `reached`, which is
-    /// below their limit. `below_floor`: that limit is the guaranteed copy rate. Returns whether a trial began.
+    /// Starts a trial of a disk queue longer by a third, because throttled copies achieve only
+    /// `reached`, which is below their limit. `below_floor`: that limit is the guaranteed copy
+    /// rate. Returns whether a trial began.
     pub(super) fn try_increase_depth(&mut self, reached: u64, below_floor: bool) -> bool {
         let from_bytes = self.bytes;
-        // An I/O depth that gained nothing above the guaranteed copy rate may still be needed to reach that rate.
+        // An I/O depth that gained nothing above the guaranteed copy rate may still be needed to
+        // reach that rate.
         let backing_off =
             self.longer_backoff.0 > 0 && (!below_floor || from_bytes == self.plateau_bytes);
         if from_bytes >= BUSY_COPY_IN_FLIGHT_MAX_BYTES || backing_off || self.trial.is_some() {
@@ -218,8 +228,8 @@ impl CopyIoDepthTuner {
         true
     }
 
-    /// Starts a trial of a doubled disk queue, for copies that have no other limit while p99 is low. The disk queue
-    /// stays within the limit for client load. Returns whether a trial began.
+    /// Starts a trial of a doubled disk queue, for copies that have no other limit while p99 is
+    /// low. The disk queue stays within the limit for client load. Returns whether a trial began.
     pub(super) fn try_double_depth(&mut self, reached: u64) -> bool {
         if self.bytes >= BUSY_COPY_IN_FLIGHT_MAX_BYTES
             || self.longer_backoff.0 > 0

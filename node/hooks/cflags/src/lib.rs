@@ -1,13 +1,16 @@
 //! Has glommio 0.9 compile its copy of liburing with the declarations that its `configure` saw.
 //!
-//! liburing's `configure` looks for `struct open_how` in `fcntl.h`, under `_GNU_SOURCE`, and declares the struct itself if it is not
-//! there. glibc 2.43 has it there. But glommio compiles with neither that header nor that flag, so the build fails.
+//! liburing's `configure` looks for `struct open_how` in `fcntl.h`, under `_GNU_SOURCE`, and
+//! declares the struct itself if it is not there. glibc 2.43 has it there. But glommio compiles
+//! with neither that header nor that flag, so the build fails.
 //!
-//! A manifest cannot set a variable for a dependency's build script, and `cargo install --git` reads no `.cargo/config.toml`.
-//! But a manifest can patch a crate that the script links. The script uses `cc`, and `cc` takes one type from `shlex`. So this crate
-//! takes the place of `shlex`, passes that type on, and adds the flags to `CFLAGS` before the script's `main`.
+//! A manifest cannot set a variable for a dependency's build script, and `cargo install --git`
+//! reads no `.cargo/config.toml`. But a manifest can patch a crate that the script links. The
+//! script uses `cc`, and `cc` takes one type from `shlex`. So this crate takes the place of
+//! `shlex`, passes that type on, and adds the flags to `CFLAGS` before the script's `main`.
 //!
-//! Invariants: no other package's build changes; the user's own `CFLAGS` stay; no program of ours links this crate.
+//! Invariants: no other package's build changes; the user's own `CFLAGS` stay; no program of ours
+//! links this crate.
 
 use std::env;
 use std::ffi::OsString;
@@ -31,7 +34,8 @@ extern "C" fn set_flags() {
     }
 }
 
-// SAFETY: the loader calls the functions of this section before `main`, and this one needs only the environment.
+// SAFETY: the loader calls the functions of this section before `main`, and this one needs only the
+// environment.
 #[cfg(target_os = "linux")]
 #[unsafe(link_section = ".init_array")]
 #[used]

@@ -1,6 +1,7 @@
 //! Carries packets between TUN devices, with one thread for each sending host.
 //!
-//! Invariants: packets of one direction keep their order; no packet arrives early; every queue has a bound.
+//! Invariants: packets of one direction keep their order; no packet arrives early; every queue has
+//! a bound.
 
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, ppoll};
@@ -15,8 +16,8 @@ use std::time::{Duration, Instant};
 /// The header that describes a packet's offloads. It is passed on as it is.
 const OFFLOAD_HEADER_BYTES: usize = 10;
 const PACKET_MAX_BYTES: usize = OFFLOAD_HEADER_BYTES + (64 << 10);
-/// A router queues what its link sends in this time, or in two round trips if that is more. TCP needs one round trip to
-/// keep the link busy after a loss, and two while it starts.
+/// A router queues what its link sends in this time, or in two round trips if that is more. TCP
+/// needs one round trip to keep the link busy after a loss, and two while it starts.
 const QUEUE_MIN: Duration = Duration::from_millis(20);
 /// On a slow link that time would not hold TCP's first window and a few of the largest packets.
 const QUEUE_MIN_BYTES: usize = 256 << 10;

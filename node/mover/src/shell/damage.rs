@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Most damaged segments listed in a move's view. The log lists all of them.
 const LISTED_SEGMENTS_MAX: usize = 8;
-/// After this many interrupted downloads in a row, despite backoff, a segment range is suspected to be unreadable.
+/// After this many interrupted downloads in a row, despite backoff, a segment range is suspected to
+/// be unreadable.
 const BREAKS_UNTIL_SUSPECT: u32 = 8;
 
 #[derive(Default)]
@@ -27,7 +28,8 @@ pub(crate) struct SegmentDamageTracker {
     /// The segments of the source's latest manifest.
     described: Vec<SegmentState>,
     suspects: BTreeSet<SegmentId>,
-    /// The segment and position of the last interrupted download, and how often in a row it has failed there.
+    /// The segment and position of the last interrupted download, and how often in a row it has
+    /// failed there.
     last_break: Option<((SegmentId, u64), u32)>,
     declared: BTreeMap<SegmentId, SegmentDamageReport>,
 }

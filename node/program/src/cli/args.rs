@@ -1,6 +1,8 @@
-//! The top of the command line: the commands that need the node's code, and the order of all commands in the help.
+//! The top of the command line: the commands that need the node's code, and the order of all
+//! commands in the help.
 //!
-//! Invariants: names and meanings here are an interface that scripts rely on; they are only added to.
+//! Invariants: names and meanings here are an interface that scripts rely on; they are only added
+//! to.
 
 use super::offline::{DumpArgs, VerifyArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
@@ -60,7 +62,8 @@ pub enum Command {
     Verify(VerifyArgs),
     /// Print the frames of one segment, WAL or deliveries file; changes nothing
     Dump(DumpArgs),
-    /// Give a cluster whose quorum is lost for good a new one, from the disk of a survivor that is stopped
+    /// Give a cluster whose quorum is lost for good a new one, from the disk of a survivor that is
+    /// stopped
     RecoverQuorum(RecoverQuorumArgs),
     /// Recover records from the disk of a forgotten node into the cluster
     Salvage(SalvageArgs),

@@ -58,7 +58,8 @@ pub(super) fn run_completions_command(shell: Shell, words: Vec<String>) -> CliRe
     out.flush()
 }
 
-/// The connection options, and whether the next word is a node or else a topic. `None` if it is neither.
+/// The connection options, and whether the next word is a node or else a topic. `None` if it is
+/// neither.
 fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
     let all = super::without_blank_variables(Cli::command())
         .ignore_errors(true)

@@ -1,6 +1,8 @@
-//! The layout of help pages: a command's own options in short form, and the global ones in `narad --help` alone.
+//! The layout of help pages: a command's own options in short form, and the global ones in
+//! `narad --help` alone.
 //!
-//! Only help uses this layout. Parsing, usage errors, completions and manual pages use the full definition.
+//! Only help uses this layout. Parsing, usage errors, completions and manual pages use the full
+//! definition.
 
 use super::args::Cli;
 use clap::error::ErrorKind;
@@ -31,7 +33,8 @@ fn subcommand(command: Command, globals: &[Arg]) -> Command {
                 arg.hide(rare)
             });
         }
-        // The global options are for client commands, so the help of commands that start a node omits them.
+        // The global options are for client commands, so the help of commands that start a node
+        // omits them.
         "serve" => {}
         _ => {
             let flags = globals.iter().filter_map(Arg::get_long);
@@ -52,7 +55,8 @@ fn subcommand(command: Command, globals: &[Arg]) -> Command {
     command.mut_subcommands(|inner| subcommand(inner, globals))
 }
 
-/// Moves all long help into the short form. One long text makes clap spread every option over several lines.
+/// Moves all long help into the short form. One long text makes clap spread every option over
+/// several lines.
 fn short(command: Command) -> Command {
     let about = command.get_long_about().map(ToString::to_string);
     let command = command.long_about(None).mut_args(short_arg);

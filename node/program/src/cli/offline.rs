@@ -1,7 +1,7 @@
 //! `narad verify` and `narad dump`: inspect the files of a stopped node.
 //!
-//! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is not: recovery
-//! removes it and no acknowledged record is in it.
+//! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is
+//! not: recovery removes it and no acknowledged record is in it.
 
 use clap::Args;
 use narad_cli::error::{CliError, CliResult};

@@ -1,7 +1,8 @@
-//! `narad recover-quorum` and `narad salvage`: disaster recovery from the data directory of a stopped node.
+//! `narad recover-quorum` and `narad salvage`: disaster recovery from the data directory of a
+//! stopped node.
 //!
-//! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the directory of a running
-//! node is refused; the node's account can open all files written there.
+//! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the
+//! directory of a running node is refused; the node's account can open all files written there.
 
 use crate::salvage::{self, SalvageError, SalvageScope};
 use clap::Args;
@@ -19,8 +20,9 @@ use narad_wire::pool::PeerPool;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Makes this thread and its children create files as the data directory's owner, since the node could not open files
-/// left by root. Keeps root's identity if the owner cannot access the directory, as in a copy of a disk.
+/// Makes this thread and its children create files as the data directory's owner, since the node
+/// could not open files left by root. Keeps root's identity if the owner cannot access the
+/// directory, as in a copy of a disk.
 fn write_as_owner_of(path: &Path) {
     use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
     use std::os::unix::fs::MetadataExt;
@@ -54,8 +56,9 @@ fn unusable(error: DataDirError) -> CliError {
     CliError::new("dataDir", error.to_string(), hint)
 }
 
-/// Refuses quorum recovery while any member in the Raft log is, or knows, a leader. A restored backup's members are
-/// not probed; its node looks for a leader at startup, as every recovered node does.
+/// Refuses quorum recovery while any member in the Raft log is, or knows, a leader. A restored
+/// backup's members are not probed; its node looks for a leader at startup, as every recovered node
+/// does.
 async fn refuse_beside_leader(
     dir: &DataDir,
     standing: &Standing,

@@ -13,7 +13,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The directory inside the new data directory in which the copy is made; the data directory may be a mount point.
+/// The directory inside the new data directory in which the copy is made; the data directory may be
+/// a mount point.
 const STAGE: &str = "restoring";
 
 /// The arguments of `narad restore`.
@@ -100,8 +101,8 @@ fn make_first(dir: &Path) -> CliResult {
     })
 }
 
-/// Moves the restored files into the data directory. `node.json` goes last, so that no node starts on a partial
-/// restore.
+/// Moves the restored files into the data directory. `node.json` goes last, so that no node starts
+/// on a partial restore.
 fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() {
         let paths = list_recursively(&copying.partial)?;

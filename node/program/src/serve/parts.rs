@@ -201,7 +201,8 @@ impl NodeExecutors {
         self.data.retain(|other| *other != part);
     }
 
-    /// Shuts the node down: transfers leadership, then stops the shards and movers, Raft, and the bulk server.
+    /// Shuts the node down: transfers leadership, then stops the shards and movers, Raft, and the
+    /// bulk server.
     pub(super) fn stop(
         &mut self,
         events: &Receiver<MainThreadEvent>,
@@ -242,7 +243,8 @@ impl NodeExecutors {
                 }
             }
         }
-        // The control core has ended, so this drops the bulk server's last handle and stops its threads.
+        // The control core has ended, so this drops the bulk server's last handle and stops its
+        // threads.
         self.bulk = None;
         tracing::debug!(node = %self.ctx.id, "all parts have ended");
         Ok(())
@@ -250,7 +252,8 @@ impl NodeExecutors {
 }
 
 impl NodeExecutors {
-    /// Answers the produce calls that have begun, and refuses new ones. A cut connection would leave their outcome unknown.
+    /// Answers the produce calls that have begun, and refuses new ones. A cut connection would
+    /// leave their outcome unknown.
     fn finish_produce(&self, timeout: Duration) {
         self.ctx
             .closing
@@ -275,8 +278,8 @@ impl NodeExecutors {
         let _ = block_on(async { tokio::time::timeout(most, finished).await });
     }
 
-    /// Lets every connection answer its calls. A Cap'n Proto client is then told that none of its unanswered calls was
-    /// started.
+    /// Lets every connection answer its calls. A Cap'n Proto client is then told that none of its
+    /// unanswered calls was started.
     fn say_goodbye(&self, timeout: Duration) {
         self.ctx.close_connections.send_replace(true);
         let most = Duration::from_millis(limits::SHUTDOWN_CALL_WAIT_MS).min(timeout / 4);
@@ -436,7 +439,8 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
         .name("ready".into())
         .spawn(move || {
             while !*ctx.stop.borrow() {
-                // A failed partition does not keep `systemctl start` waiting: the others are served.
+                // A failed partition does not keep `systemctl start` waiting: the others are
+                // served.
                 if block_on(narad_api::ready::check_startup_finished(&ctx)).is_ok() {
                     if ctx.restored
                         && let Err(error) = narad_base::data_dir::restored::set_restored(

@@ -1,7 +1,8 @@
 //! What the peers have answered to this node's appends and heartbeats.
 //!
-//! Keeps true: an answer counts for its own request only. openraft also credits it to later requests without entries
-//! that are still in flight, so its word alone does not show that a majority answered after some moment.
+//! Keeps true: an answer counts for its own request only. openraft also credits it to later
+//! requests without entries that are still in flight, so its word alone does not show that a
+//! majority answered after some moment.
 
 use crate::types::{LogId, RaftNodeId, StoredMembership, TypeConfig, Vote};
 use narad_core::quorum::{LeaderConfirmations, RequestNumber};

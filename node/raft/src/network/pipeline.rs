@@ -1,7 +1,8 @@
 //! Appends to one peer, several at a time.
 //!
-//! Keeps true: Raft gets the answers in the order of its requests, and none after the first that is no full success;
-//! an append that overtook an earlier one is sent again, and does not count as a conflict.
+//! Keeps true: Raft gets the answers in the order of its requests, and none after the first that is
+//! no full success; an append that overtook an earlier one is sent again, and does not count as a
+//! conflict.
 
 use super::{Call, PeerClient, Rpc};
 use crate::limits::{
@@ -46,7 +47,8 @@ pub(super) struct Append {
 
 impl Append {
     pub(super) fn send(client: &PeerClient, mut request: Request) -> Append {
-        // The log hands out what fits; this covers entries that are longer on the wire than the log counted.
+        // The log hands out what fits; this covers entries that are longer on the wire than the log
+        // counted.
         let mut shortened = false;
         let mut body = to_bytes(&request);
         while body.len() > MAX_MESSAGE_BYTES && request.entries.len() > 1 {
@@ -169,7 +171,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
         }
     }
 
-    /// Waits for the oldest append's answer, or for a request when one may be sent. `None` if neither can come.
+    /// Waits for the oldest append's answer, or for a request when one may be sent. `None` if
+    /// neither can come.
     async fn next_event(&mut self) -> Option<Either<Rpc<Response>, Option<Request>>> {
         let due = self.next_overlap();
         let Some(oldest) = self.in_flight.front_mut() else {
@@ -192,7 +195,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
 
     /// When another append may join those in flight. `None`: not before an answer.
     fn next_overlap(&self) -> Option<Instant> {
-        // The first append goes alone: until one succeeds, the peer may be down, and Raft pauses before each request.
+        // The first append goes alone: until one succeeds, the peer may be down, and Raft pauses
+        // before each request.
         let latest = self.in_flight.back()?.sent;
         let least = match latest < self.nearby_until {
             true => APPEND_PAUSE_NEARBY,
@@ -209,14 +213,16 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
         let mut append = Append::send(self.client, request);
         append.overlaps = !self.in_flight.is_empty();
         if append.shortened {
-            // The next request would leave a gap. Raft begins a new stream behind what the peer confirms.
+            // The next request would leave a gap. Raft begins a new stream behind what the peer
+            // confirms.
             self.requests = None;
         }
         self.in_flight.push_back(append);
     }
 
-    /// Repeats all appends in flight. The oldest may have overtaken its predecessor, on a new connection or inside an
-    /// older release. That predecessor is confirmed by now, so a second conflict is a real one.
+    /// Repeats all appends in flight. The oldest may have overtaken its predecessor, on a new
+    /// connection or inside an older release. That predecessor is confirmed by now, so a second
+    /// conflict is a real one.
     fn send_again(&mut self) {
         for earlier in std::mem::take(&mut self.in_flight) {
             self.send(earlier.request);

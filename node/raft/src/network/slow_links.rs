@@ -33,7 +33,8 @@ impl SlowLinks {
         }
     }
 
-    /// Records how long `peer` took to answer, or `None` for a timeout. Returns a warning if one is due.
+    /// Records how long `peer` took to answer, or `None` for a timeout. Returns a warning if one is
+    /// due.
     pub(super) fn record(
         &mut self,
         peer: &RaftNodeId,
@@ -72,7 +73,8 @@ impl SlowLinks {
                 2 * self.election_min.as_millis()
             );
         };
-        // A heartbeat gets a quarter of the setting, so six round trips leave it half a trip to spare.
+        // A heartbeat gets a quarter of the setting, so six round trips leave it half a trip to
+        // spare.
         let enough_ms = (6 * fastest.as_millis()).next_multiple_of(500);
         format!(
             "{peer} takes {} ms or more to answer Raft, but a heartbeat may take only {} ms. Metadata cannot change \

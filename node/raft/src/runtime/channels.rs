@@ -1,5 +1,5 @@
-//! The channels and the mutex that openraft's runtime trait asks for, over `tokio::sync`, which needs no runtime of
-//! its own: wakers are all it uses.
+//! The channels and the mutex that openraft's runtime trait asks for, over `tokio::sync`, which
+//! needs no runtime of its own: wakers are all it uses.
 
 use openraft::OptionalSend;
 use openraft::OptionalSync;

@@ -12,7 +12,8 @@ use std::rc::Rc;
 /// Set once the node is going down: nothing waits for disk space any more.
 pub(super) type Closing = Rc<Cell<bool>>;
 
-/// Whether a failed operation can succeed once there is room, because nothing that was durable depends on it.
+/// Whether a failed operation can succeed once there is room, because nothing that was durable
+/// depends on it.
 fn disk_is_full(error: &StoreError) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error, StoreError::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))

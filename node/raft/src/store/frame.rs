@@ -1,7 +1,8 @@
 //! The bytes of a log segment, without any I/O: header, frames, and what a scan of them finds.
 //!
-//! Keeps true: a frame's checksum is seeded with its segment's random id, so bytes of another life of the same block never
-//! pass; each frame tells how far the file was durable when it was written, so a hole below that mark is known to be corruption.
+//! Keeps true: a frame's checksum is seeded with its segment's random id, so bytes of another life
+//! of the same block never pass; each frame tells how far the file was durable when it was written,
+//! so a hole below that mark is known to be corruption.
 
 use crate::limits::MAX_ENTRY_BYTES;
 
@@ -57,7 +58,8 @@ impl SegmentHeader {
         out
     }
 
-    /// Reads a header. The version is looked at before the checksum, so that a later format is recognised as such.
+    /// Reads a header. The version is looked at before the checksum, so that a later format is
+    /// recognised as such.
     pub(super) fn decode(bytes: &[u8]) -> Result<SegmentHeader, HeaderError> {
         if bytes.len() < HEADER_BYTES {
             return Err(HeaderError::Damaged("shorter than a segment header"));
@@ -98,8 +100,8 @@ pub(super) fn frame_bytes(len: usize) -> usize {
     (FRAME_HEADER_BYTES + len).next_multiple_of(FRAME_ALIGN)
 }
 
-/// The JSON of a group's last frame, which begins at `at`, with spaces up to the end of its page. The next group then rewrites
-/// no sector that holds a confirmed entry.
+/// The JSON of a group's last frame, which begins at `at`, with spaces up to the end of its page.
+/// The next group then rewrites no sector that holds a confirmed entry.
 pub(super) fn padded(json: &[u8], at: usize) -> Vec<u8> {
     let payload_at = at + FRAME_HEADER_BYTES;
     let len = (payload_at + json.len()).next_multiple_of(PAGE_BYTES) - payload_at;

@@ -1,7 +1,8 @@
 //! What a fuzzer does with the reader of a log segment, here and in `node/fuzz`.
 //!
-//! Keeps true: any bytes are read as they are, and once more with their checksums made right, so that harm also reaches what
-//! the checksums guard; the reader never panics, and what it returns lies inside the bytes, in order, and is written again as it was.
+//! Keeps true: any bytes are read as they are, and once more with their checksums made right, so
+//! that harm also reaches what the checksums guard; the reader never panics, and what it returns
+//! lies inside the bytes, in order, and is written again as it was.
 
 use super::frame::{
     FRAME_ALIGN, FRAME_HEADER_BYTES, HEADER_BYTES, ScanEnd, SegmentHeader, frame_bytes, frame_crc,
@@ -20,7 +21,8 @@ fn put(bytes: &mut [u8], at: usize, value: u32) {
     bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
-/// The header, and everything that can be taken for a frame where one is expected, gets a right checksum.
+/// The header, and everything that can be taken for a frame where one is expected, gets a right
+/// checksum.
 fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut out = bytes.to_vec();
     let crc = header_crc(&out[..HEADER_BYTES]);

@@ -1,8 +1,9 @@
-//! Raft directories whose bytes are wrong in random ways: a short run of the fuzz target on its corpus, and recovery of
-//! whole directories.
+//! Raft directories whose bytes are wrong in random ways: a short run of the fuzz target on its
+//! corpus, and recovery of whole directories.
 //!
-//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-raft --lib fuzz` runs longer; `scripts/fuzz.sh` runs cargo-fuzz on the same
-//! function; `NARAD_WRITE_CORPUS=1` writes the seeds of the corpus again.
+//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-raft --lib
+//! fuzz` runs longer; `scripts/fuzz.sh` runs cargo-fuzz on the same function; `NARAD_WRITE_CORPUS=1`
+//! writes the seeds of the corpus again.
 
 #[path = "../../../../storage/tests/common/fuzzing.rs"]
 mod fuzzing;
@@ -62,7 +63,8 @@ fn any_bytes_of_a_log_segment_are_read_without_harm() {
     fuzz_corpus(&corpus(), rounds(20_000), frame_checks::segment);
 }
 
-/// Recovery of a directory with harm in any of its files ends with a log or with an error, and a second one says the same.
+/// Recovery of a directory with harm in any of its files ends with a log or with an error, and a
+/// second one says the same.
 #[test]
 fn a_directory_with_any_harm_is_recovered_or_refused() {
     let good = scratch("fuzz-good");

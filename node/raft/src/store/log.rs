@@ -1,8 +1,9 @@
 //! The durable log: appending with group sync, reading, truncating, purging, vote and commit mark.
 //!
-//! Keeps true: an append is confirmed only after its bytes are synced; appends that arrive while a sync runs share the
-//! next one; the first failed write or sync stops the log for good, and nothing is confirmed after it. A vote is written behind every
-//! entry that came before it: openraft takes a saved vote as proof that those are durable.
+//! Keeps true: an append is confirmed only after its bytes are synced; appends that arrive while a
+//! sync runs share the next one; the first failed write or sync stops the log for good, and nothing
+//! is confirmed after it. A vote is written behind every entry that came before it: openraft takes
+//! a saved vote as proof that those are durable.
 
 use super::error::StoreError;
 use super::files::Closing;
@@ -100,7 +101,8 @@ impl LogStore {
         })
     }
 
-    /// Holds room for the entries of a proposal or message of so many bytes; in the log they take at most twice that, and their padding.
+    /// Holds room for the entries of a proposal or message of so many bytes; in the log they take
+    /// at most twice that, and their padding.
     pub(crate) async fn admit(&self, bytes: usize) -> Result<Admitted, StoreError> {
         bounded(self.room.admit((2 * bytes + frame::PAGE_BYTES) as u64)).await
     }
@@ -224,7 +226,8 @@ impl LogStore {
         .detach();
     }
 
-    /// The entries in `range` that exist, at least one (if there is one) and no more than `max_bytes` of JSON.
+    /// The entries in `range` that exist, at least one (if there is one) and no more than
+    /// `max_bytes` of JSON.
     pub(super) async fn entries(
         &self,
         range: impl RangeBounds<u64>,
@@ -433,8 +436,9 @@ impl LogStore {
         Ok(())
     }
 
-    /// Saves the commit mark, but never past what is synced here: so the mark proves a shorter log corrupt. Nothing
-    /// waits for the file: it holds a hint, and what is committed is applied meanwhile.
+    /// Saves the commit mark, but never past what is synced here: so the mark proves a shorter log
+    /// corrupt. Nothing waits for the file: it holds a hint, and what is committed is applied
+    /// meanwhile.
     pub(super) fn save_commit_mark(&self, committed: Option<LogId>) -> Result<(), StoreError> {
         let Some(mut id) = committed else {
             return Ok(());

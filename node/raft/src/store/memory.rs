@@ -1,7 +1,8 @@
-//! The log in memory: which entries there are, where they are on disk, and the newest of them decoded.
+//! The log in memory: which entries there are, where they are on disk, and the newest of them
+//! decoded.
 //!
-//! Keeps true: an entry is decoded in memory until it is on disk, and afterwards only while the cache has room. Nothing
-//! here awaits, so nothing is seen half changed.
+//! Keeps true: an entry is decoded in memory until it is on disk, and afterwards only while the
+//! cache has room. Nothing here awaits, so nothing is seen half changed.
 
 use super::error::StoreError;
 use crate::limits::ENTRY_CACHE_BYTES;

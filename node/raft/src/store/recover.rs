@@ -1,8 +1,9 @@
-//! What a Raft directory holds at start-up: read, checked, and its torn tail cut, with blocking I/O past the page cache.
+//! What a Raft directory holds at start-up: read, checked, and its torn tail cut, with blocking I/O
+//! past the page cache.
 //!
-//! Keeps true: the entries handed on are exactly those between the purge mark and the end of the log, without a hole;
-//! a torn tail is cut physically, so that its bytes can never be taken for entries later; damage to anything that was
-//! durable is an error and changes nothing.
+//! Keeps true: the entries handed on are exactly those between the purge mark and the end of the
+//! log, without a hole; a torn tail is cut physically, so that its bytes can never be taken for
+//! entries later; damage to anything that was durable is an error and changes nothing.
 
 use super::error::StoreError;
 use super::files::sync_parent;
@@ -177,7 +178,8 @@ fn read_segment(
                 supported,
             });
         }
-        // A segment is made durable before its first frame: one that holds nothing was being created.
+        // A segment is made durable before its first frame: one that holds nothing was being
+        // created.
         Err(HeaderError::Damaged(_)) if next_first.is_none() && nothing_behind_header(&bytes) => {
             return remove(path);
         }
@@ -267,7 +269,8 @@ fn cut(path: &Path, end: u64, next_index: u64) -> Result<(), StoreError> {
     file.sync_all().map_err(StoreError::io(path, "sync"))
 }
 
-/// The log as a whole: it follows the purge mark, reaches the commit mark, and has a vote behind it.
+/// The log as a whole: it follows the purge mark, reaches the commit mark, and has a vote behind
+/// it.
 fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
     let keep_from = found
         .purged

@@ -1,7 +1,8 @@
 //! Room for entries that are still to come: what is left of the last segment, and a spare one.
 //!
-//! Keeps true: an entry is admitted only if it can be written without asking the disk for space. Votes are written
-//! behind the entries before them, so an entry that waited for room would hold them up.
+//! Keeps true: an entry is admitted only if it can be written without asking the disk for space.
+//! Votes are written behind the entries before them, so an entry that waited for room would hold
+//! them up.
 
 use super::error::StoreError;
 use super::files::open_file;

@@ -1,8 +1,9 @@
-//! The segment files of an open log: appending groups of entries, cutting the end, removing the beginning.
+//! The segment files of an open log: appending groups of entries, cutting the end, removing the
+//! beginning.
 //!
-//! Keeps true: only the last segment is ever written; a segment is durable (header, length and directory entry) before
-//! its first frame, and completely synced before the next one is created; removal goes from the outside in, each step
-//! synced, so that a crash never leaves a hole.
+//! Keeps true: only the last segment is ever written; a segment is durable (header, length and
+//! directory entry) before its first frame, and completely synced before the next one is created;
+//! removal goes from the outside in, each step synced, so that a crash never leaves a hole.
 
 use super::error::StoreError;
 use super::files::{Closing, open_file, sync_dir, wait_for_room, write_all};
@@ -90,8 +91,9 @@ async fn new_segment(dir: &Path, room: &Room, first_index: u64) -> Result<Segmen
     };
     room.take_spare(&path).await?;
     let file = open_file(&path).await?;
-    // Zeros to the end: a sync behind an append then writes the appended block and nothing else. Into space
-    // that is only reserved, each one would have the file system record as well what is written by now.
+    // Zeros to the end: a sync behind an append then writes the appended block and nothing else.
+    // Into space that is only reserved, each one would have the file system record as well what is
+    // written by now.
     let mut whole = header.encode().to_vec();
     whole.resize(SEGMENT_BYTES as usize, 0);
     write_all(&file, &path, whole, 0).await?;
@@ -266,7 +268,8 @@ impl Segments {
             segment.header.first_index, from.segment,
             "a place is in a segment that exists"
         );
-        // Shrunk and grown again, so that what was behind the cut reads as zeros and can never be taken for entries.
+        // Shrunk and grown again, so that what was behind the cut reads as zeros and can never be
+        // taken for entries.
         segment
             .file
             .truncate(from.offset)
@@ -287,7 +290,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Removes segments whose entries are all below `keep_from`; all segments if the log is `empty`.
+    /// Removes segments whose entries are all below `keep_from`; all segments if the log is
+    /// `empty`.
     pub(super) async fn remove_below(
         &mut self,
         keep_from: u64,

@@ -1,7 +1,9 @@
-//! Small values that are replaced as a whole (vote, purge mark, commit mark, identity): one file of two slots each.
+//! Small values that are replaced as a whole (vote, purge mark, commit mark, identity): one file of
+//! two slots each.
 //!
-//! Keeps true: a synced save is in both slots when it returns, so one damaged slot loses nothing; a crash in the middle of a
-//! save leaves the value before or the value after it. An unsynced save alternates between the slots and is a hint only.
+//! Keeps true: a synced save is in both slots when it returns, so one damaged slot loses nothing; a
+//! crash in the middle of a save leaves the value before or the value after it. An unsynced save
+//! alternates between the slots and is a hint only.
 
 use super::error::StoreError;
 use super::files::{sync_dir, write_all};
@@ -106,7 +108,8 @@ pub(super) struct SlotFile {
 }
 
 impl SlotFile {
-    /// Opens the file, creating it with its directory entry synced. `sequence` is the one last read.
+    /// Opens the file, creating it with its directory entry synced. `sequence` is the one last
+    /// read.
     pub(super) async fn open(path: &Path, sequence: u64) -> Result<SlotFile, StoreError> {
         let file = OpenOptions::new()
             .read(true)
@@ -127,7 +130,8 @@ impl SlotFile {
         })
     }
 
-    /// Saves into both slots, each synced. Not cancel-safe in the sense that the outcome is then unknown.
+    /// Saves into both slots, each synced. Not cancel-safe in the sense that the outcome is then
+    /// unknown.
     pub(super) async fn save_synced<T: Serialize>(&mut self, value: &T) -> Result<(), StoreError> {
         let slot = encode(&self.path, self.sequence + 1, value)?;
         self.sequence += 1;

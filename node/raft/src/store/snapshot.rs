@@ -1,7 +1,8 @@
 //! The snapshot on disk: one file, replaced as a whole.
 //!
-//! Keeps true: at any moment the directory holds the old snapshot or the new one, complete and checksummed; an older
-//! snapshot never replaces a newer one; the log is only purged behind a snapshot that is durable here.
+//! Keeps true: at any moment the directory holds the old snapshot or the new one, complete and
+//! checksummed; an older snapshot never replaces a newer one; the log is only purged behind a
+//! snapshot that is durable here.
 
 use super::error::StoreError;
 use super::files::{Closing, sync_dir, wait_for_room, write_all};
@@ -112,7 +113,8 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
     })
 }
 
-/// At start-up, with blocking I/O: removes a snapshot that was being written, checks the one that is there.
+/// At start-up, with blocking I/O: removes a snapshot that was being written, checks the one that
+/// is there.
 pub(super) fn check(dir: &Path) -> Result<Option<SnapshotMeta>, StoreError> {
     let (path, unfinished) = (dir.join("snapshot"), dir.join("snapshot.tmp"));
     match std::fs::remove_file(&unfinished) {
@@ -174,7 +176,8 @@ impl SnapshotFile {
         self.current.borrow().clone()
     }
 
-    /// Makes a snapshot durable, unless one that covers as much is there already. On an error the old one stays.
+    /// Makes a snapshot durable, unless one that covers as much is there already. On an error the
+    /// old one stays.
     pub fn save<'a>(
         &'a self,
         meta: &'a SnapshotMeta,

@@ -1,4 +1,5 @@
-//! openraft's own suite on the durable store, and what recovery makes of damaged directories. Real files.
+//! openraft's own suite on the durable store, and what recovery makes of damaged directories. Real
+//! files.
 
 use super::super::machine::{Machine, MachineAdaptor};
 use super::super::runtime::GlommioRuntime;
@@ -272,7 +273,8 @@ fn truncated_entries_never_come_back() {
         let mut log = filled(dir.path(), 6).await;
         log.truncate_after(Some(id(1, 2))).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2]);
-        // As long as the one that was there: were the old bytes still behind it, entry 4 would follow.
+        // As long as the one that was there: were the old bytes still behind it, entry 4 would
+        // follow.
         log.blocking_append([entry(1, 3, 100)]).await.unwrap();
         drop(log);
         assert_eq!(

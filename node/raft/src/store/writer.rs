@@ -1,11 +1,11 @@
 //! The thread that appends to the log: a write and its sync are one trip there and back.
 //!
-//! Keeps true: what is answered with success is durable; appends happen in the order in which they were
-//! asked for, one at a time.
+//! Keeps true: what is answered with success is durable; appends happen in the order in which they
+//! were asked for, one at a time.
 //!
-//! A ring would do the same in two trips: neither a buffered write nor a sync ends at once there, so each goes to a
-//! thread of the kernel's. A leader and a voter make both trips before an entry is committed, and the owner
-//! of a partition that moves is frozen meanwhile.
+//! A ring would do the same in two trips: neither a buffered write nor a sync ends at once there,
+//! so each goes to a thread of the kernel's. A leader and a voter make both trips before an entry
+//! is committed, and the owner of a partition that moves is frozen meanwhile.
 
 use std::fs::File;
 use std::io;
@@ -47,8 +47,8 @@ impl Writer {
         Ok(Writer { jobs })
     }
 
-    /// Writes all of `bytes` at `at` and syncs the file. After an error nothing is known about what is on disk.
-    /// Dropping the future does not stop the write.
+    /// Writes all of `bytes` at `at` and syncs the file. After an error nothing is known about what
+    /// is on disk. Dropping the future does not stop the write.
     pub(super) async fn append(&self, file: &Arc<File>, bytes: Vec<u8>, at: u64) -> io::Result<()> {
         let gone = || io::Error::other("the thread of the log has ended");
         let (done, answer) = oneshot::channel();

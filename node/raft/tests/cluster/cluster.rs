@@ -1,4 +1,5 @@
-//! A cluster of three: election, writes, barriers, cut-off nodes, restarts from disk, leadership handed over.
+//! A cluster of three: election, writes, barriers, cut-off nodes, restarts from disk, leadership
+//! handed over.
 
 use crate::support::*;
 use narad_raft::limits::MAX_PROPOSAL_BYTES;

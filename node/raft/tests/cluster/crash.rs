@@ -1,4 +1,5 @@
-//! A node that is killed outright, and a node whose disk stops taking writes: a child process of its own each time.
+//! A node that is killed outright, and a node whose disk stops taking writes: a child process of
+//! its own each time.
 
 use crate::support::*;
 use nix::sys::resource::{Resource, setrlimit};

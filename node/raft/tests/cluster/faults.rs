@@ -1,5 +1,6 @@
-//! Three nodes under faults chosen at random (seeded): cut off, stopped, restarted from disk, leadership moved, while a
-//! writer goes on. What was acked is there exactly once, in order, on every node, whatever happened.
+//! Three nodes under faults chosen at random (seeded): cut off, stopped, restarted from disk,
+//! leadership moved, while a writer goes on. What was acked is there exactly once, in order, on
+//! every node, whatever happened.
 
 use crate::support::*;
 use narad_raft::ProposeError;

@@ -1,5 +1,6 @@
-//! Members that come and go: snapshots to joiners, learners that become voters, voters that leave; survivors of a
-//! lost quorum, of whom one is chosen; a member that meets what a newer release wrote.
+//! Members that come and go: snapshots to joiners, learners that become voters, voters that leave;
+//! survivors of a lost quorum, of whom one is chosen; a member that meets what a newer release
+//! wrote.
 
 use crate::support::*;
 use futures::FutureExt;
@@ -190,7 +191,8 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
 fn long_entries_to_a_follower_that_lags_stay_within_a_message() {
     run(async {
         let mut cluster = Cluster::new("long");
-        // Three nodes encode megabytes on one thread, unoptimised, and a message has one heartbeat's time.
+        // Three nodes encode megabytes on one thread, unoptimised, and a message has one
+        // heartbeat's time.
         cluster.slowness = 8;
         let mut nodes = cluster.found(&THREE).await;
         write(&nodes, "x").await;
@@ -367,7 +369,8 @@ fn a_survivor_that_had_more_than_the_chosen_one_takes_nothing_and_keeps_its_log(
         let refused = cluster.net.unfit.get();
         until("it is asked again", || cluster.net.unfit.get() > refused).await;
         assert_eq!(texts(&e), known);
-        // That it has what both had before may be known. Behind that are eleven notes and its own admission.
+        // That it has what both had before may be known. Behind that are eleven notes and its own
+        // admission.
         let lag = leader.lag("e");
         assert!(lag.is_none_or(|lag| lag >= 12), "{lag:?}");
         cluster.stop(e).await;

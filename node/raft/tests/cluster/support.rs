@@ -1,5 +1,6 @@
-//! A cluster of real Raft nodes on one executor: real directories on the disk of the build, messages handed over in
-//! memory by a transport that can cut nodes off and checks the bound of every message.
+//! A cluster of real Raft nodes on one executor: real directories on the disk of the build,
+//! messages handed over in memory by a transport that can cut nodes off and checks the bound of
+//! every message.
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;

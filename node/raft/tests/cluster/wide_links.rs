@@ -1,4 +1,5 @@
-//! A leader and one voter on a link that delays, reorders and loses: appends overlap, and nothing is concluded early.
+//! A leader and one voter on a link that delays, reorders and loses: appends overlap, and nothing
+//! is concluded early.
 
 use crate::support::*;
 use futures::FutureExt;
@@ -52,8 +53,8 @@ impl tracing::Subscriber for Log {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// Runs `test` with a leader and its one follower. In the end both have applied the same, which is returned, and the
-/// follower was never said to have lost its log.
+/// Runs `test` with a leader and its one follower. In the end both have applied the same, which is
+/// returned, and the follower was never said to have lost its log.
 fn with_pair(slowness: u64, test: impl AsyncFnOnce(&Cluster, &Node, &Log)) -> Vec<String> {
     let log = Log::default();
     let _logging = tracing::subscriber::set_default(log.clone());
@@ -101,7 +102,8 @@ fn has_entries(message: &RaftMessage) -> bool {
         && !String::from_utf8_lossy(&message.body).contains(r#""entries":[]"#)
 }
 
-/// Delays the appends with entries, which `shaper` gets by number from 0. Returns how many were sent.
+/// Delays the appends with entries, which `shaper` gets by number from 0. Returns how many were
+/// sent.
 fn shape_appends(cluster: &Cluster, shaper: impl Fn(usize) -> Delays + 'static) -> Rc<Cell<usize>> {
     let sent = Rc::new(Cell::new(0));
     let count = sent.clone();
@@ -208,7 +210,8 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         let confirming = glommio::spawn_local(async move {
             confirmed.replace(Some(node.confirm_leadership().await));
         });
-        // The first commit is announced by an append without entries, which ends where the second append does.
+        // The first commit is announced by an append without entries, which ends where the second
+        // append does.
         for gate in answers {
             sleep(SETTLE).await;
             gate.open();
@@ -226,7 +229,8 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
 fn no_append_overtakes_one_that_waits_for_room_in_the_log() {
     run(async {
         let cluster = Cluster::new("order");
-        // A node that could not reserve its first segment at the start does that for its first entry.
+        // A node that could not reserve its first segment at the start does that for its first
+        // entry.
         let spare = cluster.options("b").dir.join("spare");
         std::fs::create_dir_all(&spare).unwrap();
         let node = cluster.start("b").await;

@@ -26,7 +26,8 @@ pub struct LeaseGuard {
     shard: Rc<Shard>,
     topic: TopicId,
     leases: Vec<LeaseRef>,
-    /// Delivery receipts from the remote nodes that granted the leases, held until our consumer has the records.
+    /// Delivery receipts from the remote nodes that granted the leases, held until our consumer has
+    /// the records.
     receipts: Vec<receipt::Client>,
 }
 
@@ -75,8 +76,8 @@ impl LeaseGuard {
 
     /// Gives back leases whose answer was sent over a connection that has ended.
     pub(super) fn abandon(&mut self) {
-        // Keep the leases during shutdown: the node closes the connections itself, and the consumers are still
-        // processing.
+        // Keep the leases during shutdown: the node closes the connections itself, and the
+        // consumers are still processing.
         if !self.shard.ctx.closing.load(Ordering::Relaxed) {
             self.give_back(Settle::Abandon);
         }
@@ -103,8 +104,9 @@ impl LeaseGuard {
                 return;
             };
             let given = owners::settle_following_moves(&shard, &topic, &how.into(), &leases).await;
-            // The partition's owner takes the leases back if this node's connection ends first, as it does after this
-            // node's removal. Otherwise the records are redelivered when their leases expire.
+            // The partition's owner takes the leases back if this node's connection ends first, as
+            // it does after this node's removal. Otherwise the records are redelivered when their
+            // leases expire.
             if given
                 .iter()
                 .flat_map(|one| one.as_ref().err())

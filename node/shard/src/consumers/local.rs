@@ -1,7 +1,7 @@
 //! Leases records from this node's shards, and waits for them.
 //!
-//! Invariants: of the other shards, only flagged ones are asked; a lease that has begun runs to its end, and its records
-//! are given back if their consumer has left.
+//! Invariants: of the other shards, only flagged ones are asked; a lease that has begun runs to its
+//! end, and its records are given back if their consumer has left.
 
 use super::{LeasedRecords, found_nothing};
 use crate::consumers::turns::CONSUMES_PER_REMOTE_POLL;
@@ -20,7 +20,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-/// Leases the records that are ready now. `memory` is held until the reads end, even if the consumer has gone.
+/// Leases the records that are ready now. `memory` is held until the reads end, even if the
+/// consumer has gone.
 pub async fn lease(
     shard: &Rc<Shard>,
     request: LeaseRequest,
@@ -112,7 +113,8 @@ async fn lease_from_shard(
     Ok(LeasedRecords::guarded(shard, request.topic, records))
 }
 
-/// Waits for records `until` then. It ends with one more try, so that a read error is returned instead of nothing.
+/// Waits for records `until` then. It ends with one more try, so that a read error is returned
+/// instead of nothing.
 pub(super) async fn long_poll(
     shard: &Rc<Shard>,
     request: LeaseRequest,
@@ -128,7 +130,8 @@ pub(super) async fn long_poll(
     let mut timeout = pin!(glommio::timer::sleep(left).fuse());
     let mut tries = 0;
     loop {
-        // A redrive may take records that wake nobody, since `max_leases` holds them back from other consumers.
+        // A redrive may take records that wake nobody, since `max_leases` holds them back from
+        // other consumers.
         let look_again =
             OptionFuture::from(request.redrive.then(|| sleep_ms(REDRIVE_POLL_MS).fuse()));
         let turn = futures::select_biased! {

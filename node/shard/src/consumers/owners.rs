@@ -49,7 +49,8 @@ pub async fn settle_leases_at_owners(
     Ok(settle_following_moves(shard, &topic, settle, leases).await)
 }
 
-/// Settles leases as [`settle_leases_at_owners`] does, and retries at the new owner if a partition has moved.
+/// Settles leases as [`settle_leases_at_owners`] does, and retries at the new owner if a partition
+/// has moved.
 pub(super) async fn settle_following_moves(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
@@ -236,8 +237,8 @@ async fn settle_remote(
     .await
     {
         Ok(answers) => answers,
-        // A partition owner refuses this node only after this node's removal from the cluster, so this node will shut
-        // down soon.
+        // A partition owner refuses this node only after this node's removal from the cluster, so
+        // this node will shut down soon.
         Err(error) if error.code() == Some(ErrorCode::Refused) => {
             vec![Err(faults::shutting_down()); count]
         }

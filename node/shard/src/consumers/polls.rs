@@ -4,8 +4,8 @@
 //! elsewhere, the poll goes on standby for the next consumer with the same request. Otherwise
 //! abandoned polls would pile up at the other node.
 //!
-//! A result goes to one waiter, or is cached for [`POLL_RESULT_TTL`] and then given back. Standby polls
-//! and cached results are bounded.
+//! A result goes to one waiter, or is cached for [`POLL_RESULT_TTL`] and then given back. Standby
+//! polls and cached results are bounded.
 
 use crate::limits::{POLL_RESULT_TTL_MS, STANDBY_POLLS_MAX};
 use narad_base::task;
@@ -114,7 +114,8 @@ impl<K: PartialEq + Clone + 'static, T: 'static> SharedRemotePolls<K, T> {
         self.waiting.borrow().len()
     }
 
-    /// Whether a remote poll with this key is running without a waiting consumer, and so has returned no records yet.
+    /// Whether a remote poll with this key is running without a waiting consumer, and so has
+    /// returned no records yet.
     pub(crate) fn has_unclaimed_poll(&self, key: &K) -> bool {
         let standby = self.standby.borrow();
         standby
@@ -136,7 +137,8 @@ impl<K: PartialEq + Clone + 'static, T: 'static> SharedRemotePolls<K, T> {
         self.cached.borrow().iter().any(|(of, ..)| of == key)
     }
 
-    /// Takes the cached result of a remote poll with this key that finished while no consumer was waiting.
+    /// Takes the cached result of a remote poll with this key that finished while no consumer was
+    /// waiting.
     pub(crate) fn take_cached_result(&self, key: &K) -> Option<T> {
         self.expire(Instant::now());
         let mut cached = self.cached.borrow_mut();

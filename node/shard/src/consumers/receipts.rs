@@ -1,10 +1,13 @@
-//! The receipts of one connection: the capabilities whose release confirms that an answer with leases has arrived.
+//! The receipts of one connection: the capabilities whose release confirms that an answer with
+//! leases has arrived.
 //!
-//! Some libraries never release a capability, so a receipt also ends when its leases have: when they are settled over
-//! its connection, or their time is over. Leases that are settled elsewhere are not seen here, and a bound covers them.
+//! Some libraries never release a capability, so a receipt also ends when its leases have: when
+//! they are settled over its connection, or their time is over. Leases that are settled elsewhere
+//! are not seen here, and a bound covers them.
 //!
-//! Invariants: a receipt's leases are charged to the connection; only a receipt whose answer the client has finished is
-//! given up for the bound; sweeping costs a constant for each lease that is sent or settled, and one pass a second.
+//! Invariants: a receipt's leases are charged to the connection; only a receipt whose answer the
+//! client has finished is given up for the bound; sweeping costs a constant for each lease that is
+//! sent or settled, and one pass a second.
 
 use super::guard::LeaseGuard;
 use super::owners::SettleResults;
@@ -23,7 +26,8 @@ use std::time::Duration;
 
 /// The most memory for one connection's receipts: 300,000 leases in batches, or 30,000 single ones.
 const HELD_MAX_BYTES: u64 = 8 << 20;
-/// What a connection's receipts may keep even when memory is short. All connections together leave room for answers.
+/// What a connection's receipts may keep even when memory is short. All connections together leave
+/// room for answers.
 const HELD_MIN_BYTES: u64 = MEMORY_PER_CONNECTION_BYTES / 2;
 /// The memory of a receipt without its leases.
 const RECEIPT_BYTES: u64 = 256;
@@ -150,7 +154,8 @@ const fn sort_key(lease: &LeaseRef) -> (u32, u64, u64) {
     (lease.partition.0, lease.offset.0, lease.nonce.0)
 }
 
-/// A capability that the caller holds until it has the answer. If the connection ends first, the leases are given back.
+/// A capability that the caller holds until it has the answer. If the connection ends first, the
+/// leases are given back.
 struct Receipt {
     receipts: Rc<Receipts>,
     serial: u64,
@@ -161,7 +166,8 @@ struct Receipt {
 }
 
 impl Receipt {
-    /// Forgets the leases that have ended, given the sorted changes. Returns the memory of the rest, or 0 if none is left.
+    /// Forgets the leases that have ended, given the sorted changes. Returns the memory of the
+    /// rest, or 0 if none is left.
     fn update(&self, changes: &[Change], now: MonoMs) -> u64 {
         let mut guard = self.guard.borrow_mut();
         if !changes.is_empty() {

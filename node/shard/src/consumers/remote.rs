@@ -1,8 +1,8 @@
 //! Polls a topic's other owners for a consumer.
 //!
-//! Invariants: a poll is never cancelled while it may have leased records; a node that hangs or cannot read does not
-//! hold back the records of other nodes; of the consumers that wait in one line, only the head polls an idle owner,
-//! and only until that owner watches the topic for it.
+//! Invariants: a poll is never cancelled while it may have leased records; a node that hangs or
+//! cannot read does not hold back the records of other nodes; of the consumers that wait in one
+//! line, only the head polls an idle owner, and only until that owner watches the topic for it.
 
 use super::{ConsumeRouter, LeasedRecords};
 use crate::consumers::guard::LeaseGuard;
@@ -75,7 +75,8 @@ fn living_owners(shard: &Shard, spec: &LeaseRequest) -> Vec<Arc<Member>> {
         .cloned()
         .collect();
 
-    // The shard's rotation, looked at in every eighth poll, would name one owner nine times in a row.
+    // The shard's rotation, looked at in every eighth poll, would name one owner nine times in a
+    // row.
     let first = rand::random_range(0..members.len().max(1));
     members.rotate_left(first);
     members
@@ -108,7 +109,8 @@ impl ConsumeRouter {
         watches.quiet(&owner.id, (spec.topic, spec.partition))
     }
 
-    /// Has the owner watch the topic. One that cannot read is polled on, which keeps its error fresh.
+    /// Has the owner watch the topic. One that cannot read is polled on, which keeps its error
+    /// fresh.
     fn watch(&self, owner: &NodeId, spec: &LeaseRequest) {
         let signals = self.shard.topic_signals(spec.topic);
         let asked = (spec.partition, owner.clone());
@@ -159,7 +161,8 @@ impl ConsumeRouter {
         poll
     }
 
-    /// The read error that another owner has returned lately. A consumer gets it instead of an empty answer.
+    /// The read error that another owner has returned lately. A consumer gets it instead of an
+    /// empty answer.
     pub fn recent_remote_error(&self, spec: &LeaseRequest) -> Option<WireFault> {
         let signals = self.shard.topic_signals(spec.topic);
         let errors = Some(&signals.board.remote_errors).filter(|errors| !errors.is_empty())?;
@@ -167,7 +170,8 @@ impl ConsumeRouter {
             .find_map(|owner| errors.recent_error(&(spec.partition, owner.id.clone()), mono_ms()))
     }
 
-    /// Polls the other owners before the local shards if it is their turn, so their records are not starved.
+    /// Polls the other owners before the local shards if it is their turn, so their records are not
+    /// starved.
     pub async fn poll_others_if_due(&self, spec: &LeaseRequest) -> Option<LeasedRecords> {
         let is_due = || (self.turns.borrow_mut()).count_and_check_due(spec.topic, mono_ms);
         if spec.local_only || spec.partition.is_some() || !is_due() {
@@ -183,8 +187,8 @@ impl ConsumeRouter {
         got
     }
 
-    /// Asks the other owners for the records that they have now. A consumer that will wait long does not ask one that
-    /// watches the topic, or at which the head of its line is waiting.
+    /// Asks the other owners for the records that they have now. A consumer that will wait long
+    /// does not ask one that watches the topic, or at which the head of its line is waiting.
     pub async fn poll_others(
         &self,
         spec: &LeaseRequest,
@@ -201,8 +205,9 @@ impl ConsumeRouter {
         self.short_poll(spec, wait_ms > 0, is_idle).await
     }
 
-    /// A caller that will long-poll next (`waits`) waits only briefly, and skips owners that have a standby poll. For any
-    /// other caller, every owner is polled before an empty result is returned.
+    /// A caller that will long-poll next (`waits`) waits only briefly, and skips owners that have a
+    /// standby poll. For any other caller, every owner is polled before an empty result is
+    /// returned.
     async fn short_poll(
         &self,
         spec: &LeaseRequest,
@@ -246,8 +251,8 @@ impl ConsumeRouter {
         first_nonempty_response(polls, hedge_delay, timeout).await
     }
 
-    /// Stands in line until another owner has records, and never returns if none has any `until` then. The owners are
-    /// looked up again when the metadata changes, because partitions move.
+    /// Stands in line until another owner has records, and never returns if none has any `until`
+    /// then. The owners are looked up again when the metadata changes, because partitions move.
     pub(super) async fn long_poll_others(
         &self,
         spec: &LeaseRequest,
@@ -267,7 +272,8 @@ impl ConsumeRouter {
         let mut member = (signals.board).join_line(&line, mono_ms().plus_ms(left_ms as u64));
         let (mut polls, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
         let mut to_ask = living_owners(shard, spec);
-        // The polls that this consumer's last call has left running would get the next records first.
+        // The polls that this consumer's last call has left running would get the next records
+        // first.
         to_ask.retain(|owner| self.polls.has_unclaimed_poll(&key(owner, spec)));
         loop {
             if member.is_head() {
@@ -299,8 +305,8 @@ impl ConsumeRouter {
         }
     }
 
-    /// Polls one owner, through a standby poll if there is one, and once the topic is not quiet there. An early empty
-    /// answer still waits for the poll's deadline, to avoid a busy loop.
+    /// Polls one owner, through a standby poll if there is one, and once the topic is not quiet
+    /// there. An early empty answer still waits for the poll's deadline, to avoid a busy loop.
     async fn long_poll_one(
         &self,
         member: Arc<Member>,

@@ -1,21 +1,24 @@
-//! Schedules periodic polls of remote partition owners, so that a local backlog does not starve records on other
-//! nodes.
+//! Schedules periodic polls of remote partition owners, so that a local backlog does not starve
+//! records on other nodes.
 
 use narad_core::ids::{MonoMs, TopicId};
 use std::collections::BTreeMap;
 
-/// One in this many consume requests tries other owners first, and as many try another shard first. That costs an
-/// extra hop, for the request and for the acks of its records.
+/// One in this many consume requests tries other owners first, and as many try another shard first.
+/// That costs an extra hop, for the request and for the acks of its records.
 pub(super) const CONSUMES_PER_REMOTE_POLL: u32 = 8;
-/// The pause in trying other owners first after they had no records. Bounds the cost of an empty or hanging owner.
+/// The pause in trying other owners first after they had no records. Bounds the cost of an empty or
+/// hanging owner.
 const REST_MS: u64 = 1_000;
-/// That pause for a topic with a `max_rate`. Its owners are empty between any two tokens, and lose the tokens that exceed
-/// their burst.
+/// That pause for a topic with a `max_rate`. Its owners are empty between any two tokens, and lose
+/// the tokens that exceed their burst.
 const REST_WITH_RATE_MS: u64 = narad_core::defaults::RATE_BURST_MS / 5;
-/// Most topics whose consume requests a shard counts. Beyond that, all counts are cleared, which drops deleted topics.
+/// Most topics whose consume requests a shard counts. Beyond that, all counts are cleared, which
+/// drops deleted topics.
 const TOPICS_MAX: usize = 4_096;
 
-/// Per topic: the consume requests since other owners were last polled, and the earliest time of their next turn.
+/// Per topic: the consume requests since other owners were last polled, and the earliest time of
+/// their next turn.
 #[derive(Default)]
 pub(super) struct RemotePollSchedule(BTreeMap<TopicId, (u32, MonoMs)>);
 

@@ -1,5 +1,5 @@
-//! Manages the feeders, the tasks that copy an open partition's records to child topics: starts and stops them,
-//! protects their records from retention, and reports their lag.
+//! Manages the feeders, the tasks that copy an open partition's records to child topics: starts and
+//! stops them, protects their records from retention, and reports their lag.
 //!
 //! Invariants: feeders follow the applied metadata and end with their partition.
 
@@ -52,8 +52,9 @@ impl ChildBatchPermits {
     }
 }
 
-/// Updates a log's fan-out cursors to match its topic's child topics. Returns whether the log ends below a child's
-/// start offset, as a restored log may. In that case the cursors must be durable before the next append.
+/// Updates a log's fan-out cursors to match its topic's child topics. Returns whether the log ends
+/// below a child's start offset, as a restored log may. In that case the cursors must be durable
+/// before the next append.
 pub(crate) fn reconcile_child_cursors(state: &MetaState, log: &Log) -> bool {
     let key = log.copy().key;
     let children = state.child_topics(key.topic);
@@ -126,7 +127,8 @@ impl Partition {
         self.feeders.running().iter().filter_map(lag).collect()
     }
 
-    /// Keeps retention from deleting records not yet copied to child topics, unless the disk is nearly full.
+    /// Keeps retention from deleting records not yet copied to child topics, unless the disk is
+    /// nearly full.
     pub(crate) async fn pin_log_for_children(
         &self,
         topic: &Topic,
@@ -141,8 +143,8 @@ impl Partition {
         )
     }
 
-    /// Wakes the tasks that wait to copy records to delayed child topics, because retention may have deleted their
-    /// next record.
+    /// Wakes the tasks that wait to copy records to delayed child topics, because retention may
+    /// have deleted their next record.
     pub(crate) fn wake_child_feeders(&self) {
         self.feeders
             .running()

@@ -1,7 +1,8 @@
-//! Moves exhausted records, which have been delivered as often as their topic allows, to the dead-letter topic.
+//! Moves exhausted records, which have been delivered as often as their topic allows, to the
+//! dead-letter topic.
 //!
-//! Invariants: a record leaves its partition only after it is durable in the dead-letter topic or in
-//! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
+//! Invariants: a record leaves its partition only after it is durable in the dead-letter topic or
+//! in the ingress WAL; until then it stays and is not delivered again; a partition has one task for
 //! this, for which no delivery waits.
 
 use crate::limits::{DEAD_LETTER_BATCH, LOG_SCAN_BATCH_BYTES, RECONCILE_RETRY_MS};
@@ -44,7 +45,8 @@ impl Shard {
         }
     }
 
-    /// Dead-letters the exhausted records of these partitions of one topic. Returns whether any moved before `until`.
+    /// Dead-letters the exhausted records of these partitions of one topic. Returns whether any
+    /// moved before `until`.
     pub(super) async fn dead_letter_exhausted_records(
         self: &Rc<Self>,
         partitions: &[Rc<Partition>],
@@ -98,7 +100,8 @@ impl Shard {
         }
     }
 
-    /// Dead-letters records that have reached their delivery limit, and returns whether there were any.
+    /// Dead-letters records that have reached their delivery limit, and returns whether there were
+    /// any.
     async fn move_spent_batch(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -129,7 +132,8 @@ impl Shard {
         sent.await.map(|()| true)
     }
 
-    /// Makes a dead letter of an unfinished record. The caller holds the partition's lock for dead letters.
+    /// Makes a dead letter of an unfinished record. The caller holds the partition's lock for dead
+    /// letters.
     pub(crate) async fn dead_letter_by_operator(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -169,7 +173,8 @@ impl Shard {
         })
     }
 
-    /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are sent without them.
+    /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are
+    /// sent without them.
     async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
         let is_known = self
             .ctx
@@ -259,8 +264,8 @@ impl Shard {
 }
 
 impl Partition {
-    /// Reads one write's worth of records for the dead-letter topic. If a read fails, the records read so far are
-    /// returned too.
+    /// Reads one write's worth of records for the dead-letter topic. If a read fails, the records
+    /// read so far are returned too.
     async fn read_spent(
         &self,
         runs: Vec<OffsetRange>,

@@ -57,7 +57,8 @@ struct Feeder {
     child_permits: Rc<Semaphore>,
     stream: StreamId,
     schedule: DelaySchedule,
-    /// How many records to read for the child topic's next batch. Small while most of them could not be sent yet.
+    /// How many records to read for the child topic's next batch. Small while most of them could
+    /// not be sent yet.
     read_records: usize,
 }
 
@@ -91,7 +92,8 @@ pub(super) async fn copy_to_child_topic(
         } else {
             (2 * retry_ms).clamp(FANOUT_LINGER_MS, RECONCILE_RETRY_MS)
         };
-        // The child topic's cursor marks the end of the records whose delay has passed, unless copying lags behind.
+        // The child topic's cursor marks the end of the records whose delay has passed, unless
+        // copying lags behind.
         let is_behind = matches!(fed, Ok(NextStep::Continue) | Err(_));
         if delay_ms > 0
             && is_behind
@@ -117,8 +119,8 @@ pub(super) async fn copy_to_child_topic(
 }
 
 impl Feeder {
-    /// Waits until a record is ready to copy at the child topic's cursor or the log has stopped, and returns the
-    /// cursor.
+    /// Waits until a record is ready to copy at the child topic's cursor or the log has stopped,
+    /// and returns the cursor.
     async fn pending(&self) -> Result<Cursor, StorageError> {
         let (log, child) = (&self.partition.log, &self.child);
         let mut cursor = match log.cursor(child.epoch) {
@@ -194,7 +196,8 @@ impl Feeder {
             }
         };
         self.send(&cursor, &read.records[..count]).await?;
-        // Records that compaction removed before copying to the child topic began do not count as dropped.
+        // Records that compaction removed before copying to the child topic began do not count as
+        // dropped.
         let owed = read.stored_within(narad_core::leases::OffsetRange {
             from: cursor.next,
             to: next,
@@ -228,8 +231,8 @@ impl Feeder {
             child_partitions: child.partitions.len() as u32,
         };
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // Strip the dedup ids: the parent has deduplicated already, and a child with a longer window would drop valid
-        // records.
+        // Strip the dedup ids: the parent has deduplicated already, and a child with a longer
+        // window would drop valid records.
         let without_ids: BTreeMap<Offset, Extras> = (records.iter())
             .map(|(offset, record)| (*offset, record.get().extras))
             .filter(|(_, extras)| extras.has_dedup_id())
@@ -267,7 +270,8 @@ impl Feeder {
             .await
     }
 
-    /// Advances the child topic's cursor to `next`. `dropped` counts the skipped records, which the child never gets.
+    /// Advances the child topic's cursor to `next`. `dropped` counts the skipped records, which the
+    /// child never gets.
     fn advance(&self, cursor: Cursor, next: Offset, dropped: u64) -> Cursor {
         let ctx = &self.shard.ctx;
         if dropped > 0

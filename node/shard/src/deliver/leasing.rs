@@ -1,9 +1,9 @@
 //! Leases records to consumers.
 //!
-//! Invariants: every reserved offset is granted, deferred, skipped or given back, even if its consumer goes
-//! away during the read; a failed read is retried after a pause and holds no other record back; no answer is
-//! empty while records cannot be read; a
-//! record's own due time is read from the log before every lease.
+//! Invariants: every reserved offset is granted, deferred, skipped or given back, even if its
+//! consumer goes away during the read; a failed read is retried after a pause and holds no other
+//! record back; no answer is empty while records cannot be read; a record's own due time is read
+//! from the log before every lease.
 
 use crate::Shard;
 use crate::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
@@ -54,7 +54,8 @@ impl Partition {
         if from >= to {
             return;
         }
-        // Records that retention has deleted count as expired. Neither they nor acked ones count as damaged.
+        // Records that retention has deleted count as expired. Neither they nor acked ones count as
+        // damaged.
         self.trim_leases_to_log_start();
         let run = OffsetRange { from, to };
         let unfinished = self.leases.borrow().unfinished_count_within(run);
@@ -66,8 +67,8 @@ impl Partition {
         self.leases.borrow_mut().mark_done(run);
     }
 
-    /// Leases ready records, passing over those that are damaged, not due, or blocked by an earlier record with the
-    /// same key.
+    /// Leases ready records, passing over those that are damaged, not due, or blocked by an earlier
+    /// record with the same key.
     async fn deliver(
         self: &Rc<Self>,
         request: &LeaseRequest,
@@ -195,8 +196,8 @@ impl Partition {
                 false => leases.grant_to_holder(request.holder, offset, now, visibility_ms),
             };
             let Some(grant) = grant else {
-                // Retention deleted the record during the read, the partition was handed over, a key's run has
-                // ended, or the rate was lowered.
+                // Retention deleted the record during the read, the partition was handed over, a
+                // key's run has ended, or the rate was lowered.
                 continue;
             };
             taken.delivered.push(DeliveredRecord {
@@ -215,7 +216,8 @@ impl Partition {
         let next = batch.next.min(run.to);
         self.skip_missing_offsets(&batch, run.from, next);
         run.from = run.from.max(next);
-        // Skip the whole gap in the log, or a consumer of single records would need one read per lost record.
+        // Skip the whole gap in the log, or a consumer of single records would need one read per
+        // lost record.
         if hole_end > run.to {
             let rest = self.leases.borrow().undelivered_range_from(run.to);
             self.skip_missing_offsets(&batch, run.to, rest.to.min(hole_end));
@@ -232,8 +234,8 @@ impl Partition {
         run.from = run.to;
     }
 
-    /// Reads records for consumers, skipping disk blocks whose reads have failed for too long. Reads of the following
-    /// records do not retry those blocks.
+    /// Reads records for consumers, skipping disk blocks whose reads have failed for too long.
+    /// Reads of the following records do not retry those blocks.
     pub(crate) async fn read_for_delivery(
         &self,
         at: Offset,
@@ -257,8 +259,8 @@ impl Partition {
         self.delivery.set_consumer_error(at, fault);
     }
 
-    /// The read error that a consumer gets instead of an empty response, while a failed read of unacked records
-    /// awaits its retry.
+    /// The read error that a consumer gets instead of an empty response, while a failed read of
+    /// unacked records awaits its retry.
     pub(crate) fn read_fault(&self) -> Option<WireFault> {
         let failures =
             Some(self.delivery.read_failures()).filter(|one| one.has_consumer_error())?;
@@ -292,8 +294,8 @@ impl Partition {
 }
 
 impl Shard {
-    /// Leases records of this shard's open partitions. The future must not be dropped, but it begins no read once the
-    /// consumer `has_left`.
+    /// Leases records of this shard's open partitions. The future must not be dropped, but it
+    /// begins no read once the consumer `has_left`.
     pub async fn lease_records(
         self: &Rc<Self>,
         request: LeaseRequest,
@@ -313,7 +315,8 @@ impl Shard {
         let first = self.next_rotating_index(partitions.len());
         partitions.rotate_left(first);
         let mut delivered = deliver_from(&partitions, topic, request, has_left).await;
-        // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records that they blocked.
+        // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records
+        // that they blocked.
         let until = delivered
             .is_empty()
             .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));
@@ -375,7 +378,8 @@ async fn deliver_from(
             continue;
         }
         let _guard = partition.delivery.lock().await;
-        // On a slow disk, reads for consumers that have given up would make their next calls time out too.
+        // On a slow disk, reads for consumers that have given up would make their next calls time
+        // out too.
         if has_left() {
             break;
         }

@@ -1,7 +1,8 @@
 //! Hands stored records out: to consumers, to the dead-letter topic and to child topics.
 //!
-//! `leasing` reads records and leases them, and `settling` applies acks. `dead_letter` takes records that have used up
-//! their deliveries, `reading_ahead` learns keys and due times from the log, and `saving` writes lease tables.
+//! `leasing` reads records and leases them, and `settling` applies acks. `dead_letter` takes
+//! records that have used up their deliveries, `reading_ahead` learns keys and due times from the
+//! log, and `saving` writes lease tables.
 //!
 //! `children` runs one `feeder` for each child of an open partition's topic. A feeder reads through
 //! the same path as a consumer, but follows a cursor and takes no leases.

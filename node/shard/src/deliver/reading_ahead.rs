@@ -1,10 +1,11 @@
-//! Reads what a lease table has to learn from the log: the keys of an ordered topic, and the due times of a FIFO queue
-//! whose delay may have changed.
+//! Reads what a lease table has to learn from the log: the keys of an ordered topic, and the due
+//! times of a FIFO queue whose delay may have changed.
 //!
-//! Consumers do this as they go. A task does it where they would otherwise wait long: after an opening, a handover or a
-//! change of the settings.
+//! Consumers do this as they go. A task does it where they would otherwise wait long: after an
+//! opening, a handover or a change of the settings.
 //!
-//! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
+//! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed
+//! without a gap.
 
 use crate::limits::{
     DUE_SCAN_RECORDS, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES, SENT_TIMESTAMP_TOLERANCE_MS,
@@ -18,7 +19,8 @@ use narad_storage::{ReadBatch, StorageError};
 use std::rc::{Rc, Weak};
 
 impl Partition {
-    /// Starts the read-ahead task, if the lease table needs keys or due times from the log before it can deliver.
+    /// Starts the read-ahead task, if the lease table needs keys or due times from the log before
+    /// it can deliver.
     pub(crate) fn start_lease_table_indexing(self: &Rc<Self>) {
         let table = self.leases.borrow();
         let is_needed = table.due_time_review_offset().is_some() || table.has_unindexed_job();
@@ -30,9 +32,11 @@ impl Partition {
     }
 
     async fn read_until_ready(partition: Weak<Self>) {
-        // A new task runs at once, while its spawner may be halfway through a change of the partition.
+        // A new task runs at once, while its spawner may be halfway through a change of the
+        // partition.
         glommio::executor().yield_now().await;
-        // Fix the end offset now, so that new records cannot prolong this task and with it the node's startup.
+        // Fix the end offset now, so that new records cannot prolong this task and with it the
+        // node's startup.
         let Some(end) = partition.upgrade().map(|one| one.log.hwm()) else {
             return;
         };
@@ -51,8 +55,8 @@ impl Partition {
         }
     }
 
-    /// Finishes recomputing due times after a change of the queue's delay, so that the message counts reflect the new
-    /// delay.
+    /// Finishes recomputing due times after a change of the queue's delay, so that the message
+    /// counts reflect the new delay.
     pub(crate) async fn finish_recomputing_due_times(self: &Rc<Self>) {
         if self
             .delivery
@@ -69,8 +73,8 @@ impl Partition {
         }
     }
 
-    /// In an ordered topic, reads and indexes the keys of more records below `end`, if fewer than `wanted` are
-    /// deliverable. Returns whether it did.
+    /// In an ordered topic, reads and indexes the keys of more records below `end`, if fewer than
+    /// `wanted` are deliverable. Returns whether it did.
     pub(super) async fn index_ordering_keys(&self, end: Offset, wanted: usize) -> bool {
         let Some(first) = self.leases.borrow().next_key_index_offset(end, wanted) else {
             return false;
@@ -95,8 +99,8 @@ impl Partition {
         batch.next > first
     }
 
-    /// Corrects the due times of further messages, if the queue's delay may have changed. Returns whether it made
-    /// progress.
+    /// Corrects the due times of further messages, if the queue's delay may have changed. Returns
+    /// whether it made progress.
     pub(super) async fn recompute_due_times(&self) -> bool {
         let standing = || {
             let table = self.leases.borrow();

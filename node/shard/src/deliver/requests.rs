@@ -17,7 +17,8 @@ pub(crate) async fn handle_delivery_request(shard: Rc<Shard>, request: ShardCons
             let got = shard
                 .lease_records(request, &|| caller.strong_count() == 0)
                 .await;
-            // The asking shard waits for this even if its consumer has left, and then gives the records back.
+            // The asking shard waits for this even if its consumer has left, and then gives the
+            // records back.
             let _ = answer.send(got);
         }
         ShardConsumerRequest::Settle {

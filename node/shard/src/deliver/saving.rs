@@ -14,8 +14,8 @@ use narad_storage::{Flush, StorageError};
 use std::rc::Rc;
 
 impl Partition {
-    /// Call after every change of the lease table: passes the frontier to the log, requests a save, counts its memory
-    /// and schedules the next deadline.
+    /// Call after every change of the lease table: passes the frontier to the log, requests a save,
+    /// counts its memory and schedules the next deadline.
     pub(crate) fn on_lease_table_changed(&self) {
         let table = self.leases.borrow();
         if table.has_unsent_changes(LeaseUpdateReceiver::Journal) {
@@ -40,7 +40,8 @@ impl Partition {
 }
 
 impl Shard {
-    /// Saves up to `updates` updates of a partition's lease table. Returns whether more is to be saved.
+    /// Saves up to `updates` updates of a partition's lease table. Returns whether more is to be
+    /// saved.
     pub(crate) async fn save_leases(
         &self,
         partition: &Partition,
@@ -63,7 +64,8 @@ impl Shard {
             let pinned = self.upkeep.journal_pins.get() > 0;
             let clock = || self.ctx.clock.mono_and_trusted_wall();
             let saved = log.save_leases_with(leases, pinned, clock, flush).await;
-            // A failed save of the lease table must not block the removal of the partition's previous owner.
+            // A failed save of the lease table must not block the removal of the partition's
+            // previous owner.
             let is_over = !leases.borrow().awaits_handover();
             if saved.as_ref().map_or(is_over, |saved| saved.whole) {
                 partition.saving.release_source();

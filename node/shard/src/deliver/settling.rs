@@ -1,7 +1,8 @@
 //! Applies acks, nacks, postpones, rejects and extensions.
 //!
-//! Invariants: a lease is reported as stale only by an up-to-date lease table. A lease of a partition that is arriving
-//! or opening here waits, for a bounded time; after that its caller is told to ask again.
+//! Invariants: a lease is reported as stale only by an up-to-date lease table. A lease of a
+//! partition that is arriving or opening here waits, for a bounded time; after that its caller is
+//! told to ask again.
 
 use crate::Shard;
 use crate::limits::{DEAD_LETTER_WAIT_MS, SETTLE_PARTITION_WAIT_MS};
@@ -92,8 +93,8 @@ impl Shard {
         check()
     }
 
-    /// Waits briefly until rejected records are dead-lettered, so that their keys and dedup ids are free when the
-    /// call returns.
+    /// Waits briefly until rejected records are dead-lettered, so that their keys and dedup ids are
+    /// free when the call returns.
     async fn move_rejected(self: &Rc<Self>, topic: TopicId, leases: &[LeaseRef]) {
         let mut partitions = self.open_partitions_of_topic(topic);
         partitions.retain(|one| {
@@ -144,7 +145,8 @@ impl Shard {
         }
     }
 
-    /// The open partition whose lease table can settle these leases now. The error `unavailable` is temporary.
+    /// The open partition whose lease table can settle these leases now. The error `unavailable` is
+    /// temporary.
     fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
         let state = self.applied_metadata();
         let partition = match self.get_open_partition(key) {
@@ -164,8 +166,8 @@ impl Shard {
                 });
             }
         };
-        // A moved partition's new owner may lease out records that it has appended before this node learns of the
-        // ownership change.
+        // A moved partition's new owner may lease out records that it has appended before this node
+        // learns of the ownership change.
         let is_ahead = partition.source.machine().is_frozen()
             && leases
                 .iter()
@@ -183,8 +185,8 @@ impl Shard {
             .ok_or_else(|| faults::log_still_opening(&self.ctx.label(key)))
     }
 
-    /// Whether this node is about to become the partition's owner by a move. Other nodes may already see it as the
-    /// owner.
+    /// Whether this node is about to become the partition's owner by a move. Other nodes may
+    /// already see it as the owner.
     pub(crate) fn is_handoff_target(&self, state: &MetaState, key: PartitionKey) -> bool {
         let target = state.assignment(key).and_then(|now| now.target.as_ref());
         target.is_some_and(|target| target.node == self.ctx.id && target.handoff.is_some())
@@ -198,8 +200,8 @@ impl Partition {
         leases: &[LeaseRef],
         now: MonoMs,
     ) -> Vec<Result<(), WireFault>> {
-        // Store nack reasons only once all members are upgraded: an older one could not parse the lease table's
-        // updates.
+        // Store nack reasons only once all members are upgraded: an older one could not parse the
+        // lease table's updates.
         let is_known = |_: &&str| {
             self.ctx
                 .applied_metadata()

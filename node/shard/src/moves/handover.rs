@@ -1,4 +1,5 @@
-//! Moves a lease table with its partition: the I/O layer around [`narad_core::leases::LeaseHandoverSource`].
+//! Moves a lease table with its partition: the I/O layer around
+//! [`narad_core::leases::LeaseHandoverSource`].
 //!
 //! Invariants: the target's standby table comes from one session of the source, so it describes the
 //! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
@@ -83,8 +84,8 @@ impl Shard {
             .map_err(narad_wire::error::WireError::into_fault)
     }
 
-    /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final handover just has
-    /// more to fetch.
+    /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final
+    /// handover just has more to fetch.
     pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
         let (state, standbys) = (self.ctx.applied_metadata(), &self.moves.tables.standbys);
         let is_ours =
@@ -104,7 +105,8 @@ impl Shard {
         else {
             return;
         };
-        // The partition may open here, or a new copy session begin, while the request for lease changes is in flight.
+        // The partition may open here, or a new copy session begin, while the request for lease
+        // changes is in flight.
         let with_standby = |work: &mut dyn FnMut(&mut Standby)| {
             let mut standbys = standbys.borrow_mut();
             standbys
@@ -161,8 +163,8 @@ impl Shard {
         table
     }
 
-    /// Builds the lease table of a log that is being opened. If that table awaits a handover, the caller runs
-    /// [`Shard::take_over_leases`].
+    /// Builds the lease table of a log that is being opened. If that table awaits a handover, the
+    /// caller runs [`Shard::take_over_leases`].
     pub(crate) async fn load_lease_table(
         &self,
         log: &Log,
@@ -283,7 +285,8 @@ impl Shard {
         }
     }
 
-    /// Handles the `leaseUpdate` RPC: returns a moving partition's next lease changes to the move's target.
+    /// Handles the `leaseUpdate` RPC: returns a moving partition's next lease changes to the move's
+    /// target.
     pub(crate) async fn lease_changes_for_target(
         &self,
         copy: CopyId,
@@ -332,8 +335,9 @@ impl Shard {
         ))
     }
 
-    /// Handles the `serves` RPC, by which a previous owner checks that it may delete its copy. Waits briefly for the
-    /// handed-over leases to be saved, since a refusal delays that deletion by a second.
+    /// Handles the `serves` RPC, by which a previous owner checks that it may delete its copy.
+    /// Waits briefly for the handed-over leases to be saved, since a refusal delays that deletion
+    /// by a second.
     pub(crate) async fn is_serving_partition(&self, copy: CopyId) -> bool {
         let until = mono_ms().plus_ms(SETTLE_PARTITION_WAIT_MS);
         loop {

@@ -1,9 +1,9 @@
 //! The source side of a move. The target side is `narad_mover`.
 //!
-//! `session` answers the target's calls, from opening the copy session to the freeze and the capture. It reports the
-//! partition's write rate. If the copy cannot catch up with that rate, `steering` diverts new records to sibling
-//! partitions. `handover` moves the lease table, on both sides. After the ownership change, `retire` salvages and
-//! deletes the old copy.
+//! `session` answers the target's calls, from opening the copy session to the freeze and the
+//! capture. It reports the partition's write rate. If the copy cannot catch up with that rate,
+//! `steering` diverts new records to sibling partitions. `handover` moves the lease table, on both
+//! sides. After the ownership change, `retire` salvages and deletes the old copy.
 
 pub(super) mod handover;
 mod requests;
@@ -22,18 +22,19 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 /// A shard's state for partitions that are moving to this node or have moved away.
 #[derive(Default)]
 pub(super) struct ShardMoveState {
-    /// Old partition copies whose leftover records have all been recovered, each with the end of ownership that the
-    /// recovery assumed.
+    /// Old partition copies whose leftover records have all been recovered, each with the end of
+    /// ownership that the recovery assumed.
     salvaged: RefCell<HashMap<CopyId, EpochEndCause>>,
-    /// Old copies that stayed open until the ownership change and hold no records that the target lacks, so they need
-    /// no salvage under this epoch end.
+    /// Old copies that stayed open until the ownership change and hold no records that the target
+    /// lacks, so they need no salvage under this epoch end.
     pub(super) handed_over: RefCell<HashMap<CopyId, EpochEndCause>>,
-    /// The offset at which an interrupted recovery of an old copy's records resumes. Valid only while the metadata
-    /// records the same end of that copy's epoch.
+    /// The offset at which an interrupted recovery of an old copy's records resumes. Valid only
+    /// while the metadata records the same end of that copy's epoch.
     salvage_at: RefCell<BTreeMap<CopyId, (EpochEndCause, Offset)>>,
     /// Old partition copies with damaged records that could not be salvaged.
     damaged: RefCell<HashSet<CopyId>>,
-    /// Partition copies on disk that the metadata does not account for, kept here so that each is logged once.
+    /// Partition copies on disk that the metadata does not account for, kept here so that each is
+    /// logged once.
     strays: RefCell<HashSet<CopyId>>,
     /// Lease tables of partitions that are arriving or have left.
     tables: HandoverLeaseTables,

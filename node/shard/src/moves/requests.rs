@@ -12,7 +12,8 @@ use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::time::Instant;
 
-/// Handles one request about a partition move. Requests about the write freeze never wait, so they keep their order.
+/// Handles one request about a partition move. Requests about the write freeze never wait, so they
+/// keep their order.
 pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepRequest) {
     match request {
         MoveStepRequest::RefreshCopy {
@@ -51,8 +52,8 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             Err(fault) => drop(answer.send(Err(fault))),
         },
         MoveStepRequest::Installed { copy, installed } => {
-            // Ignore the mover's description of the copied log if that log was opened meanwhile: it is stale, and
-            // would mislead the next open.
+            // Ignore the mover's description of the copied log if that log was opened meanwhile: it
+            // is stale, and would mislead the next open.
             if !shard.logs.copies.borrow().contains_key(&copy) {
                 shard.logs.installed.borrow_mut().insert(copy, installed);
             }
@@ -154,7 +155,8 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalPartitionCopyStat
         Ok(found) => found,
         Err(error) => {
             tracing::error!(%key, %error, "the data directory cannot be read");
-            // The state of the disk is unknown, so no move may copy this partition here or install a copy.
+            // The state of the disk is unknown, so no move may copy this partition here or install
+            // a copy.
             return match shard
                 .logs
                 .copies
@@ -199,8 +201,8 @@ async fn open_for_move(
     shard.get_or_open_partition(key).await
 }
 
-/// Opens a partition that a move has copied here, once its ownership change is applied. Returns the time of opening,
-/// because the reconcile loop may have opened it first.
+/// Opens a partition that a move has copied here, once its ownership change is applied. Returns the
+/// time of opening, because the reconcile loop may have opened it first.
 async fn serve_copy(shard: &Rc<Shard>, copy: CopyId) -> Result<Instant, WireFault> {
     if !shard
         .applied_within(OWNER_CHANGE_WAIT_MS, |state| {

@@ -1,10 +1,10 @@
 //! Retires copies that this node does not own any more: salvages the records that only they hold,
 //! then deletes them.
 //!
-//! Invariants: a barrier precedes every deletion; a copy is deleted by its identity (R2), after its records above the
-//! salvage point are durable in the ingress WAL (R9) and the new owner has confirmed that it serves; a copy with
-//! damage in those records is set aside instead; an installed copy whose ownership change is unknown is left to the
-//! mover (R3).
+//! Invariants: a barrier precedes every deletion; a copy is deleted by its identity (R2), after its
+//! records above the salvage point are durable in the ingress WAL (R9) and the new owner has
+//! confirmed that it serves; a copy with damage in those records is set aside instead; an installed
+//! copy whose ownership change is unknown is left to the mover (R3).
 
 use crate::Shard;
 use crate::limits::{
@@ -48,13 +48,15 @@ enum RetireError {
 }
 
 impl Shard {
-    /// Starts cleaning up this shard's copies of partitions that have changed owner or whose topic is deleted.
+    /// Starts cleaning up this shard's copies of partitions that have changed owner or whose topic
+    /// is deleted.
     pub(crate) fn retire_unowned_copies(self: &Rc<Self>) {
         let copies = self.logs.copies.borrow().clone();
         self.retire_these(copies.into_iter());
     }
 
-    /// Starts cleaning up one partition's obsolete local copies; see [`Shard::retire_unowned_copies`].
+    /// Starts cleaning up one partition's obsolete local copies; see
+    /// [`Shard::retire_unowned_copies`].
     pub(crate) fn retire_copies_of_partition(self: &Rc<Self>, key: PartitionKey) {
         let copy = |epoch| CopyId {
             key,
@@ -267,8 +269,8 @@ impl Shard {
     async fn delete(&self, barrier: RaftReadBarrier, copy: CopyId) -> Result<(), RetireError> {
         match barrier.delete_partition_copy(&self.root, copy).await {
             Ok(()) => {}
-            // An interrupted deletion renamed the partition's directory (the next start removes the rest), or its
-            // move was rolled back.
+            // An interrupted deletion renamed the partition's directory (the next start removes the
+            // rest), or its move was rolled back.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {
                 tracing::info!(%copy, "the copy to delete is gone already");
             }
@@ -341,7 +343,8 @@ impl Shard {
         let (mut saved, mut skipped) = (0, 0);
         let is_ordered = (self.ctx.applied_metadata().topics.get(&copy.key.topic))
             .is_some_and(|topic| topic.settings.ordered);
-        // A promoted owner may run a key's older record again, so the newer ones must follow it (J6).
+        // A promoted owner may run a key's older record again, so the newer ones must follow it
+        // (J6).
         let skips_acked = !(is_ordered && matches!(end, EpochEndCause::Promoted { .. }));
         while at < log.hwm() {
             let batch = log

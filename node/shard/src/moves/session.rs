@@ -29,7 +29,8 @@ enum Caller {
 }
 
 impl Partition {
-    /// Passes an event to the state machine of the move's source, with no request awaiting the result.
+    /// Passes an event to the state machine of the move's source, with no request awaiting the
+    /// result.
     pub(crate) fn step_move_source(self: &Rc<Self>, input: MoveSourceInput) {
         self.step_for(input, Caller::None);
     }
@@ -110,8 +111,8 @@ impl Partition {
         tracing::info!(copy = %self.copy, %move_id, "copy session closed");
     }
 
-    /// Ends a move's copy session because the log is being closed, for recovery or after a change of owner. Waiting
-    /// freeze calls are told to retry.
+    /// Ends a move's copy session because the log is being closed, for recovery or after a change
+    /// of owner. Waiting freeze calls are told to retry.
     pub(crate) fn abort_copy_session(&self) {
         self.stop_steering_writes();
         let (move_id, calls) = self.source.abort_session();
@@ -168,8 +169,8 @@ impl Partition {
         }
     }
 
-    /// The current list of segments for a move's target to copy, without the fields that some member's release does
-    /// not know.
+    /// The current list of segments for a move's target to copy, without the fields that some
+    /// member's release does not know.
     fn manifest(&self) -> Manifest {
         let (mut manifest, state) = (self.log.manifest(), self.ctx.applied_metadata());
         manifest.acked.clear();
@@ -289,7 +290,8 @@ impl Partition {
         }
     }
 
-    /// Handles the `openCopy` RPC, by which a move's target starts a session to copy this partition.
+    /// Handles the `openCopy` RPC, by which a move's target starts a session to copy this
+    /// partition.
     pub(crate) fn open_copy_session(
         self: &Rc<Self>,
         epoch: Epoch,
@@ -308,7 +310,8 @@ impl Partition {
         self.step_for(input, Caller::View(answer));
     }
 
-    /// Handles the `refreshCopy` RPC, by which a move's target gets the current list of segments to copy.
+    /// Handles the `refreshCopy` RPC, by which a move's target gets the current list of segments to
+    /// copy.
     pub(crate) fn refresh_copy_manifest(
         self: &Rc<Self>,
         move_id: MoveId,
@@ -322,8 +325,8 @@ impl Partition {
         self.step_for(MoveSourceInput::Refresh { move_id }, Caller::View(answer));
     }
 
-    /// Handles the `checkPrefix` RPC: checks by digest that the part of a segment that a move's target holds matches
-    /// this log. Bytes below the durable length are immutable.
+    /// Handles the `checkPrefix` RPC: checks by digest that the part of a segment that a move's
+    /// target holds matches this log. Bytes below the durable length are immutable.
     pub(crate) async fn segment_prefix_matches(
         self: &Rc<Self>,
         move_id: MoveId,
@@ -355,8 +358,8 @@ impl Partition {
             .await
             .map_err(|error| faults::read_failed(&self.label(), &error))?;
         if report.unreadable {
-            // The log and the server that sends its segments must treat the same blocks as unreadable, or a move's
-            // digests would never match.
+            // The log and the server that sends its segments must treat the same blocks as
+            // unreadable, or a move's digests would never match.
             const _: () = assert!(
                 narad_storage::limits::PAGE_BYTES
                     == narad_wire::limits::BULK_BLOCK_MAX_BYTES as u64
@@ -385,7 +388,8 @@ impl Partition {
         Ok(found)
     }
 
-    /// Handles the `freeze` RPC: stops appends, so that a move's target can copy the rest of the log.
+    /// Handles the `freeze` RPC: stops appends, so that a move's target can copy the rest of the
+    /// log.
     pub(crate) fn freeze_appends_for_move(
         self: &Rc<Self>,
         move_id: MoveId,

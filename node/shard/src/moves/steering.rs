@@ -9,8 +9,8 @@ use narad_core::routing::live_unmoving_partitions;
 use narad_wire::error::WireFault;
 
 impl Partition {
-    /// Diverts new records to the topic's other partitions as the move's target requests, if one of them can take the
-    /// records.
+    /// Diverts new records to the topic's other partitions as the move's target requests, if one of
+    /// them can take the records.
     pub(crate) fn steer_writes_to_siblings(&self, move_id: MoveId, steer: Steer) {
         if self.source.machine().require_copy_session(move_id).is_err() {
             return;
@@ -52,8 +52,8 @@ impl Partition {
         });
     }
 
-    /// Refuses records from ingress WALs while writes are diverted from this moving partition. They are durable at
-    /// their sender, so they can wait for the ownership change.
+    /// Refuses records from ingress WALs while writes are diverted from this moving partition. They
+    /// are durable at their sender, so they can wait for the ownership change.
     pub(crate) fn refuse_if_steering_writes(&self) -> Result<(), WireFault> {
         let steered = self
             .source

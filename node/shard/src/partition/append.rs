@@ -1,7 +1,7 @@
 //! Appends to a partition's log, and the checks that guard them.
 //!
-//! Invariants: nothing is awaited between the check and queueing the append in the log; the check is repeated before an
-//! append is acknowledged (R8).
+//! Invariants: nothing is awaited between the check and queueing the append in the log; the check
+//! is repeated before an append is acknowledged (R8).
 
 use crate::partition::Partition;
 use crate::partition::scheduling::due_times_in_batch;
@@ -69,8 +69,8 @@ impl Drop for InFlight<'_> {
 impl Partition {
     /// Whether an append may begin now.
     pub(crate) fn check_append_allowed(self: &Rc<Self>) -> Result<(), WireFault> {
-        // Read the node's ownership lease before the metadata: the control core publishes applied metadata before it
-        // extends the lease that waited for that metadata (R10).
+        // Read the node's ownership lease before the metadata: the control core publishes applied
+        // metadata before it extends the lease that waited for that metadata (R10).
         let lease_until = self.ctx.lease.valid_until();
         self.apply_latest_metadata();
         let checked = self.source.machine().may_append(mono_ms(), lease_until);
@@ -100,8 +100,8 @@ impl Partition {
         }
     }
 
-    /// Appends durably, without looking at dedup ids. A batch that is queued in the log is written even if this future is
-    /// dropped.
+    /// Appends durably, without looking at dedup ids. A batch that is queued in the log is written
+    /// even if this future is dropped.
     pub(crate) async fn append(
         self: &Rc<Self>,
         batch: Batch,
@@ -111,8 +111,8 @@ impl Partition {
             .await
     }
 
-    /// Appends like [`Self::append`], and sets `is_durable`: a batch may be on disk although its append returns an
-    /// error.
+    /// Appends like [`Self::append`], and sets `is_durable`: a batch may be on disk although its
+    /// append returns an error.
     pub(crate) async fn append_reporting_durability(
         self: &Rc<Self>,
         batch: Batch,
@@ -123,7 +123,8 @@ impl Partition {
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
         if let Some(reason) = self.log.failed() {
-            // The reconcile loop recovers the failed log. Until then, produced records are rerouted.
+            // The reconcile loop recovers the failed log. Until then, produced records are
+            // rerouted.
             self.signals.reconcile_queue.add(self.key());
             let fault = faults::append_failed(&self.label(), &AppendError::Closed { reason });
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
@@ -132,7 +133,8 @@ impl Partition {
         // records to reroute, so that no produce fails because of a move.
         let reroutable = (origin.is_none() && self.source.machine().needs_write_lease())
             .then(|| batch.to_records());
-        // Nothing is awaited before the batch is queued in the log, so the permission to append still holds.
+        // Nothing is awaited before the batch is queued in the log, so the permission to append
+        // still holds.
         let _in_flight = self.appends.enter();
         let failed = |error: AppendError| {
             if matches!(error, AppendError::Closed { .. }) {
@@ -140,7 +142,8 @@ impl Partition {
             }
             AppendFailure::not_reroutable(faults::append_failed(&self.label(), &error))
         };
-        // Record the storage time even without child topics: this node may not know of a newly attached child yet.
+        // Record the storage time even without child topics: this node may not know of a newly
+        // attached child yet.
         let batch = batch.stamped(self.ctx.clock.timestamp_for_record());
         let policy = self.leases.borrow().policy();
         let dues = due_times_in_batch(&batch, &policy);
@@ -156,7 +159,8 @@ impl Partition {
         self.ctx.metrics.commit_seconds.observe(began.elapsed());
         self.ctx.metrics.work.frames.inc_by(1);
         if let Err(fault) = self.check_may_confirm_append() {
-            // Only appends that were already in flight can fail here, so this cannot flood the node's log.
+            // Only appends that were already in flight can fail here, so this cannot flood the
+            // node's log.
             tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were acknowledged; they may be stored twice");
             return Err(AppendFailure {
                 fault: Box::new(fault),

@@ -1,7 +1,7 @@
 //! The dead letters that an operator is sending back one by one.
 //!
-//! A lease cannot stand for a claim, because a record behind its key gets none. Claims are neither saved nor moved, so
-//! a restart or a move in the middle of a redrive can store its record twice.
+//! A lease cannot stand for a claim, because a record behind its key gets none. Claims are neither
+//! saved nor moved, so a restart or a move in the middle of a redrive can store its record twice.
 //!
 //! Invariants: a claimed record gets no lease and no second claim.
 
@@ -10,7 +10,8 @@ use narad_core::ids::{MonoMs, Offset};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// When each claim ends. There is one for each running call, and for each that was lost within [`REDRIVE_CLAIM_MS`].
+/// When each claim ends. There is one for each running call, and for each that was lost within
+/// [`REDRIVE_CLAIM_MS`].
 #[derive(Default)]
 pub(crate) struct RedriveClaims(RefCell<BTreeMap<Offset, MonoMs>>);
 

@@ -53,8 +53,8 @@ impl Partition {
             self.log.frontier(),
         );
         match state.topics.get(&self.key().topic) {
-            // A topic that only feeds child topics has no backlog: records not yet copied count as the children's
-            // lag.
+            // A topic that only feeds child topics has no backlog: records not yet copied count as
+            // the children's lag.
             Some(topic) if topic.only_feeds_children() => {
                 frontier = hwm;
                 backlog = Backlog {

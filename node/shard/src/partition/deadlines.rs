@@ -1,8 +1,8 @@
-//! Timers that expire leases, announce due records and tokens, and dead-letter exhausted ones at the owner, whether or not a consumer
-//! polls.
+//! Timers that expire leases, announce due records and tokens, and dead-letter exhausted ones at
+//! the owner, whether or not a consumer polls.
 //!
-//! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or a
-//! waiting record cost nothing.
+//! Invariants: a partition has at most one entry, no later than its next deadline; partitions
+//! without a lease or a waiting record cost nothing.
 
 use crate::Shard;
 use crate::partition::Partition;
@@ -17,7 +17,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The time of the next lease expiry, due record, token or dead letter for each partition of a shard.
+/// The time of the next lease expiry, due record, token or dead letter for each partition of a
+/// shard.
 #[derive(Default)]
 pub struct LeaseExpiryTimers {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
@@ -76,7 +77,8 @@ impl Partition {
         deadlines.added.notify_one();
     }
 
-    /// Gives the leases a grace period after this shard has stalled, since their extensions and acks are still unread.
+    /// Gives the leases a grace period after this shard has stalled, since their extensions and
+    /// acks are still unread.
     pub(crate) fn extend_leases_after_stall(&self, now: MonoMs) {
         let stalls = &self.signals.deadlines.stalls;
         stalls.observe(now);

@@ -1,7 +1,9 @@
-//! Deduplicates records by dedup id at a partition's owner: the I/O layer around [`narad_core::dedup`].
+//! Deduplicates records by dedup id at a partition's owner: the I/O layer around
+//! [`narad_core::dedup`].
 //!
-//! Invariants: a duplicate is answered under the same checks as an append; the id table is read from the log in a task
-//! of its own, so no freeze waits for it; a partition without ids reads and keeps nothing.
+//! Invariants: a duplicate is answered under the same checks as an append; the id table is read
+//! from the log in a task of its own, so no freeze waits for it; a partition without ids reads and
+//! keeps nothing.
 
 mod until_done;
 
@@ -44,8 +46,8 @@ struct Rule {
     scope: DedupScope,
     is_until_done: bool,
     forgotten: Option<PurgedDedupRange>,
-    /// The end offset of the records that are hidden after a move's target replaced a dead owner. The next append
-    /// makes them visible, and then they can be cancelled.
+    /// The end offset of the records that are hidden after a move's target replaced a dead owner.
+    /// The next append makes them visible, and then they can be cancelled.
     hidden_end: Option<Offset>,
 }
 
@@ -154,7 +156,8 @@ impl Partition {
                 self.append(batch, origin).await?.base,
             ));
         }
-        // Run to completion even if the caller is dropped: the id table must learn the append's outcome.
+        // Run to completion even if the caller is dropped: the id table must learn the append's
+        // outcome.
         let work = self.clone().append_new(batch, origin);
         task::finish_even_if_cancelled("an append with dedup ids", work).await
     }
@@ -176,8 +179,8 @@ impl Partition {
                 (new.map(|(record, _)| record).collect(), Some(batch))
             }
         };
-        // Nothing is awaited before the batch is queued in the log, so its records get the offsets that the dedup
-        // table predicted.
+        // Nothing is awaited before the batch is queued in the log, so its records get the offsets
+        // that the dedup table predicted.
         let mut is_durable = false;
         let appended = match new.is_empty() {
             true => self
@@ -319,7 +322,8 @@ impl Partition {
             .detail(DEDUP_MEMORY_FULL_DETAIL)
     }
 
-    /// Preloads the dedup ids that are in force, so that the first produce after a start or a move finds them.
+    /// Preloads the dedup ids that are in force, so that the first produce after a start or a move
+    /// finds them.
     pub(crate) fn preload_dedup_ids(self: &Rc<Self>) {
         let since = match self.dedup_rule().is_until_done {
             true => WallMs(0),
@@ -330,7 +334,8 @@ impl Partition {
         }
     }
 
-    /// Starts reloading the dedup id table from the log, covering at least the time from `since` on.
+    /// Starts reloading the dedup id table from the log, covering at least the time from `since`
+    /// on.
     fn load_ids(self: &Rc<Self>, since: WallMs) {
         if self.dedup.loading.get().is_some() {
             return;
@@ -372,7 +377,8 @@ impl Partition {
         });
     }
 
-    /// Builds the dedup id table from the log. Returns `None` if the partition has moved away meanwhile.
+    /// Builds the dedup id table from the log. Returns `None` if the partition has moved away
+    /// meanwhile.
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
         let stored = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
@@ -442,7 +448,8 @@ impl Partition {
         }
     }
 
-    /// The start of the first segment with ids inside the dedup window, even if their records are acked.
+    /// The start of the first segment with ids inside the dedup window, even if their records are
+    /// acked.
     pub(crate) fn dedup_window_start_offset(&self) -> Option<Offset> {
         let rule = Some(self.dedup_rule()).filter(|rule| !rule.is_until_done)?;
         let since = self.window_start();
@@ -451,7 +458,8 @@ impl Partition {
         first.map(|run| run.from)
     }
 
-    /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id table from them.
+    /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id
+    /// table from them.
     pub(crate) fn pin_log_for_dedup(&self) -> Option<Pin> {
         self.dedup_window_start_offset()
             .map(|first| self.log.pin(first))

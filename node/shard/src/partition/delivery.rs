@@ -18,7 +18,8 @@ pub(crate) struct Delivery {
     dead_lettering: Rc<Mutex<()>>,
     is_moving_dead_letters: Cell<bool>,
     is_reading_ahead: Cell<bool>,
-    /// Due times were recomputed without a trusted clock, as just after a start, so their records count as due.
+    /// Due times were recomputed without a trusted clock, as just after a start, so their records
+    /// count as due.
     was_reviewed_in_doubt: Cell<bool>,
     first_undelivered: Cell<Option<(Offset, WallMs)>>,
     read_failures: RefCell<LogReadFailures>,
@@ -45,7 +46,8 @@ impl Delivery {
         self.leasing.try_lock().is_err()
     }
 
-    /// Held while exhausted records are written as dead letters. After a move, it outlives the partition.
+    /// Held while exhausted records are written as dead letters. After a move, it outlives the
+    /// partition.
     pub(crate) fn dead_letter_lock(&self) -> &Rc<Mutex<()>> {
         &self.dead_lettering
     }
@@ -81,12 +83,14 @@ impl Delivery {
             .update(|was| was || !is_clock_trusted);
     }
 
-    /// Whether to review the due times again, because the clock is trusted now. True once for each doubt.
+    /// Whether to review the due times again, because the clock is trusted now. True once for each
+    /// doubt.
     pub(crate) fn take_doubt(&self, is_clock_trusted: impl FnOnce() -> bool) -> bool {
         self.was_reviewed_in_doubt.get() && is_clock_trusted() && self.was_reviewed_in_doubt.take()
     }
 
-    /// Since when the first never-delivered record is ready, if that is known for the one at `offset`.
+    /// Since when the first never-delivered record is ready, if that is known for the one at
+    /// `offset`.
     pub(crate) fn ready_since(&self, offset: Offset) -> Option<WallMs> {
         let (known, since) = self.first_undelivered.get()?;
         (known == offset).then_some(since)

@@ -1,5 +1,5 @@
-//! A partition's handles on the tasks that copy its records to child topics. `deliver::children` starts and stops
-//! them.
+//! A partition's handles on the tasks that copy its records to child topics. `deliver::children`
+//! starts and stops them.
 
 use futures::future::AbortHandle;
 use narad_core::ids::{AttachEpoch, Offset, WallMs};

@@ -45,7 +45,8 @@ impl Partition {
         self.memory.charge(table_bytes + self.dedup.memory_bytes());
     }
 
-    /// Whether this partition's tables may grow within `percent` of the node's memory budget for delivery state.
+    /// Whether this partition's tables may grow within `percent` of the node's memory budget for
+    /// delivery state.
     pub(crate) fn is_within_memory_budget(&self, percent: u64) -> bool {
         let config = &self.ctx.config;
         let standing = MemoryShareUsage {
@@ -59,14 +60,16 @@ impl Partition {
         standing.held == 0 || standing.may_reserve(0)
     }
 
-    /// Updates and returns the lease table's flag that the node's memory for delivery state is used up.
+    /// Updates and returns the lease table's flag that the node's memory for delivery state is used
+    /// up.
     pub(crate) fn update_memory_pressure(&self) -> bool {
         let is_crowded = !self.is_within_memory_budget(100);
         self.leases.borrow_mut().set_out_of_memory(is_crowded);
         is_crowded
     }
 
-    /// Stops first deliveries while the lease table is out of memory, and warns when it hits its memory or size limit.
+    /// Stops first deliveries while the lease table is out of memory, and warns when it hits its
+    /// memory or size limit.
     pub(crate) fn check_lease_table_limits(&self) {
         let is_crowded = self.update_memory_pressure();
         let table = self.leases.borrow();

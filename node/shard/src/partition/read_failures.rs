@@ -1,4 +1,5 @@
-//! Tracks how long reads of a partition have been failing, by offset, and the error that its consumers get meanwhile.
+//! Tracks how long reads of a partition have been failing, by offset, and the error that its
+//! consumers get meanwhile.
 //!
 //! Invariants: a failure is first treated as transient; one that persists at the same offset is
 //! treated as a loss, so that it does not block the partition for ever; each offset has its own
@@ -15,8 +16,8 @@ use std::collections::BTreeMap;
 /// The error detail that consumers get instead of an empty response while records cannot be read.
 const UNREADABLE: &str = "unreadable";
 
-/// The error that consumers get for a failed read or open. Its code makes clients ask again, so they go on with the
-/// topic's other partitions.
+/// The error that consumers get for a failed read or open. Its code makes clients ask again, so
+/// they go on with the topic's other partitions.
 pub(crate) fn unreadable_partition_error(cause: WireFault) -> WireFault {
     WireFault::new(ErrorCode::Closed, cause.message)
         .hint(cause.hint)

@@ -1,7 +1,7 @@
 //! Tells a topic's consumers on all shards what each partition has for them.
 //!
-//! Whatever changes a lease table or a log's end publishes the partition's readiness, and the partition's timer does so
-//! when a record becomes due. A sweep finds what has no such event.
+//! Whatever changes a lease table or a log's end publishes the partition's readiness, and the
+//! partition's timer does so when a record becomes due. A sweep finds what has no such event.
 //!
 //! Invariants: new records are published before their produce is answered (J11).
 
@@ -58,8 +58,9 @@ impl Partition {
         self.mark.published() != Readiness::Empty
     }
 
-    /// Lets a waiting consumer try a partition whose records are held back, since no event tells that memory is free or
-    /// a disk reads again. Counts a partition that is ready without having said so.
+    /// Lets a waiting consumer try a partition whose records are held back, since no event tells
+    /// that memory is free or a disk reads again. Counts a partition that is ready without having
+    /// said so.
     fn sweep(&self) {
         let is_behind = self.mark.is_behind(self.readiness().0);
         let is_changing = self.delivery.is_locked()
@@ -88,7 +89,8 @@ impl Shard {
         }
     }
 
-    /// Gives all lease tables the wall clock after it has changed, because that changes when delayed records are due.
+    /// Gives all lease tables the wall clock after it has changed, because that changes when
+    /// delayed records are due.
     pub(crate) fn follow_wall_clock(&self) {
         let (clock, known) = (self.ctx.clock.time_for_lease_table(), &self.deliver.clock);
         if known

@@ -54,7 +54,8 @@ impl TableSaving {
         }
     }
 
-    /// After a move, the previous owner has to keep its lease table until the leases are fetched and saved here.
+    /// After a move, the previous owner has to keep its lease table until the leases are fetched
+    /// and saved here.
     pub(crate) fn needs_source(&self) -> bool {
         self.needs_source.get()
     }
@@ -101,7 +102,8 @@ impl Drop for TableSaving {
     }
 }
 
-/// A flush in progress. Dropping it without [`FrontierFlushGuard::mark_durable`] marks the frontier dirty again.
+/// A flush in progress. Dropping it without [`FrontierFlushGuard::mark_durable`] marks the frontier
+/// dirty again.
 pub(crate) struct FrontierFlushGuard<'a> {
     saving: &'a TableSaving,
     since: Option<Instant>,

@@ -1,7 +1,8 @@
 //! Schedules delayed records: copies their due times from the log into the lease table.
 //!
-//! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
-//! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
+//! Times are noted when their records are appended. After a loss of delivery state they are found
+//! again when a consumer meets the first such record. Either way this only saves reads: `leasing`
+//! checks every record before its lease.
 
 use crate::limits::{
     DELAY_AND_DEDUP_MEMORY_PERCENT, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RETENTION_TICK_MS,
@@ -44,8 +45,8 @@ pub(crate) fn due_times_in_batch(batch: &Batch, policy: &DeliveryPolicy) -> Vec<
 }
 
 impl Partition {
-    /// Schedules the delayed records of a batch appended at `base`. Their [`due_times_in_batch`] were computed with
-    /// `queue_delay_ms`.
+    /// Schedules the delayed records of a batch appended at `base`. Their [`due_times_in_batch`]
+    /// were computed with `queue_delay_ms`.
     pub(crate) fn schedule_new_delayed_records(
         self: &Rc<Self>,
         base: Offset,
@@ -88,7 +89,8 @@ impl Partition {
         self.on_lease_table_changed();
     }
 
-    /// Reads ahead and schedules the due times of undelivered records, so that the next ready one takes few reads.
+    /// Reads ahead and schedules the due times of undelivered records, so that the next ready one
+    /// takes few reads.
     pub(crate) async fn scan_due_times(&self) {
         let first = self.leases.borrow().first_undelivered(self.log.hwm());
         // Ignore a failed read-ahead: the error is reported when a consumer reaches that record.
@@ -104,7 +106,8 @@ impl Partition {
         }
     }
 
-    /// Makes the node refuse new delayed records well before the waiting ones would block the delivery of ready ones.
+    /// Makes the node refuse new delayed records well before the waiting ones would block the
+    /// delivery of ready ones.
     pub(crate) fn update_delayed_backpressure(self: &Rc<Self>) {
         if !self.mark_delay_limit() {
             return;

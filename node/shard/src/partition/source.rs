@@ -1,7 +1,7 @@
 //! What a partition keeps as the source of a move. `moves::session` drives it.
 //!
-//! Invariants: the state machine changes only in [`MoveSource::step`]; the session's pin lives exactly as long as the
-//! session.
+//! Invariants: the state machine changes only in [`MoveSource::step`]; the session's pin lives
+//! exactly as long as the session.
 
 use super::write_rate::RateMeter;
 use narad_base::clock::mono_ms;
@@ -14,11 +14,12 @@ use narad_wire::error::WireFault;
 use std::cell::{Cell, Ref, RefCell};
 use std::time::Duration;
 
-/// Most freeze requests that may wait for a moving partition's final snapshot. The target repeats its request when a
-/// response is lost.
+/// Most freeze requests that may wait for a moving partition's final snapshot. The target repeats
+/// its request when a response is lost.
 const FREEZE_CALLS_MAX: usize = 16;
 
-/// The source's state machine, its copy session, and the freeze requests that wait for the final snapshot.
+/// The source's state machine, its copy session, and the freeze requests that wait for the final
+/// snapshot.
 pub(crate) struct MoveSource {
     machine: RefCell<MoveSourceMachine>,
     session: RefCell<Option<CopySession>>,
@@ -69,7 +70,8 @@ impl MoveSource {
         self.is_stopped.get()
     }
 
-    /// Opens a session with a new token. `floor` keeps retention from deleting what the target copies.
+    /// Opens a session with a new token. `floor` keeps retention from deleting what the target
+    /// copies.
     pub(crate) fn open_session(&self, move_id: MoveId, floor: Pin) {
         let token = rand::random();
         self.session.replace(Some(CopySession {
@@ -86,7 +88,8 @@ impl MoveSource {
             .take_if(|session| session.move_id == move_id);
     }
 
-    /// Closes any session. Returns its move, and the freeze requests that are left without an answer.
+    /// Closes any session. Returns its move, and the freeze requests that are left without an
+    /// answer.
     pub(crate) fn abort_session(&self) -> (Option<MoveId>, Vec<PendingFreezeRequest>) {
         (
             self.session.take().map(|session| session.move_id),
@@ -111,7 +114,8 @@ impl MoveSource {
         self.session.borrow().is_none() && self.freezes.borrow().is_empty()
     }
 
-    /// Lets a request wait for the final snapshot, and returns true. If too many wait, it is answered with a refusal.
+    /// Lets a request wait for the final snapshot, and returns true. If too many wait, it is
+    /// answered with a refusal.
     pub(crate) fn queue_freeze(&self, request: PendingFreezeRequest) -> bool {
         let mut freezes = self.freezes.borrow_mut();
         if freezes.len() >= FREEZE_CALLS_MAX {

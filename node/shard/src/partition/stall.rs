@@ -1,8 +1,8 @@
 //! Detects that this shard has stalled, as in a stopped process or a paused machine.
 //!
 //! Callers may have cancelled their calls during the stall, but the shard reads each call before
-//! its cancellation. Records leased to such a call would be stuck until their leases expire. And nobody could extend a
-//! lease during the stall.
+//! its cancellation. Records leased to such a call would be stuck until their leases expire. And
+//! nobody could extend a lease during the stall.
 //!
 //! Invariants: the first observation after a stall detects it.
 

@@ -1,4 +1,5 @@
-//! Validates produced records. A refused record has no side effects and does not fail the rest of its batch.
+//! Validates produced records. A refused record has no side effects and does not fail the rest of
+//! its batch.
 
 use super::call::{PendingProduce, ValidatedRecords};
 use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
@@ -39,7 +40,8 @@ pub(super) fn check_topic_accepts_produce(
 /// The times and permissions against which a produce call's records are validated.
 pub(super) struct RecordValidator {
     now: WallMs,
-    /// If a record has headers, a delay or a dedup id: the clock to check them with, or why they are refused.
+    /// If a record has headers, a delay or a dedup id: the clock to check them with, or why they
+    /// are refused.
     extras: Option<Result<ClockSnapshot, Box<WireFault>>>,
 }
 
@@ -93,7 +95,8 @@ impl RecordValidator {
         }
     }
 
-    /// Validates a whole batch by its largest record and its time range, without decoding the records.
+    /// Validates a whole batch by its largest record and its time range, without decoding the
+    /// records.
     fn passes_whole(&self, topic: &Topic, batch: &Batch) -> bool {
         let (settings, (earliest, latest)) = (&topic.settings, batch.times());
         batch.largest() <= settings.max_record_bytes as usize
@@ -102,7 +105,8 @@ impl RecordValidator {
             && self.extras.as_ref().is_none_or(Result::is_ok)
     }
 
-    /// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras that are not allowed.
+    /// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras
+    /// that are not allowed.
     pub(super) fn validate_record(
         &self,
         call: &PendingProduce,

@@ -9,7 +9,8 @@ use narad_storage::Batch;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::rc::Rc;
 
-/// Appends a batch to a partition of this node. The error returns the records if they can be rerouted.
+/// Appends a batch to a partition of this node. The error returns the records if they can be
+/// rerouted.
 pub(super) async fn append_to_local_partition(
     shard: &Rc<Shard>,
     key: PartitionKey,
@@ -69,8 +70,8 @@ pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardA
     }
 }
 
-/// Splits the records for one log into ordered parts of at most [`APPEND_SPLIT_BYTES`] of content. A larger
-/// record forms a part of its own, which the log refuses.
+/// Splits the records for one log into ordered parts of at most [`APPEND_SPLIT_BYTES`] of content.
+/// A larger record forms a part of its own, which the log refuses.
 pub(super) fn split_by_size<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
     let mut part = Vec::new();

@@ -1,8 +1,8 @@
 //! The outcomes of one produce call while its records are on their way.
 //!
-//! Invariants: every task that writes some of a call's records holds a reference to the call, and the last holder's
-//! drop answers it. So a call waits only for its own partitions, and its memory stays charged until its writes end,
-//! also after a cancellation.
+//! Invariants: every task that writes some of a call's records holds a reference to the call, and
+//! the last holder's drop answers it. So a call waits only for its own partitions, and its memory
+//! stays charged until its writes end, also after a cancellation.
 
 use super::request::ProduceCallOptions;
 use crate::Shard;
@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard that delays
-/// shutdown.
+/// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard
+/// that delays shutdown.
 pub(crate) type ProduceResourceGuards = (MemoryReservation, Option<UnsyncedBytesGuard>, Rc<()>);
 
 /// The data for a produce call's metrics, which are recorded when the call ends.

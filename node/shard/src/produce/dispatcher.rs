@@ -24,7 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Sends the records of one ingress WAL to their partitions' owners, as the dispatch state machine directs.
+/// Sends the records of one ingress WAL to their partitions' owners, as the dispatch state machine
+/// directs.
 pub(crate) struct IngressWalDispatcher {
     pub(crate) wal: Wal,
     /// Locked by a checkpoint, which deletes segments, and by a backup, which copies them.
@@ -141,8 +142,8 @@ impl IngressWalDispatcher {
     }
 
     fn push(&self, input: DispatchInput) {
-        // The dispatcher's event queue is bounded by the sends, reads and barriers in flight, which the state machine
-        // limits.
+        // The dispatcher's event queue is bounded by the sends, reads and barriers in flight, which
+        // the state machine limits.
         self.inputs.borrow_mut().push_back(input);
     }
 

@@ -1,7 +1,7 @@
 //! Admits records with headers, a due time or a dedup id.
 //!
-//! Invariants: no such record is stored before the metadata allows it; a delay is turned into a time by a trusted
-//! clock, so none is ever stored; a refusal concerns one record.
+//! Invariants: no such record is stored before the metadata allows it; a delay is turned into a
+//! time by a trusted clock, so none is ever stored; a refusal concerns one record.
 
 use crate::limits::{CLOCK_VERIFICATION_WAIT_MS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use crate::{Shard, peers, sleep_ms};
@@ -21,13 +21,16 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval at which a delayed record checks whether the node's clock has been verified after startup.
+/// Interval at which a delayed record checks whether the node's clock has been verified after
+/// startup.
 const CLOCK_POLL_MS: u64 = 20;
 
 impl Shard {
-    /// Ensures that records may have headers, delays and dedup ids. The first use enables them by a Raft entry.
+    /// Ensures that records may have headers, delays and dedup ids. The first use enables them by a
+    /// Raft entry.
     pub(crate) async fn ensure_record_extras_enabled(&self) -> Result<(), WireFault> {
-        // Take the fast path only if no earlier call still waits for the Raft entry, to keep calls in order.
+        // Take the fast path only if no earlier call still waits for the Raft entry, to keep calls
+        // in order.
         if self.applied_metadata().allows_extras && self.produce.allowing_extras.try_lock().is_ok()
         {
             return Ok(());
@@ -63,7 +66,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Refuses a newly produced delayed record while its partition is known to be at its limit of delayed records.
+    /// Refuses a newly produced delayed record while its partition is known to be at its limit of
+    /// delayed records.
     pub(super) fn check_delayed_record_capacity(
         &self,
         key: PartitionKey,
@@ -75,7 +79,8 @@ impl Shard {
         refusal.flatten().map_or(Ok(()), Err)
     }
 
-    /// Notes whether another node has reported its partition as full of delayed records, and asks it until that is over.
+    /// Notes whether another node has reported its partition as full of delayed records, and asks
+    /// it until that is over.
     pub(super) fn note_owners_delay_limit(
         &self,
         key: PartitionKey,
@@ -93,7 +98,8 @@ impl Shard {
                 Duration::from_millis(PEER_CALL_TIMEOUT_MS),
             );
             let recheck = async || {
-                // An owner before release 0.13.0 refuses an empty relay. Its mark then lasts until it expires.
+                // An owner before release 0.13.0 refuses an empty relay. Its mark then lasts until
+                // it expires.
                 let asked = peers::relay_records_to_owner(&pool, &owner, key, &none, deadline);
                 if let Ok((_, false)) = asked.await {
                     ctx.full_of_delays.set_limit_reached(key, None);
@@ -107,7 +113,8 @@ impl Shard {
         });
     }
 
-    /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify its clock.
+    /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify
+    /// its clock.
     pub(super) async fn read_clock_for_delays(&self, records: &[Record]) -> ClockSnapshot {
         let (clock, until) = (
             &self.ctx.clock,
@@ -124,8 +131,8 @@ impl Shard {
     }
 }
 
-/// Validates a record's headers, delay and dedup id, turns the delay into a due time, and notes when the id was
-/// accepted.
+/// Validates a record's headers, delay and dedup id, turns the delay into a due time, and notes
+/// when the id was accepted.
 pub(super) fn validate_and_resolve_extras(
     mut record: Record,
     sender: Sender,
@@ -147,8 +154,8 @@ pub(super) fn validate_and_resolve_extras(
     if has_delay || extras.has_dedup_id() {
         record.extras = extras.with(|fields| {
             (fields.at, fields.delay_ms) = (due, 0);
-            // Keep the original acceptance time. Salvaged records arrive together, so with a new time, validly reused
-            // ids would look like duplicates.
+            // Keep the original acceptance time. Salvaged records arrive together, so with a new
+            // time, validly reused ids would look like duplicates.
             let earlier = fields
                 .accepted
                 .filter(|at| sender == Sender::Forwarder && *at < clock.wall);

@@ -1,6 +1,8 @@
-//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge, a cancel and a short poll need.
+//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge, a cancel
+//! and a short poll need.
 //!
-//! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under its new sequence.
+//! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under
+//! its new sequence.
 
 use crate::limits::{WAL_DISPATCH_READ_BYTES, WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS};
 use crate::{Shard, sleep_ms};
@@ -14,7 +16,8 @@ use narad_wire::error::WireFault;
 /// A partition's latest record in the WAL, and when it was accepted.
 pub(super) type LastWalEntry = Option<(WalSeq, MonoMs)>;
 
-/// Counts the `wanted` WAL entries from sequence `from` on that have not reached their owners by the deadline `until`.
+/// Counts the `wanted` WAL entries from sequence `from` on that have not reached their owners by
+/// the deadline `until`.
 async fn undelivered(
     wal: &Wal,
     wanted: impl Fn(&WalEntry) -> bool,
@@ -60,8 +63,8 @@ impl Shard {
         }
     }
 
-    /// Waits until the record that this shard has last accepted for a topic, or for one partition of it, is at its owner
-    /// or is `age_ms` old. Returns whether it is at its owner.
+    /// Waits until the record that this shard has last accepted for a topic, or for one partition
+    /// of it, is at its owner or is `age_ms` old. Returns whether it is at its owner.
     pub async fn wait_for_wal_dispatch(
         &self,
         topic: TopicId,
@@ -89,8 +92,8 @@ impl Shard {
         latest.is_none_or(|(seq, _)| self.wal().is_done(seq))
     }
 
-    /// The number of the topic's records in this shard's ingress WALs, or of those with dedup ids for the partition
-    /// `ids_in`. With `wait`, they get time to leave first.
+    /// The number of the topic's records in this shard's ingress WALs, or of those with dedup ids
+    /// for the partition `ids_in`. With `wait`, they get time to leave first.
     pub(crate) async fn count_undispatched(
         &self,
         topic: TopicId,
@@ -115,8 +118,8 @@ impl Shard {
                 break;
             }
         }
-        // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another partition.
-        // Records with dedup ids take no other.
+        // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another
+        // partition. Records with dedup ids take no other.
         for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
             let _guard = dispatcher.delete_lock.lock().await;
             let saved = dispatcher.wal.checkpoint().await;

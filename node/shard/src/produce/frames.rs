@@ -1,8 +1,9 @@
 //! Groups the records of concurrent produce calls into log frames, by partition.
 //!
-//! Invariants: the frames of a partition keep the order of calls and records. A frame is the unit of damage, so it takes
-//! no further call once it has [`FRAME_MERGE_LIMIT_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
-//! have to wait. For the same reason its frames for one partition are appended in turn.
+//! Invariants: the frames of a partition keep the order of calls and records. A frame is the unit
+//! of damage, so it takes no further call once it has [`FRAME_MERGE_LIMIT_BYTES`]. A call with
+//! dedup ids shares no frame, because the ids may be refused or have to wait. For the same reason
+//! its frames for one partition are appended in turn.
 
 use super::call::{PendingProduce, ValidatedRecords};
 use crate::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
@@ -58,7 +59,8 @@ pub(super) struct PendingLogFrame {
     pub(super) partition: PartitionIndex,
     pub(super) batch: Batch,
     pub(super) callers: FrameProduceCalls,
-    /// A fair lock that is held during the append, and shared with the frames that must not overtake it.
+    /// A fair lock that is held during the append, and shared with the frames that must not
+    /// overtake it.
     pub(super) turn: Option<Rc<Mutex<()>>>,
 }
 
@@ -98,8 +100,8 @@ impl<'a> LogFrameBuilder<'a> {
         });
     }
 
-    /// Adds a record to its partition's log frame. `has_ids` is true if any record of its produce call has a dedup
-    /// id.
+    /// Adds a record to its partition's log frame. `has_ids` is true if any record of its produce
+    /// call has a dedup id.
     pub(super) fn add_record(
         &mut self,
         partition: PartitionIndex,

@@ -172,7 +172,8 @@ impl Shard {
     }
 }
 
-/// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each has its index in the call.
+/// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each
+/// has its index in the call.
 pub(super) async fn write_to_wal_or_forward(
     shard: Rc<Shard>,
     call: Rc<PendingProduce>,

@@ -1,8 +1,9 @@
 //! The produce path: from a client's call to durable storage in a partition.
 //!
-//! `placement` is the one path. A `request` passes the checks of `admission` and becomes a `call`. The calls of a turn meet
-//! in `steps`, are sorted into `frames`, and reach their logs through `append`. Records of an `ordered` topic wait for their
-//! owner instead of being rerouted. Those with dedup ids take the `relay` to an owner on another node.
+//! `placement` is the one path. A `request` passes the checks of `admission` and becomes a `call`.
+//! The calls of a turn meet in `steps`, are sorted into `frames`, and reach their logs through
+//! `append`. Records of an `ordered` topic wait for their owner instead of being rerouted. Those
+//! with dedup ids take the `relay` to an owner on another node.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
@@ -41,7 +42,8 @@ pub struct ShardProduceState {
     /// Each topic's sticky partition for records without a key.
     sticky: RefCell<BTreeMap<TopicId, StickyPartition>>,
     steps: RefCell<BTreeMap<TopicId, Rc<steps::ProduceBatcher>>>,
-    /// For each topic, by partition: the latest record in this shard's WAL, and when it was accepted.
+    /// For each topic, by partition: the latest record in this shard's WAL, and when it was
+    /// accepted.
     accepted: RefCell<BTreeMap<TopicId, Vec<flush::LastWalEntry>>>,
     /// The nodes that are late in responding to records sent straight to them for deduplication.
     overdue: RefCell<BTreeSet<NodeId>>,
@@ -49,8 +51,8 @@ pub struct ShardProduceState {
     wal_in_flight: Cell<u64>,
     /// Counts the produce calls in flight: each holds a clone until it is answered.
     pub producing: Rc<()>,
-    /// Held while enabling headers, delays and dedup ids through Raft, so that concurrent calls propose only one
-    /// entry.
+    /// Held while enabling headers, delays and dedup ids through Raft, so that concurrent calls
+    /// propose only one entry.
     allowing_extras: tokio::sync::Mutex<()>,
 }
 

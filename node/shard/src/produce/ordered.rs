@@ -1,7 +1,8 @@
 //! Takes the records of an ordered topic to the owners of their keys.
 //!
-//! Invariants: such a record is answered once its partition has it, and never takes the ingress WAL or a sibling; it is
-//! sent again only where it is known not to be stored; after a failure, no later record of the call goes to that partition.
+//! Invariants: such a record is answered once its partition has it, and never takes the ingress WAL
+//! or a sibling; it is sent again only where it is known not to be stored; after a failure, no
+//! later record of the call goes to that partition.
 
 use super::admission::RecordValidator;
 use super::append::{append_to_local_partition, split_by_size};
@@ -26,7 +27,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The hop count of a call forwarded to the owner. It is not forwarded again, so stale metadata causes no loop.
+/// The hop count of a call forwarded to the owner. It is not forwarded again, so stale metadata
+/// causes no loop.
 const FORWARDED_HOPS: u8 = 2;
 
 /// The outcome of one attempt to store records at their owner.
@@ -71,7 +73,8 @@ fn home(
     }
 }
 
-/// Validates a produce call's records for an ordered topic, and stores the valid ones at their partitions' owners.
+/// Validates a produce call's records for an ordered topic, and stores the valid ones at their
+/// partitions' owners.
 pub(super) async fn produce_to_ordered_topic(
     shard: Rc<Shard>,
     call: Rc<PendingProduce>,
@@ -89,7 +92,8 @@ pub(super) async fn produce_to_ordered_topic(
         Ok::<_, WireFault>((key, record))
     };
     let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
-    // After a retryable refusal, later records with the same key are refused too, to keep their order.
+    // After a retryable refusal, later records with the same key are refused too, to keep their
+    // order.
     let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
     for (index, record) in records.into_iter().enumerate() {
         let key_hash = record.key.as_deref().map(routing::stable_hash);
@@ -189,7 +193,8 @@ async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> A
                 .map(|n| ProducedRecordOutcome::from_append(key.partition, &appended, n))
                 .collect(),
         ),
-        // Records with an unknown outcome are returned too, but only their producer may decide to retry them.
+        // Records with an unknown outcome are returned too, but only their producer may decide to
+        // retry them.
         Err(AppendFailure {
             fault,
             records: Some(records),

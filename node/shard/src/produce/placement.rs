@@ -1,11 +1,12 @@
-//! The path of a produce: check, gather, route, push, wait, reroute. A record goes to its partition if that is open on this
-//! node, else to another open partition of the topic or to this shard's ingress WAL.
+//! The path of a produce: check, gather, route, push, wait, reroute. A record goes to its partition
+//! if that is open on this node, else to another open partition of the topic or to this shard's
+//! ingress WAL.
 //!
 //! Invariants: a call ends only after its group commits are durable, and neither waits nor fails
 //! because of a move; a record is rerouted if it was refused before any write, or if its partition
-//! changed owner before the ack; a write with an unknown outcome is reported as unknown. Once a call is admitted, tasks
-//! carry its records, so a client that disconnects never splits it. A task runs at once up to its first wait, which keeps
-//! the order of frames.
+//! changed owner before the ack; a write with an unknown outcome is reported as unknown. Once a
+//! call is admitted, tasks carry its records, so a client that disconnects never splits it. A task
+//! runs at once up to its first wait, which keeps the order of frames.
 
 use super::admission::{RecordValidator, check_topic_accepts_produce};
 use super::append::append_to_local_partition;
@@ -70,8 +71,8 @@ pub async fn validate_and_store_records(
     Ok(outcomes.await)
 }
 
-/// Stores records that the cluster accepted earlier, so the topic's limits do not apply. Returns one outcome for
-/// each.
+/// Stores records that the cluster accepted earlier, so the topic's limits do not apply. Returns
+/// one outcome for each.
 pub(crate) async fn store_accepted_records(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
@@ -102,8 +103,8 @@ fn steps(shard: &Shard, topic: TopicId) -> Rc<ProduceBatcher> {
         .clone()
 }
 
-/// Routes a batch of produce calls and starts their writes. The partitions in `closed` have refused these records
-/// already.
+/// Routes a batch of produce calls and starts their writes. The partitions in `closed` have refused
+/// these records already.
 fn place(
     shard: &Rc<Shard>,
     topic: TopicId,

@@ -1,8 +1,10 @@
-//! Takes records with dedup ids straight to their owner on another node, so that their producer learns of duplicates.
+//! Takes records with dedup ids straight to their owner on another node, so that their producer
+//! learns of duplicates.
 //!
-//! Invariants: records that the owner does not take promptly go into the ingress WAL, with the same time of
-//! acceptance. With `dedup_until_done`, records that the owner may have stored never do, since their job could finish
-//! before the second copy arrives. Nothing is sent to a node while one of its answers is overdue.
+//! Invariants: records that the owner does not take promptly go into the ingress WAL, with the same
+//! time of acceptance. With `dedup_until_done`, records that the owner may have stored never do,
+//! since their job could finish before the second copy arrives. Nothing is sent to a node while one
+//! of its answers is overdue.
 
 use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
@@ -33,8 +35,9 @@ use std::time::Duration;
 /// Records for the ingress WAL, each with its index in its call.
 type Entries = Vec<(usize, WalEntry)>;
 
-/// Starts sending a produce call's records with dedup ids straight to their owners, and returns the entries that are
-/// left for the WAL. One task takes a partition's records, with or without ids, so that they keep their order.
+/// Starts sending a produce call's records with dedup ids straight to their owners, and returns the
+/// entries that are left for the WAL. One task takes a partition's records, with or without ids, so
+/// that they keep their order.
 pub(super) fn relay_dedup_records(
     shard: &Rc<Shard>,
     call: &Rc<PendingProduce>,
@@ -91,8 +94,8 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
     );
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
-            // Records without dedup ids are never relayed: after a timeout, the owner could not tell their second
-            // copy, sent from the WAL, from a new record.
+            // Records without dedup ids are never relayed: after a timeout, the owner could not
+            // tell their second copy, sent from the WAL, from a new record.
             ingress::write_to_wal_or_forward(shard.clone(), call.clone(), part).await;
             let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
             if left_ms > 0
@@ -137,7 +140,8 @@ impl Shard {
         state.members.get(&now.owner).filter(|_| is_prompt).cloned()
     }
 
-    /// Relays a batch to the partition's owner. Returns `None` if the records should go to the ingress WAL instead.
+    /// Relays a batch to the partition's owner. Returns `None` if the records should go to the
+    /// ingress WAL instead.
     async fn ask_owner(
         self: &Rc<Self>,
         key: PartitionKey,
@@ -150,7 +154,8 @@ impl Shard {
         );
         let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
         if is_until_done {
-            // Ping first: once the records are sent to an unresponsive owner, they cannot fall back to the WAL.
+            // Ping first: once the records are sent to an unresponsive owner, they cannot fall back
+            // to the WAL.
             let (pool, to) = (self.pool.clone(), owner.clone());
             let ping = async move { peers::ping(&pool, &to, deadline).await };
             self.answer_within(wait_ms, &owner, ping).await.ok()?;
@@ -175,7 +180,8 @@ impl Shard {
         }
     }
 
-    /// Waits up to `wait_ms` for a call. On timeout, its node is marked overdue until the call ends.
+    /// Waits up to `wait_ms` for a call. On timeout, its node is marked overdue until the call
+    /// ends.
     async fn answer_within<T>(
         self: &Rc<Self>,
         wait_ms: u64,
@@ -196,7 +202,8 @@ impl Shard {
         Err(WireError::timeout(Duration::from_millis(wait_ms)))
     }
 
-    /// Appends what another node has relayed. The error is `unknownOutcome` if the records may be stored.
+    /// Appends what another node has relayed. The error is `unknownOutcome` if the records may be
+    /// stored.
     pub async fn append_relayed(
         self: &Rc<Self>,
         key: PartitionKey,

@@ -50,8 +50,8 @@ pub struct ParsedProduceRequest {
 }
 
 impl ParsedProduceRequest {
-    /// Checks a produced batch's size in bytes, and timestamps the records that have no time. The caller has limited
-    /// their number.
+    /// Checks a produced batch's size in bytes, and timestamps the records that have no time. The
+    /// caller has limited their number.
     pub fn new(
         topic: String,
         mut records: Vec<RecordRef<'_>>,

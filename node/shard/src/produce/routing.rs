@@ -1,4 +1,5 @@
-//! Chooses a partition or the ingress WAL for each record: the I/O layer around [`narad_core::routing`].
+//! Chooses a partition or the ingress WAL for each record: the I/O layer around
+//! [`narad_core::routing`].
 
 use super::call::ValidatedRecords;
 use crate::Shard;
@@ -8,7 +9,8 @@ use narad_core::meta::{MetaState, Topic};
 use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, partition_for_key};
 use narad_storage::RecordRef;
 
-/// Fills `routes` with one route for each record, around the partitions in `closed`. A record that is refused gets none.
+/// Fills `routes` with one route for each record, around the partitions in `closed`. A record that
+/// is refused gets none.
 pub(super) fn route_records_to_partitions(
     shard: &Shard,
     state: &MetaState,
@@ -32,8 +34,8 @@ pub(super) fn route_records_to_partitions(
     };
     let (mut any, spreads) = (None, topic.spreads_unkeyed_records());
     let route_record = |record: RecordRef<'_>| {
-        // Such a record cannot be rerouted: another partition would know neither its dedup id nor its key's earlier
-        // records.
+        // Such a record cannot be rerouted: another partition would know neither its dedup id nor
+        // its key's earlier records.
         let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
         let bound = is_bound.then(|| record.routing_key()).flatten();
         match (
@@ -81,8 +83,8 @@ pub(super) fn route_records_to_partitions(
 }
 
 impl Shard {
-    /// Advances a topic's sticky partition for records without a key. Called for each new producer, since producers
-    /// that send little would otherwise fill one partition for a long time.
+    /// Advances a topic's sticky partition for records without a key. Called for each new producer,
+    /// since producers that send little would otherwise fill one partition for a long time.
     pub fn rotate_sticky_partition(&self, name: &str) {
         if let Some(topic) = self.ctx.applied_metadata().names.get(name)
             && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)
@@ -91,7 +93,8 @@ impl Shard {
         }
     }
 
-    /// Lets other shards fill this shard's partitions of the topic again, because a producer has moved away.
+    /// Lets other shards fill this shard's partitions of the topic again, because a producer has
+    /// moved away.
     pub fn note_producer_left(&self, topic: TopicId) {
         if let Some(rotation) = self.ctx.lock_keyless_rotations().get_mut(&topic) {
             rotation.note_producer_left(self.index);
@@ -135,7 +138,8 @@ impl Shard {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
             },
         };
-        // Only a moving partition can have its writes diverted, so other partitions skip that table's lock.
+        // Only a moving partition can have its writes diverted, so other partitions skip that
+        // table's lock.
         let steered = |partition| {
             target(partition).and_then(|_| {
                 let key = PartitionKey {

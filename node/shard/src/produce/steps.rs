@@ -1,9 +1,11 @@
 //! Batches a topic's concurrent produce calls into steps: groups of calls that share log frames.
 //!
-//! A call of 100 keys has one or two records for each partition, and each log would write a few KiB at a time. So such
-//! calls also wait for the frames in flight, but no longer than [`PRODUCE_BATCHING_WAIT_MS`].
+//! A call of 100 keys has one or two records for each partition, and each log would write a few KiB
+//! at a time. So such calls also wait for the frames in flight, but no longer than
+//! [`PRODUCE_BATCHING_WAIT_MS`].
 //!
-//! Invariants: calls keep their order; a step has at most one call beyond [`APPEND_SPLIT_BYTES`] or [`BATCH_MAX_RECORDS`].
+//! Invariants: calls keep their order; a step has at most one call beyond [`APPEND_SPLIT_BYTES`] or
+//! [`BATCH_MAX_RECORDS`].
 
 use super::call::ValidatedRecords;
 use crate::limits::{APPEND_SPLIT_BYTES, PRODUCE_BATCHING_WAIT_MS};
@@ -41,8 +43,8 @@ pub(super) struct ProduceBatcher {
 }
 
 impl ProduceBatcher {
-    /// Adds a produce call to the next batch. If that makes the batch start sooner, returns a future for its calls,
-    /// which yields none if a later future has taken them.
+    /// Adds a produce call to the next batch. If that makes the batch start sooner, returns a
+    /// future for its calls, which yields none if a later future has taken them.
     pub(super) fn add_call(
         self: &Rc<Self>,
         call: ValidatedRecords,

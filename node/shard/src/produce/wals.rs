@@ -19,8 +19,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The tasks that drain a shard's ingress WALs: first for its own WAL, then for those adopted from shards that no
-/// longer exist.
+/// The tasks that drain a shard's ingress WALs: first for its own WAL, then for those adopted from
+/// shards that no longer exist.
 pub struct IngressWalDispatchers {
     all: Vec<RefCell<RunningDispatcher>>,
     options: WalOptions,
@@ -199,7 +199,8 @@ impl IngressWalDispatchers {
         }
     }
 
-    /// The current dispatcher of each ingress WAL. Recovery from a disk error replaces a dispatcher.
+    /// The current dispatcher of each ingress WAL. Recovery from a disk error replaces a
+    /// dispatcher.
     pub(crate) fn active_dispatchers(&self) -> Vec<Rc<IngressWalDispatcher>> {
         self.all
             .iter()

@@ -1,4 +1,5 @@
-//! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
+//! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy
+//! session opens.
 
 use crate::Shard;
 use crate::partition::Partition;
@@ -66,7 +67,8 @@ impl Shard {
         for open in &partitions {
             let saved = async {
                 self.save_leases(open, usize::MAX).await?;
-                // Also persist the log's start, which retention may have advanced and not written yet.
+                // Also persist the log's start, which retention may have advanced and not written
+                // yet.
                 if open.log.start() > Offset(0) {
                     open.log.persist_meta().await?;
                 }

@@ -1,8 +1,9 @@
 //! Carries out an operator's commands on this shard's partitions of a topic.
 //!
-//! Invariants: a partition that is between two owners does nothing and is not listed in the outcome; a change is saved
-//! before its partition is listed. A partition that moves away before the save is not listed either: its records are
-//! counted, and the command continues at the next owner.
+//! Invariants: a partition that is between two owners does nothing and is not listed in the
+//! outcome; a change is saved before its partition is listed. A partition that moves away before
+//! the save is not listed either: its records are counted, and the command continues at the next
+//! owner.
 
 use crate::Shard;
 use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
@@ -227,7 +228,8 @@ impl Shard {
             let (_, end) = ends
                 .get(&index)
                 .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
-            // Wait for dead letters in flight, which would otherwise arrive after the purge has returned.
+            // Wait for dead letters in flight, which would otherwise arrive after the purge has
+            // returned.
             let idle = partition.delivery.dead_letter_lock().lock().await;
             let records = partition
                 .leases
@@ -309,7 +311,8 @@ impl Shard {
         })
     }
 
-    /// Makes the effect of an operator's command durable. `records` is the number of records that it changed.
+    /// Makes the effect of an operator's command durable. `records` is the number of records that
+    /// it changed.
     async fn save_command(
         &self,
         partition: &Partition,

@@ -1,7 +1,9 @@
-//! Frees the space of acked records that lie behind unfinished ones, for topics with `delete_acked`.
+//! Frees the space of acked records that lie behind unfinished ones, for topics with
+//! `delete_acked`.
 //!
-//! Invariants: a removed record was stored before a read barrier, the children and settings that allow its removal
-//! were read after that barrier, and its ack is saved. A cluster's first compaction follows an entry in Raft.
+//! Invariants: a removed record was stored before a read barrier, the children and settings that
+//! allow its removal were read after that barrier, and its ack is saved. A cluster's first
+//! compaction follows an entry in Raft.
 
 use crate::limits::{
     COMPACTION_RETRY_MS, CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS, DUE_SCAN_RECORDS,
@@ -40,8 +42,8 @@ struct Compactor {
 }
 
 impl Partition {
-    /// The segments with the numbers of their unfinished records, of which the planner is told too. While no record
-    /// finishes, only new and grown segments are counted.
+    /// The segments with the numbers of their unfinished records, of which the planner is told too.
+    /// While no record finishes, only new and grown segments are counted.
     async fn usage(&self, compactor: &mut Compactor) -> Vec<SegmentUsage> {
         let done = {
             let table = self.leases.borrow();
@@ -71,7 +73,8 @@ impl Partition {
         metrics.compaction_freed_bytes.inc_by(compacted.freed_bytes);
     }
 
-    /// Marks the records that compaction has removed as done, if their acks were lost with the journal or in a promotion.
+    /// Marks the records that compaction has removed as done, if their acks were lost with the
+    /// journal or in a promotion.
     async fn mark_removed_records_done(&self, compactor: &mut Compactor) {
         for segment in self.usage(compactor).await {
             let lacks_acks = segment.id.is_compacted() && segment.unfinished > segment.records;
@@ -110,8 +113,9 @@ impl Partition {
         self.leases.borrow().unfinished_ranges(within).collect()
     }
 
-    /// An ordered topic's ranges for a plan, each with the records that it keeps. Later segments are looked at first, so
-    /// a record counts as finished only if all do that had finished before it.
+    /// An ordered topic's ranges for a plan, each with the records that it keeps. Later segments
+    /// are looked at first, so a record counts as finished only if all do that had finished before
+    /// it.
     async fn in_key_order(
         &self,
         planner: &CompactionPlanner,
@@ -137,7 +141,8 @@ impl Partition {
         ranges.into_iter().map(with_kept).collect()
     }
 
-    /// The compaction planner's inputs for the records below `end`; `None` if the partition may not be compacted now.
+    /// The compaction planner's inputs for the records below `end`; `None` if the partition may not
+    /// be compacted now.
     fn conditions(
         self: &Rc<Self>,
         end: Offset,
@@ -146,7 +151,8 @@ impl Partition {
     ) -> Option<PlanningContext> {
         let state = self.ctx.applied_metadata();
         let topic = state.topics.get(&self.key().topic)?;
-        // Do not compact a moving partition: the target would have to copy the rewritten segments again.
+        // Do not compact a moving partition: the target would have to copy the rewritten segments
+        // again.
         let is_moving =
             state.assignment(self.key())?.target.is_some() || self.saving.needs_source();
         let is_near_retention = topic
@@ -167,8 +173,8 @@ impl Partition {
         })
     }
 
-    /// Updates the compaction planner, and seals the active segment if it is to be rewritten. Returns the conditions
-    /// if there is work.
+    /// Updates the compaction planner, and seals the active segment if it is to be rewritten.
+    /// Returns the conditions if there is work.
     async fn look_for_compaction(
         self: &Rc<Self>,
         compactor: &mut Compactor,
@@ -208,7 +214,8 @@ impl Partition {
 }
 
 impl Shard {
-    /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop at that Raft entry.
+    /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop
+    /// at that Raft entry.
     pub(super) async fn barrier_to_compact(&self) -> Option<RaftReadBarrier> {
         if !self.ctx.applied_metadata().allows_compaction
             && let Ok((_, reply)) = self
@@ -225,8 +232,8 @@ impl Shard {
         barrier.filter(|_| self.ctx.applied_metadata().allows_compaction)
     }
 
-    /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that fails stops
-    /// the others only in an ordered topic.
+    /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that
+    /// fails stops the others only in an ordered topic.
     async fn compact(
         &self,
         partition: &Rc<Partition>,
@@ -297,7 +304,8 @@ impl Shard {
         offsets: OffsetRange,
         kept: &[OffsetRange],
     ) -> Result<bool, StorageError> {
-        // Save the acks first: after a crash, a key's earlier record must not be redelivered once a later one is gone.
+        // Save the acks first: after a crash, a key's earlier record must not be redelivered once a
+        // later one is gone.
         let has_unsaved = self
             .save_leases(partition, LEASE_SAVES_BEFORE_COMPACTION_MAX)
             .await?;

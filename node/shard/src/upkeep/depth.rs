@@ -1,5 +1,5 @@
-//! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work happens only on
-//! request.
+//! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work
+//! happens only on request.
 
 use crate::Shard;
 use crate::partition::Partition;
@@ -13,8 +13,8 @@ use std::collections::HashSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long one statistics request may read record timestamps; short enough to meet a peer's timeout. The times are
-/// cached, so the next request gets further.
+/// How long one statistics request may read record timestamps; short enough to meet a peer's
+/// timeout. The times are cached, so the next request gets further.
 const READING: Duration = Duration::from_millis(crate::limits::PEER_STATS_TIMEOUT_MS / 3);
 
 impl Partition {

@@ -1,7 +1,7 @@
 //! Builds the views of topics that clients get, over RPC and HTTP alike.
 //!
-//! Invariants: owners are asked at the same time, with a short deadline; counters that an owner does not
-//! report are marked as unknown.
+//! Invariants: owners are asked at the same time, with a short deadline; counters that an owner
+//! does not report are marked as unknown.
 
 use crate::Shard;
 use crate::limits::PEER_STATS_TIMEOUT_MS;
@@ -19,7 +19,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most topics whose statistics are requested one by one. Beyond that, one request for all topics is cheaper.
+/// Most topics whose statistics are requested one by one. Beyond that, one request for all topics
+/// is cheaper.
 const ASKED_APART_MAX: usize = 8;
 
 /// Builds a topic's description for clients from the metadata alone, without the owners' counters.
@@ -166,7 +167,8 @@ fn with_figures(
     stats: &HashMap<CopyId, PartitionStat>,
     confirmed: bool,
 ) -> FullTopicView {
-    // For each attached child topic: the summed lag, and the number of partitions that reported one.
+    // For each attached child topic: the summed lag, and the number of partitions that reported
+    // one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
     let (mut logs, mut failures) = (0, 0_u64);
     for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {

@@ -103,8 +103,8 @@ impl Shard {
             .collect()
     }
 
-    /// Whether the shard has tried to open every owned log since startup, and has read each as far as a first
-    /// delivery needs. Once true it stays true, even when more partitions arrive.
+    /// Whether the shard has tried to open every owned log since startup, and has read each as far
+    /// as a first delivery needs. Once true it stays true, even when more partitions arrive.
     fn has_finished_startup(&self) -> bool {
         if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.applied_metadata();

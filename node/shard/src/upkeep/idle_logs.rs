@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 
-/// Releases the files, memory and preallocated space of every log that was idle for a whole interval.
+/// Releases the files, memory and preallocated space of every log that was idle for a whole
+/// interval.
 pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {

@@ -2,8 +2,8 @@
 //!
 //! `lifecycle` starts the loops. `reconcile` opens and retires partitions as the metadata changes,
 //! `timers` expires freezes, `retention` deletes expired records, `idle_logs` releases unused
-//! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `commands` and `backup`
-//! run on an operator's request.
+//! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `commands` and
+//! `backup` run on an operator's request.
 //!
 //! `health` reports each partition's counters and failure, `describe` merges those reports from all
 //! owners into topic views, and `depth` computes the queue depths for the metrics.

@@ -1,8 +1,8 @@
 //! The reconcile loop: brings this shard's partitions in line with the metadata.
 //!
-//! Invariants: nothing is opened or destroyed before a read barrier has confirmed this start of the node; every
-//! metadata change is reconciled, at a cost that depends only on the partitions it touches; a periodic full pass
-//! covers all partitions.
+//! Invariants: nothing is opened or destroyed before a read barrier has confirmed this start of the
+//! node; every metadata change is reconciled, at a cost that depends only on the partitions it
+//! touches; a periodic full pass covers all partitions.
 
 use crate::Shard;
 use crate::limits::{RECONCILE_PAUSE_FACTOR, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
@@ -73,8 +73,8 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
     }
 }
 
-/// Scans the disk for this shard's partition directories. Retries until it succeeds, because nothing can be
-/// reconciled without the result.
+/// Scans the disk for this shard's partition directories. Retries until it succeeds, because
+/// nothing can be reconciled without the result.
 async fn find_copies(shard: &Rc<Shard>) {
     loop {
         match layout::scan(&shard.root).await {
@@ -104,7 +104,8 @@ async fn find_copies(shard: &Rc<Shard>) {
 fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
     shard.note_if_failed(key);
 
-    // A partition's state machine for outgoing moves must see the applied metadata before any other check.
+    // A partition's state machine for outgoing moves must see the applied metadata before any other
+    // check.
     if let Some(partition) = shard
         .existing_partition_slot(key)
         .and_then(|slot| slot.partition_if_open())
@@ -120,7 +121,8 @@ fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
 }
 
 fn reconcile_all(shard: &Rc<Shard>) {
-    // The partitions' state machines for outgoing moves must see the applied metadata before any other check.
+    // The partitions' state machines for outgoing moves must see the applied metadata before any
+    // other check.
     for partition in shard.all_open_partitions() {
         partition.apply_latest_metadata();
     }

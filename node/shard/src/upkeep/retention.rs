@@ -1,8 +1,9 @@
 //! Deletes records by their topic's retention.
 //!
-//! Invariants: what is deleted was stored before a read barrier, and the retention and the children were read after
-//! it. An owner that is cut off may not know that the retention was raised. Retention deletes whole segments, unless the
-//! disk is too full for the appends that would let the first one go.
+//! Invariants: what is deleted was stored before a read barrier, and the retention and the children
+//! were read after it. An owner that is cut off may not know that the retention was raised.
+//! Retention deletes whole segments, unless the disk is too full for the appends that would let the
+//! first one go.
 
 use crate::limits::RETENTION_TICK_MS;
 use crate::partition::Partition;
@@ -35,7 +36,8 @@ fn limits(topic: &Topic, now: Option<WallMs>) -> (Option<WallMs>, Option<u64>) {
 }
 
 impl Partition {
-    /// Stamps the log with the current time, and returns whether the locally known retention would delete anything.
+    /// Stamps the log with the current time, and returns whether the locally known retention would
+    /// delete anything.
     async fn has_expired_records(self: &Rc<Self>) -> bool {
         let state = self.ctx.applied_metadata();
         let Some(topic) = state.topics.get(&self.key().topic) else {
@@ -44,7 +46,8 @@ impl Partition {
         if state.allows_extras {
             self.update_delayed_backpressure();
         }
-        // Record the current time in the log even if the topic has no retention, because one may be set later.
+        // Record the current time in the log even if the topic has no retention, because one may be
+        // set later.
         let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
         self.expire_dedup_ids().await;
         let (stored_before, max_bytes) = limits(topic, now);
@@ -133,8 +136,9 @@ impl Shard {
         }
     }
 
-    /// Frees a full disk of what logs hold beyond their limits. Without it, produce would wait for retention, and
-    /// retention for produce. `cuts` has the logs that cannot shrink before their next append.
+    /// Frees a full disk of what logs hold beyond their limits. Without it, produce would wait for
+    /// retention, and retention for produce. `cuts` has the logs that cannot shrink before their
+    /// next append.
     async fn cut_logs_on_full_disk(&self, cuts: &mut HashMap<CopyId, (Offset, SizeLimit)>) {
         let before = std::mem::take(cuts);
         if !self

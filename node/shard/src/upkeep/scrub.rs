@@ -1,4 +1,5 @@
-//! The scrub: rereads sealed segments slowly, to find disk corruption before a move or a consumer does.
+//! The scrub: rereads sealed segments slowly, to find disk corruption before a move or a consumer
+//! does.
 //!
 //! Invariants: the scrub stays below the configured rate and reads one partition at a time; it
 //! does not keep a closed partition alive.

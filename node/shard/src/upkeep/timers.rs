@@ -1,10 +1,12 @@
-//! A shard's periodic task that times out the write freezes of stalled moves, and looks after waiting consumers.
+//! A shard's periodic task that times out the write freezes of stalled moves, and looks after
+//! waiting consumers.
 
 use crate::limits::{MOVE_SOURCE_TICK_MS, WAITER_SWEEP_MS};
 use crate::{Shard, sleep_ms};
 use std::rc::Rc;
 
-/// Periodically checks the timeouts of outgoing partition moves, and whether the process has stalled.
+/// Periodically checks the timeouts of outgoing partition moves, and whether the process has
+/// stalled.
 pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
     for tick in (0..WAITER_SWEEP_MS / MOVE_SOURCE_TICK_MS).cycle() {
         shard

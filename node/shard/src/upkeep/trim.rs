@@ -1,7 +1,8 @@
 //! Frees the disk space of acked records: on request, and by itself for topics with `delete_acked`.
 //!
-//! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a read
-//! barrier, and the children and settings that allow it were read after that barrier.
+//! Invariants: records that a child lacks stay, however full the disk is; what is deleted was
+//! stored before a read barrier, and the children and settings that allow it were read after that
+//! barrier.
 
 use crate::limits::{CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS};
 use crate::partition::Partition;
@@ -38,7 +39,8 @@ impl Partition {
         Ok(records)
     }
 
-    /// The end offset of the records below `hwm` that count as acked because the topic only feeds its children.
+    /// The end offset of the records below `hwm` that count as acked because the topic only feeds
+    /// its children.
     fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
         topic
             .only_feeds_children()
@@ -65,7 +67,8 @@ impl Partition {
         {
             self.on_lease_table_changed();
         }
-        // A moving partition's segments cannot be deleted here. The move's target deletes the acked ones later.
+        // A moving partition's segments cannot be deleted here. The move's target deletes the acked
+        // ones later.
         if may_delete && topic.settings.delete_acked && self.source.is_idle() {
             let end = self.deletable_end_offset(topic, self.log.frontier().min(hwm));
             self.log.seal_below(end).await;
@@ -79,8 +82,8 @@ impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub async fn delete_acked_records(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
         let open = self.open_partitions_of_topic(topic);
-        // Read the logs' end offsets before the Raft read barrier: a child topic attached after the barrier may need
-        // the records stored from now on.
+        // Read the logs' end offsets before the Raft read barrier: a child topic attached after the
+        // barrier may need the records stored from now on.
         let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
         let barrier = read_barrier_before_delete(&self.ctx).await?;
         let mut sum = (0, 0);
@@ -93,7 +96,8 @@ impl Shard {
             let before = partition.log.manifest().segments;
             let end = partition.deletable_end_offset(topic, partition.log.frontier().min(hwm));
             let records = match partition.delete_before(barrier, end).await {
-                // A move has closed the log. The caller repeats the deletion at the partition's new owner.
+                // A move has closed the log. The caller repeats the deletion at the partition's new
+                // owner.
                 Err(_) if partition.has_moved_or_been_deleted() => continue,
                 deleted => deleted.map_err(|error| faults::internal("trim", error))?,
             };
@@ -105,7 +109,8 @@ impl Shard {
     }
 }
 
-/// Periodically acks and deletes records as the topic settings `feed_only` and `delete_acked` require.
+/// Periodically acks and deletes records as the topic settings `feed_only` and `delete_acked`
+/// require.
 pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
     // Each partition's high-watermark at the last check, and the time of its last deletion.
     let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
@@ -149,7 +154,8 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
             continue;
         };
         for (partition, hwm, deletes) in due {
-            // Deleting segments is paced, so a deletion that is still running must not keep the next from beginning.
+            // Deleting segments is paced, so a deletion that is still running must not keep the
+            // next from beginning.
             let permit = permits.clone().acquire_owned().await;
             task::spawn("deleting acked records", async move {
                 let _permit = permit;

@@ -1,8 +1,8 @@
 //! J1 to J3: what consumers were told about the records of one partition, and what follows from it.
 //!
-//! Invariants: the ledger learns from grants, settlements and faults, never from a
-//! table. A record is expected exactly as it was left, unless a fault may have lost its last change.
-//! Then it may come again, early or with a lower count, until its next lease makes it exact again.
+//! Invariants: the ledger learns from grants, settlements and faults, never from a table. A record
+//! is expected exactly as it was left, unless a fault may have lost its last change. Then it may
+//! come again, early or with a lower count, until its next lease makes it exact again.
 
 use super::{Check, Violation};
 use crate::delivery::Table;
@@ -56,7 +56,8 @@ pub struct Ledger {
     records: BTreeMap<(Offset, Record), History>,
     /// The newest epoch whose owner does not wait for a handover.
     in_charge: Epoch,
-    /// Owners before this epoch were passed over. They may go on serving, and promise only that there is no gap.
+    /// Owners before this epoch were passed over. They may go on serving, and promise only that
+    /// there is no gap.
     first_bound: Epoch,
 }
 
@@ -242,7 +243,8 @@ impl Ledger {
         }
     }
 
-    /// The owner of `epoch` goes on from what it has: it is promoted, has given up, or has lost a part of its log.
+    /// The owner of `epoch` goes on from what it has: it is promoted, has given up, or has lost a
+    /// part of its log.
     pub fn lost(&mut self, epoch: Epoch, now: MonoMs) {
         self.in_charge = self.in_charge.max(epoch);
         self.first_bound = self.in_charge;
@@ -260,7 +262,8 @@ impl Ledger {
         }
     }
 
-    /// An answer was under way for so long. Times travel as time left, so they are later by as much.
+    /// An answer was under way for so long. Times travel as time left, so they are later by as
+    /// much.
     pub fn delayed(&mut self, age_ms: u64) {
         self.records
             .values_mut()
@@ -273,7 +276,8 @@ impl Ledger {
         self.records.get(&key).copied().unwrap_or_default()
     }
 
-    /// Tries on copies of a table what consumers could do with it. Records for which `is_deleted` holds are nobody's.
+    /// Tries on copies of a table what consumers could do with it. Records for which `is_deleted`
+    /// holds are nobody's.
     ///
     /// # Errors
     /// The first promise that they would see broken.

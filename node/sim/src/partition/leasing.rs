@@ -1,7 +1,7 @@
 //! How a record gets from the log to a consumer.
 //!
-//! Invariants: it follows `node/shard/src/deliver/leasing.rs` and `scheduling.rs`; an owner knows due
-//! times and keys only from its log.
+//! Invariants: it follows `node/shard/src/deliver/leasing.rs` and `scheduling.rs`; an owner knows
+//! due times and keys only from its log.
 
 use super::{Owner, Partition, Side};
 use crate::check::{Check, Violation, broken};
@@ -74,7 +74,8 @@ impl Partition {
         self.owners().any(|(of, at)| of == side && has_work(at))
     }
 
-    /// Leases up to `max` ready records, and looks past those that are not due or wait behind their key.
+    /// Leases up to `max` ready records, and looks past those that are not due or wait behind their
+    /// key.
     pub(crate) fn deliver(
         &mut self,
         side: Side,

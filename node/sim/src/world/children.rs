@@ -1,7 +1,7 @@
 //! The topic's children and the cursors that feed them.
 //!
-//! Attachments, cursors and origins are the real ones. A child's own partitions are only what they have received:
-//! a cursor reaches them as a dispatcher does, and that is modelled with the parent.
+//! Attachments, cursors and origins are the real ones. A child's own partitions are only what they
+//! have received: a cursor reaches them as a dispatcher does, and that is modelled with the parent.
 
 use super::World;
 use crate::action::How;
@@ -129,7 +129,8 @@ impl World {
         let older = copy.segments.iter().filter(|(at, record)| {
             *at < copy.hwm && self.stored.get(record).is_some_and(|stored| *stored < time)
         });
-        // Times are kept by record, and a salvaged one is stored again: only the first run is old for sure.
+        // Times are kept by record, and a salvaged one is stored again: only the first run is old
+        // for sure.
         Offset(
             copy.start
                 + older
@@ -209,7 +210,8 @@ impl World {
         (!records.is_empty()).then_some((cursor, records))
     }
 
-    /// One batch. `Half`: the child's first partition does not answer. `Fail`: its owner is dead, and the second takes over.
+    /// One batch. `Half`: the child's first partition does not answer. `Fail`: its owner is dead,
+    /// and the second takes over.
     pub(crate) fn feed(&mut self, n: usize, p: usize, c: usize, how: How) {
         let Some((mut cursor, records)) = self.batch(n, p, c) else {
             return;

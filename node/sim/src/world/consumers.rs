@@ -73,8 +73,8 @@ impl World {
         self.audit(p);
     }
 
-    /// The consumer that holds the lease acks it or gives it back at `n`, which may have never heard
-    /// of it. It keeps a lease that `n` cannot judge now.
+    /// The consumer that holds the lease acks it or gives it back at `n`, which may have never
+    /// heard of it. It keeps a lease that `n` cannot judge now.
     pub(crate) fn settle_lease(&mut self, n: usize, at: usize, acks: bool) {
         let (now, ConsumerLease { p, lease }) = (self.now, self.held[at]);
         let delay_ms = u64::from(lease.record % 2) * DELAY_MS;

@@ -211,7 +211,8 @@ impl World {
         part.copies.get(&side.partition_copy_id().epoch)
     }
 
-    /// Gives the tail to a worker that has got its capture, so that its drain needs the source no more.
+    /// Gives the tail to a worker that has got its capture, so that its drain needs the source no
+    /// more.
     pub(super) fn carry_tail(&mut self, source: usize, n: usize, p: usize) {
         let pending = self.nodes[n].parts[p]
             .worker
@@ -424,7 +425,8 @@ impl World {
         let Some(installed) = part.copies.get_mut(&epoch) else {
             return failed("deleted with its topic");
         };
-        // The mark and the tail are written at once. `Half` gets the mark to the disk, and not the tail.
+        // The mark and the tail are written at once. `Half` gets the mark to the disk, and not the
+        // tail.
         if how != How::Half || installed.segments == copy.segments {
             *installed = copy;
         } else if unproven && mark.handoff_id.is_some() {
@@ -465,7 +467,8 @@ impl World {
             return failed("not prepared");
         };
         staging.installed = true;
-        // Records that were followed since the preparation are renamed too, but a power cut may take them.
+        // Records that were followed since the preparation are renamed too, but a power cut may
+        // take them.
         let (segments, mut told) = (staging.durable.clone(), told.manifest.clone());
         told.hwm.0 = told.hwm.0.min(segments.end(told.start.0));
         // A rule switched off (R1): it takes the place of whatever is there.

@@ -483,8 +483,8 @@ fn new_node(n: usize) -> Node {
     }
 }
 
-/// What was in flight is in the file or not, whole or torn, and nobody was told. What is there after
-/// the next start is what the storage's own recovery makes of the bytes.
+/// What was in flight is in the file or not, whole or torn, and nobody was told. What is there
+/// after the next start is what the storage's own recovery makes of the bytes.
 fn crashed(key: PartitionKey, part: &mut Part, source: &Source, left: Left, most: u64) {
     let epoch = source.side.partition_copy_id().epoch;
     let Some(copy) = part.copies.get_mut(&epoch) else {

@@ -1,4 +1,5 @@
-//! The promises of single features in their models, and in two cases that are too large for a model.
+//! The promises of single features in their models, and in two cases that are too large for a
+//! model.
 
 use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
@@ -71,7 +72,8 @@ fn more_waiting_records_than_leases_hold_nothing_back_through_a_stop_and_two_mov
     jobs::deliver_behind(LEASES_MAX as u32 + 1).unwrap();
 }
 
-/// The models are too small to see this: a record that is scheduled forces the keys of all before it into memory.
+/// The models are too small to see this: a record that is scheduled forces the keys of all before
+/// it into memory.
 #[test]
 fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
     let clock @ ClockSnapshot { mono, .. } = both_clocks(MonoMs(1));

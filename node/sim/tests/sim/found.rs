@@ -30,8 +30,8 @@ fn walk_moves_seed_904402() {
     assert_eq!(world.violation, None);
 }
 
-/// The check was wrong: a Freeze that arrives twice is answered twice, and a consumer had acked in between. The
-/// target goes by the first answer.
+/// The check was wrong: a Freeze that arrives twice is answered twice, and a consumer had acked in
+/// between. The target goes by the first answer.
 #[test]
 fn walk_unknown_seed_2073() {
     let actions = [
@@ -64,7 +64,8 @@ fn walk_unknown_seed_2073() {
     assert_eq!(world.violation, None);
 }
 
-/// The check was wrong: the target rolls a refused promotion back, and learns only later that it is the heir.
+/// The check was wrong: the target rolls a refused promotion back, and learns only later that it is
+/// the heir.
 #[test]
 fn walk_promotions_seed_1293341113369() {
     let actions = [

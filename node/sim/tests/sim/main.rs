@@ -1,4 +1,5 @@
-//! The simulator's tests. They are one program, because each program is optimised and linked by itself.
+//! The simulator's tests. They are one program, because each program is optimised and linked by
+//! itself.
 
 mod ahead;
 mod features;

@@ -152,7 +152,8 @@ fn an_owner_that_only_its_target_reaches_is_promoted_over_whatever_the_phase() {
 fn an_owner_that_is_given_up_at_any_phase_loses_no_acked_record_in_the_end() {
     let phases = [&PHASES[..], &[At::Prepare, At::Finish]].concat();
     for at in phases {
-        // With the third node drained the heir is the target; it hears of it before its next step, or after.
+        // With the third node drained the heir is the target; it hears of it before its next step,
+        // or after.
         for (drained, first) in [(false, true), (true, true), (true, false)] {
             let mut play = Play::new(setup(4, 2));
             play.until(1, at).act(Action::Cut(0));

@@ -1,8 +1,9 @@
-//! Every order of deliveries, failures, restarts and changes of the dead-letter topic, over the real lease table.
+//! Every order of deliveries, failures, restarts and changes of the dead-letter topic, over the
+//! real lease table.
 //!
-//! In each state no record is lost. From each state consumers get every record that is not spent, with or without a
-//! dead-letter topic, and once there is one every record ends acked or in it. A queue of SQS takes a late ack until a
-//! consumer has asked again.
+//! In each state no record is lost. From each state consumers get every record that is not spent,
+//! with or without a dead-letter topic, and once there is one every record ends acked or in it. A
+//! queue of SQS takes a late ack until a consumer has asked again.
 
 use narad_core::ids::{MonoMs, Nonce, Offset};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, Settle};
@@ -11,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const HWM: Offset = Offset(4);
 const NOW: MonoMs = MonoMs(1);
-/// Deliveries in a run. Each has a nonce of its own, so they have to be bounded. A queue has more actions, and two fewer.
+/// Deliveries in a run. Each has a nonce of its own, so they have to be bounded. A queue has more
+/// actions, and two fewer.
 const DELIVERIES_MAX: u8 = 6;
 
 /// A rule that is switched off.

@@ -39,7 +39,8 @@ fn has_only(policy: &Value, names @ [first, second]: [&str; 2]) -> std::result::
     }
 }
 
-/// The dead-letter topic and the deliveries of a `RedrivePolicy`. A queue that names itself keeps its messages.
+/// The dead-letter topic and the deliveries of a `RedrivePolicy`. A queue that names itself keeps
+/// its messages.
 pub(crate) fn redrive(source: &TopicName, text: &str) -> Result<Option<(TopicName, u32)>> {
     let invalid = |why: &str| Error::invalid("RedrivePolicy", text, why);
     let Some(policy) = object(text).map_err(|why| invalid(&why))? else {

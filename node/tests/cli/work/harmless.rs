@@ -1,4 +1,5 @@
-//! Stops, drains and broken deployments harm no job, and a worker's success means that nothing is due.
+//! Stops, drains and broken deployments harm no job, and a worker's success means that nothing is
+//! due.
 
 use super::{GATED, Queue, Worker, wait_for};
 use crate::json_lines;

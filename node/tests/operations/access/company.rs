@@ -36,7 +36,8 @@ impl Company {
         done(openssl.args(line.split_whitespace()).current_dir(&self.dir))
     }
 
-    /// `NAME.crt` and `NAME.key`, self-signed without an issuer. Later options override earlier ones.
+    /// `NAME.crt` and `NAME.key`, self-signed without an issuer. Later options override earlier
+    /// ones.
     fn make(&self, name: &str, issuer: &str, options: &str) {
         let signer = match issuer {
             "" => String::new(),

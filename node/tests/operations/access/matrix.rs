@@ -1,4 +1,5 @@
-//! Every RPC method and HTTP route: in clear text, as nobody, as a user without the grant, and with it.
+//! Every RPC method and HTTP route: in clear text, as nobody, as a user without the grant, and with
+//! it.
 
 use super::{Secure, node, on_tokio};
 use narad_core::access::{Operation, Principal, RequiredPermission};

@@ -1,4 +1,5 @@
-//! `narad-bench check` while a cluster is closed and opened again, and over HTTPS while partitions move.
+//! `narad-bench check` while a cluster is closed and opened again, and over HTTPS while partitions
+//! move.
 
 use super::{Secure, cert, command, done, refused};
 use crate::load::Check;

@@ -1,4 +1,5 @@
-//! What release 0.12.0 added: jobs in a compacted segment, postponed and rejected ones, and ids that last until done.
+//! What release 0.12.0 added: jobs in a compacted segment, postponed and rejected ones, and ids
+//! that last until done.
 
 use super::jobs::{call, lease, post, stored};
 use crate::support::{Node, wait_for};

@@ -1,6 +1,8 @@
-//! Jobs in every state that a node keeps. One release leaves them, and another must go on with them.
+//! Jobs in every state that a node keeps. One release leaves them, and another must go on with
+//! them.
 //!
-//! Archives hold what [`Jobs::leave`] wrote at their time, so a new state needs a check that older archives skip.
+//! Archives hold what [`Jobs::leave`] wrote at their time, so a new state needs a check that older
+//! archives skip.
 
 use crate::support::{Node, wait_for};
 use serde::{Deserialize, Serialize};

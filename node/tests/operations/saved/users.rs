@@ -31,7 +31,8 @@ pub(crate) fn check_logins(node: &mut Node, access: &str) {
 }
 
 impl Users {
-    /// Adding takes a login, so the node has a certificate meanwhile. That would expire in the archive.
+    /// Adding takes a login, so the node has a certificate meanwhile. That would expire in the
+    /// archive.
     pub(super) fn add(node: &mut Node) -> Self {
         check_logins(node, "required");
         node.restart();

@@ -1,4 +1,5 @@
-//! What a release says of itself: its help, its schema, its OpenAPI document and its Python package.
+//! What a release says of itself: its help, its schema, its OpenAPI document and its Python
+//! package.
 
 use super::Surface;
 use crate::releases::printed;
@@ -65,7 +66,8 @@ impl Surface {
         }
     }
 
-    /// Methods, fields and enumerants, with the numbers, types and defaults that make their encoding.
+    /// Methods, fields and enumerants, with the numbers, types and defaults that make their
+    /// encoding.
     pub(super) fn add_schema(&mut self, source: &Path) {
         let mut capnp = Command::new("capnp");
         let files = ["common.capnp", "client.capnp", "peer.capnp"];

@@ -117,8 +117,8 @@ impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
 }
 
 impl GivenHeaders<'_> {
-    /// Encodes the headers with the record's other optional fields, skipping those that are `null` or whose name
-    /// `is_dropped`.
+    /// Encodes the headers with the record's other optional fields, skipping those that are `null`
+    /// or whose name `is_dropped`.
     pub(super) fn encode_as_record_extras(
         &self,
         fields: Fields<'_>,

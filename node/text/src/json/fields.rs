@@ -1,4 +1,5 @@
-//! Parses JSON objects in one pass, and checks each field name against the accepted [`AcceptedFieldNames`].
+//! Parses JSON objects in one pass, and checks each field name against the accepted
+//! [`AcceptedFieldNames`].
 
 use super::ignored::IgnoredNames;
 use super::input_error::InputError;
@@ -40,7 +41,8 @@ pub fn body_as_utf8(bytes: &[u8]) -> Result<&str, InputError> {
     })
 }
 
-/// Skips white space and byte order marks, which concatenated files have between their JSON objects.
+/// Skips white space and byte order marks, which concatenated files have between their JSON
+/// objects.
 pub fn skip_whitespace_and_bom(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', '\r', '\n', '\u{feff}'])
 }
@@ -48,9 +50,11 @@ pub fn skip_whitespace_and_bom(text: &str) -> &str {
 /// Parses the JSON objects of one request or batch, and checks their field names.
 pub struct CheckedJsonParser {
     names: &'static AcceptedFieldNames,
-    /// Caches whether each unknown field name is ignored or refused, since the lines of a batch repeat them.
+    /// Caches whether each unknown field name is ignored or refused, since the lines of a batch
+    /// repeat them.
     seen: HashMap<String, Option<InputError>>,
-    /// The structured error that stopped parsing, kept here because serde's own error carries only a string.
+    /// The structured error that stopped parsing, kept here because serde's own error carries only
+    /// a string.
     refusal: Option<InputError>,
     /// The field whose value could not be read.
     field: Option<String>,
@@ -102,7 +106,8 @@ impl CheckedJsonParser {
         ))
     }
 
-    /// Parses a sequence of JSON objects, or arrays of them. Stops as soon as there are more than `most` objects.
+    /// Parses a sequence of JSON objects, or arrays of them. Stops as soon as there are more than
+    /// `most` objects.
     pub fn parse_objects<'a, T: Deserialize<'a>>(
         &mut self,
         text: &'a str,
@@ -129,7 +134,8 @@ impl CheckedJsonParser {
         Ok(all)
     }
 
-    /// Turns a JSON parse error in `text` into a message for the user. `before` is the input that precedes `text`.
+    /// Turns a JSON parse error in `text` into a message for the user. `before` is the input that
+    /// precedes `text`.
     fn explain(&mut self, error: &serde_json::Error, before: &str, text: &str) -> InputError {
         if let Some(refusal) = self.refusal.take() {
             return refusal;
@@ -172,7 +178,8 @@ impl CheckedJsonParser {
         )
     }
 
-    /// Notes the unused printed fields of an object that has ended, unless it is a record that was read.
+    /// Notes the unused printed fields of an object that has ended, unless it is a record that was
+    /// read.
     fn end_object(&mut self) {
         if !READ_RECORD_FIELDS
             .iter()
@@ -237,7 +244,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<'_, T> {
     }
 }
 
-/// A serde visitor that appends the objects of a JSON array to a list, and stops once a limit is exceeded.
+/// A serde visitor that appends the objects of a JSON array to a list, and stops once a limit is
+/// exceeded.
 struct Array<'r, T>(&'r mut CheckedJsonParser, &'r mut Vec<T>, usize);
 
 impl<'de, T: Deserialize<'de>> Visitor<'de> for Array<'_, T> {

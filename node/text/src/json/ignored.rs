@@ -1,6 +1,7 @@
 //! The names that a request carried and its route ignored, for a response header and the log.
 //!
-//! Invariants: no value is ever kept; names are escaped when they are noted; their number and length are bounded.
+//! Invariants: no value is ever kept; names are escaped when they are noted; their number and
+//! length are bounded.
 
 use super::limits::{IGNORED_NAME_MAX_BYTES, IGNORED_NAMES_LOGGED_MAX, IGNORED_NAMES_TOLD_MAX};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -12,8 +13,8 @@ use std::sync::Mutex;
 const MORE: &str = "(more)";
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
 
-/// The names that this process has reported, and how many of them each route has added. A bound for each route keeps
-/// strangers at `/healthz` from using up the room of the others.
+/// The names that this process has reported, and how many of them each route has added. A bound for
+/// each route keeps strangers at `/healthz` from using up the room of the others.
 static REPORTED: Mutex<(BTreeSet<String>, BTreeMap<&str, usize>)> =
     Mutex::new((BTreeSet::new(), BTreeMap::new()));
 

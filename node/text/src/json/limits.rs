@@ -1,10 +1,12 @@
 //! The bounds on names that a request should not have carried.
 
-/// Most distinct unknown fields in a body. Each is compared with every option, which blocks the shard.
+/// Most distinct unknown fields in a body. Each is compared with every option, which blocks the
+/// shard.
 pub(super) const UNKNOWN_JSON_FIELDS_MAX: usize = 500;
 /// Most ignored names in a response header. Proxies allow some 4 KiB for all headers.
 pub(super) const IGNORED_NAMES_TOLD_MAX: usize = 16;
 /// Longest ignored name in that header or the log, after escaping. Real options are shorter.
 pub(super) const IGNORED_NAME_MAX_BYTES: usize = 64;
-/// Most ignored names that are logged for one route, since a cache buster may be a new name in every request.
+/// Most ignored names that are logged for one route, since a cache buster may be a new name in
+/// every request.
 pub(super) const IGNORED_NAMES_LOGGED_MAX: usize = 32;

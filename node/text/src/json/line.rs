@@ -1,5 +1,5 @@
-//! A record as a line of JSON. The batch route and `narad produce --from-json` both read it, in HTTP's form and in the
-//! command line's.
+//! A record as a line of JSON. The batch route and `narad produce --from-json` both read it, in
+//! HTTP's form and in the command line's.
 
 use super::extras::{GivenHeaders, parse_delay_and_due_time};
 use super::input_error::{InputError, merge_alias_fields};
@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 
-/// The JSON fields that HTTP and the command line print for a record. Produce accepts them, so output can be resent.
+/// The JSON fields that HTTP and the command line print for a record. Produce accepts them, so
+/// output can be resent.
 pub const PRINTED_RECORD_FIELDS: &[&str] = &[
     "topic",
     "partition",
@@ -35,12 +36,12 @@ pub const PRINTED_RECORD_FIELDS: &[&str] = &[
     "alone",
 ];
 
-/// An object with both of these is a record that was read. Its printed fields ask for nothing, so they are not reported
-/// as ignored.
+/// An object with both of these is a record that was read. Its printed fields ask for nothing, so
+/// they are not reported as ignored.
 pub const READ_RECORD_FIELDS: [&str; 2] = ["partition", "offset"];
 
-/// A record to produce. It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they
-/// are.
+/// A record to produce. It needs `payload`, `value` or `value_hex`. Records that were read can be
+/// sent again as they are.
 #[derive(Deserialize, JsonSchema)]
 pub struct NewRecord<'a> {
     #[serde(borrow)]
@@ -66,7 +67,8 @@ pub struct NewRecord<'a> {
     timestamp_ms: Option<u64>,
     /// The same as `timestamp_ms`.
     time_ms: Option<u64>,
-    /// Names and values: a string, or `{"base64":"…"}` for other bytes. Other JSON is stored as it is written. A list of pairs is taken too.
+    /// Names and values: a string, or `{"base64":"…"}` for other bytes. Other JSON is stored as it
+    /// is written. A list of pairs is taken too.
     #[serde(borrow)]
     headers: Option<GivenHeaders<'a>>,
     /// How long to delay the record's delivery, as in `10m`.
@@ -79,11 +81,12 @@ pub struct NewRecord<'a> {
     at: Option<&'a RawValue>,
     /// The same as `at`.
     at_ms: Option<u64>,
-    /// Within the topic's window, a further record with this key and id is not stored. Ignored in a record that was
-    /// read.
+    /// Within the topic's window, a further record with this key and id is not stored. Ignored in a
+    /// record that was read.
     #[serde(borrow)]
     dedup_id: Option<&'a RawValue>,
-    /// Marks a record that was read from a topic. Its `partition` and `timestamp` are then informational.
+    /// Marks a record that was read from a topic. Its `partition` and `timestamp` are then
+    /// informational.
     #[serde(borrow)]
     #[schemars(skip)]
     offset: Option<&'a RawValue>,
@@ -155,7 +158,8 @@ fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Inp
 }
 
 impl<'a> NewRecord<'a> {
-    /// Validates this JSON line and decodes it into a record. `partition` is the one that the whole request names.
+    /// Validates this JSON line and decodes it into a record. `partition` is the one that the whole
+    /// request names.
     pub fn decode_json_fields(
         &self,
         partition: Option<u32>,
@@ -211,11 +215,13 @@ impl<'a> NewRecord<'a> {
         ];
         let [delay, at] = [&delay, &at].map(|bytes| str::from_utf8(bytes.as_deref()?).ok());
         let mut fields = parse_delay_and_due_time((delay, self.delay_ms), (at, self.at_ms))?;
-        // A re-submitted record has already served its delay, so the request-wide delay applies to it too.
+        // A re-submitted record has already served its delay, so the request-wide delay applies to
+        // it too.
         fields
             .at
             .take_if(|at| self.offset.is_some() && *at <= crate::wall_clock::wall_ms());
-        // A consumed record is re-submitted on purpose, so its old dedup id must not make it a duplicate.
+        // A consumed record is re-submitted on purpose, so its old dedup id must not make it a
+        // duplicate.
         let (_, id) = from_json(
             "dedup_id",
             self.dedup_id.filter(|_| self.offset.is_none()),

@@ -1,7 +1,9 @@
-//! Validates the parameter and field names in a query, a JSON body or a JSON line (each called a "place").
+//! Validates the parameter and field names in a query, a JSON body or a JSON line (each called a
+//! "place").
 //!
-//! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is refused, since the
-//! client expects an effect. Any other name is ignored, and [reported](super::ignored). The accepted names come from the handlers' types.
+//! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is
+//! refused, since the client expects an effect. Any other name is ignored, and
+//! [reported](super::ignored). The accepted names come from the handlers' types.
 
 use super::input_error::{InputError, quote_truncated};
 use super::scalar::NumberOrBoolField;
@@ -56,7 +58,8 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Other queue systems' names for our options. They are recognised only where that option is accepted.
+/// Other queue systems' names for our options. They are recognised only where that option is
+/// accepted.
 const SYNONYMS: &[(&str, &[&str])] = &[
     ("wait", &["timeout", "wait_time", "long_poll"]),
     ("visibility", &["visibility_timeout", "timeout", "lease"]),
@@ -131,8 +134,8 @@ const VERDICTS: &[&str] = &[
     "postpone", "reject", "retry", "snooze", "status", "success", "term",
 ];
 
-/// Options of other queues that have no counterpart: the places, the names and the advice. Many are everyday words, so
-/// they count only in those places, and without typo matching.
+/// Options of other queues that have no counterpart: the places, the names and the advice. Many are
+/// everyday words, so they count only in those places, and without typo matching.
 const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         SETTLING,
@@ -186,8 +189,8 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     ),
 ];
 
-/// Job options of other queues that are refused in the query of a produce, with the advice. In a line they are only
-/// reported, since producers copy whole job objects there.
+/// Job options of other queues that are refused in the query of a produce, with the advice. In a
+/// line they are only reported, since producers copy whole job objects there.
 const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
     (
         &["cron", "repeat", "repeat_job_key"],
@@ -223,7 +226,8 @@ const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Cache busters, proxies and other formats use these names too, so they count only on the routes that take them.
+/// Cache busters, proxies and other formats use these names too, so they count only on the routes
+/// that take them.
 const COMMON: &[&str] = &[
     "adaptive",
     "ahead",
@@ -241,7 +245,8 @@ const COMMON: &[&str] = &[
     "username",
 ];
 
-/// Names excluded from typo matching, because everyday words such as `order_id` and `site` are one letter away.
+/// Names excluded from typo matching, because everyday words such as `order_id` and `site` are one
+/// letter away.
 const NO_SLIPS: &[&str] = &[
     "acks",
     "child",
@@ -271,7 +276,8 @@ const FAILURES: &[&str] = &[
     "retry",
 ];
 
-/// Whether an option's value is a no-op, so that ignoring it is safe. Typed clients send such values for unset fields.
+/// Whether an option's value is a no-op, so that ignoring it is safe. Typed clients send such
+/// values for unset fields.
 pub fn is_no_op_value(name: &str, value: &str) -> bool {
     match name {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
@@ -320,7 +326,8 @@ impl KnownRequestOption {
     }
 }
 
-/// Every option of the product. It is a function, because that list is made from the names of all routes.
+/// Every option of the product. It is a function, because that list is made from the names of all
+/// routes.
 pub type ListKnownOptionsFn = fn() -> &'static [KnownRequestOption];
 
 /// Every option of the product, given the method, the path and the names of each place of a route.
@@ -354,7 +361,8 @@ pub struct AcceptedFieldNames {
     scalars: Vec<NumberOrBoolField>,
     /// Names that are ignored although they are known.
     passed: &'static [&'static str],
-    /// The own names, their synonyms, other queues' options for this place, and the names of the other part of the request.
+    /// The own names, their synonyms, other queues' options for this place, and the names of the
+    /// other part of the request.
     near: Vec<KnownRequestOption>,
     elsewhere: ListKnownOptionsFn,
     /// Whether every other name is refused.

@@ -19,7 +19,8 @@ pub fn encode_text_or_base64(bytes: &[u8]) -> (String, Option<Encoding>) {
     }
 }
 
-/// Decodes a key or payload from JSON: a string gives its text or its base64 bytes, and other JSON is kept verbatim.
+/// Decodes a key or payload from JSON: a string gives its text or its base64 bytes, and other JSON
+/// is kept verbatim.
 pub fn decode_json_to_bytes(
     value: &RawValue,
     encoding: Option<Encoding>,
@@ -32,7 +33,8 @@ pub fn decode_json_to_bytes(
         None => json.as_bytes().into(),
         Some(plain) if !plain.contains('\\') => plain.as_bytes().into(),
         Some(_) => serde_json::from_str::<String>(json)
-            // A lone surrogate is the only possible error in a string that the JSON parser has accepted.
+            // A lone surrogate is the only possible error in a string that the JSON parser has
+            // accepted.
             .map_err(|_| "it has half of a surrogate pair, which is no character")?
             .into_bytes()
             .into(),

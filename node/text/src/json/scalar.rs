@@ -1,4 +1,5 @@
-//! Parses numbers and booleans with the same notations in query strings, JSON bodies and JSON lines.
+//! Parses numbers and booleans with the same notations in query strings, JSON bodies and JSON
+//! lines.
 
 use super::input_error::{InputError, quote_truncated};
 use serde_json::Value;

@@ -4,7 +4,8 @@ use super::number;
 use crate::names::truncated_and_redacted;
 
 /// Rewrites a length of time that has units, as `1h 30M 0s`, `PT1H30M` or `1:30:00`, for
-/// [`narad_wire::duration::parse_duration`]. Unrecognised text is left unchanged, for that parser to refuse.
+/// [`narad_wire::duration::parse_duration`]. Unrecognised text is left unchanged, for that parser
+/// to refuse.
 pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
     let text = text.trim();
     // Refuse here, because the duration parser's error would quote overlong text or a token.
@@ -61,7 +62,8 @@ fn iso(period: &str) -> Result<Option<String>, String> {
     Ok(Some(format!("{days}{time}").replace(',', ".")))
 }
 
-/// `H:MM:SS`, as Python and .NET print it, with their days in front: `2 days, 0:05:00` and `2.00:05:00`.
+/// `H:MM:SS`, as Python and .NET print it, with their days in front: `2 days, 0:05:00` and
+/// `2.00:05:00`.
 fn clock(text: &str) -> Option<String> {
     let [front, minutes, seconds] = text.split(':').collect::<Vec<_>>()[..] else {
         return None;

@@ -1,6 +1,7 @@
 //! Numbers as people and programs write them.
 //!
-//! Invariants: a separator that could mark either thousands or a fraction is refused, never guessed.
+//! Invariants: a separator that could mark either thousands or a fraction is refused, never
+//! guessed.
 
 use crate::names::truncated_and_redacted;
 
@@ -31,8 +32,9 @@ pub(crate) fn numeric_prefix_len(text: &str) -> usize {
     }
 }
 
-/// Normalises a typed number to plain digits, with a point only if it has a fraction; `None` if the text is no
-/// number. With `is_count` no unit follows, so `1,000` is a thousand and `1.000` is ambiguous.
+/// Normalises a typed number to plain digits, with a point only if it has a fraction; `None` if the
+/// text is no number. With `is_count` no unit follows, so `1,000` is a thousand and `1.000` is
+/// ambiguous.
 pub(crate) fn normalize_number_text(text: &str, is_count: bool) -> Result<Option<String>, String> {
     let text = text.trim();
     if text.is_empty() || numeric_prefix_len(text) < text.len() {
@@ -65,8 +67,8 @@ pub(crate) fn normalize_number_text(text: &str, is_count: bool) -> Result<Option
     Ok(number.map(|number| number.to_string()))
 }
 
-/// Parses a non-negative integer. A fractional value is rounded up if it is at least `fractions_from`, and refused
-/// otherwise.
+/// Parses a non-negative integer. A fractional value is rounded up if it is at least
+/// `fractions_from`, and refused otherwise.
 pub(crate) fn parse_rounded_up(text: &str, fractions_from: u64) -> Result<u64, String> {
     if let Ok(whole) = text.parse() {
         return Ok(whole);

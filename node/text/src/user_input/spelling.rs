@@ -2,7 +2,8 @@
 
 /// The longest input that is checked for typos. A longer one resembles no known name.
 const NAME_MAX_BYTES: usize = 64;
-/// Known names at least this long match with up to two typos. Shorter ones would match unrelated words.
+/// Known names at least this long match with up to two typos. Shorter ones would match unrelated
+/// words.
 const TWO_SLIPS_BYTES: usize = 9;
 /// Suffixes that denote a unit or a plural.
 const UNITS: [&str; 15] = [
@@ -23,7 +24,8 @@ const UNITS: [&str; 15] = [
     "mb",
 ];
 
-/// A name normalised for typo matching: without case and punctuation, and both with and without its unit suffix.
+/// A name normalised for typo matching: without case and punctuation, and both with and without its
+/// unit suffix.
 pub(crate) struct NormalizedName {
     whole: String,
     forms: Vec<String>,
@@ -61,8 +63,8 @@ impl NormalizedName {
         }
     }
 
-    /// Normalises a name that a user typed. Its first word counts too, as in `headers[trace]`, `&amp;delay` and
-    /// `delay%3D5s`.
+    /// Normalises a name that a user typed. Its first word counts too, as in `headers[trace]`,
+    /// `&amp;delay` and `delay%3D5s`.
     pub(crate) fn of_user_input(name: &str) -> Self {
         let first_word = name
             .trim_start_matches("amp;")
@@ -112,7 +114,8 @@ fn is_slip(given: &str, known: &str) -> bool {
     if known.len() < 3 || given.len().abs_diff(known.len()) > most {
         return false;
     }
-    // A different first letter is not treated as a typo: `relay` is not `delay`, and `leader` is not `header`.
+    // A different first letter is not treated as a typo: `relay` is not `delay`, and `leader` is
+    // not `header`.
     let begins_alike = match (given.as_bytes(), known.as_bytes()) {
         ([a, b, ..], [x, y, ..]) => a == x || a == y || b == x,
         _ => false,
@@ -136,7 +139,8 @@ pub fn closest_known_name<'a>(
     near.min().map(|(.., name)| name)
 }
 
-/// A "did you mean" suffix for an error message, with the [`closest_known_name`] known name; empty if none is close.
+/// A "did you mean" suffix for an error message, with the [`closest_known_name`] known name; empty
+/// if none is close.
 pub fn did_you_mean_hint<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     closest_known_name(given, known)
         .map(|name| format!("; did you mean {name}?"))

@@ -1,4 +1,5 @@
-//! The Rust worker for `schema/python/tests/worker_cases.toml`, which explains its arguments and jobs.
+//! The Rust worker for `schema/python/tests/worker_cases.toml`, which explains its arguments and
+//! jobs.
 
 use narad_client::{Client, Credentials, Failure, Task, WorkerOptions};
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -13,7 +14,8 @@ static BEGUN: AtomicU64 = AtomicU64::new(0);
 
 fn option(name: &str) -> Option<u64> {
     let value: i64 = var(name).ok()?.parse().unwrap();
-    // A `Duration` cannot be negative, and `saturating_duration_since` gives zero for a time that has passed.
+    // A `Duration` cannot be negative, and `saturating_duration_since` gives zero for a time that
+    // has passed.
     Some(value.try_into().unwrap_or(0))
 }
 

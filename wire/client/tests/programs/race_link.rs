@@ -1,4 +1,5 @@
-//! Puts a server a round trip of 1 ms away, for `bench/race`. Takes its address, and prints its own.
+//! Puts a server a round trip of 1 ms away, for `bench/race`. Takes its address, and prints its
+//! own.
 //!
 //! Only what a client sends is delayed, so a job that a waiting worker is sent arrives at once.
 

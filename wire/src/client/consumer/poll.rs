@@ -1,8 +1,8 @@
 //! A consumer's polling tasks, one per partition owner, and the task that starts and stops them.
 //!
-//! Invariants: a poll in flight runs to its end. At most one batch per node
-//! is prefetched. If even one record per node would exceed the prefetch limit, nodes are polled in turn, and only
-//! while the application waits. Records that the application will not take are returned.
+//! Invariants: a poll in flight runs to its end. At most one batch per node is prefetched. If even
+//! one record per node would exceed the prefetch limit, nodes are polled in turn, and only while
+//! the application waits. Records that the application will not take are returned.
 
 use super::{PollSize, Shared, Waiting, held, settle_all};
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
@@ -19,7 +19,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::SemaphorePermit;
 
-/// The placeholder address of the poller that uses any reachable node; no real address looks like this.
+/// The placeholder address of the poller that uses any reachable node; no real address looks like
+/// this.
 const ANY_NODE: &str = "*";
 
 /// Keeps one poller per partition owner, and one that polls any node while an owner is unreachable.
@@ -38,7 +39,8 @@ pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
         }
         let look = runtime.sleep(Duration::from_millis(limits::CONSUMER_OWNER_REFRESH_MS));
         let _ = select(pin!(shared.look.notified()), look).await;
-        // Clients are not notified of partition moves, so look the owners up again; that is cheap for a node.
+        // Clients are not notified of partition moves, so look the owners up again; that is cheap
+        // for a node.
         shared.locator.mark_stale();
     }
     for end in shared.pollers.borrow().values() {
@@ -118,15 +120,15 @@ async fn leave<'a, R: Runtime>(
         }
         let has_one = shared.waiting.borrow().iter().any(|one| one.from == *node);
         let short = shared.is_short();
-        // After an empty round over all nodes, every poller long-polls, so the first record on any node arrives at
-        // once.
+        // After an empty round over all nodes, every poller long-polls, so the first record on any
+        // node arrives at once.
         let idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
         match shared.ask() {
             _ if has_one || shared.is_isolating() => shared.changed.notified().await,
             PollSize::Concurrent(records) => return Some(parked(records)),
             PollSize::Sequential(_) if !short => shared.changed.notified().await,
-            // A failing node is polled without waiting for its turn, so that it cannot block the polls of other
-            // nodes.
+            // A failing node is polled without waiting for its turn, so that it cannot block the
+            // polls of other nodes.
             PollSize::Sequential(_) if idle || failing => return Some(parked(1)),
             PollSize::Sequential(records) => {
                 let turn = shared.turn.acquire().await.ok()?;
@@ -198,8 +200,8 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
     }
 }
 
-/// Queues a fetched batch for the application, or returns it to the node if the consumer is closing. If one record
-/// must run alone, all other prefetched records are returned.
+/// Queues a fetched batch for the application, or returns it to the node if the consumer is
+/// closing. If one record must run alone, all other prefetched records are returned.
 async fn keep<R: Runtime>(
     shared: &Shared<R>,
     node: &Rc<str>,

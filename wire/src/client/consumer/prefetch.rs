@@ -1,7 +1,8 @@
 //! Sizes a consumer's prefetch from the application's measured processing speed.
 //!
-//! Invariants: at the last measured speed, the prefetched records take at most a quarter of the visibility timeout to
-//! process. While the speed is unknown, the prefetch starts small and doubles with each batch.
+//! Invariants: at the last measured speed, the prefetched records take at most a quarter of the
+//! visibility timeout to process. While the speed is unknown, the prefetch starts small and doubles
+//! with each batch.
 
 use crate::limits;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use std::time::Duration;
 pub(super) enum PollSize {
     /// Request this many records from each node, with all nodes polled concurrently.
     Concurrent(u32),
-    /// Request this many records, from one node at a time and only while the application waits, because one record
-    /// from every node would exceed the prefetch limit.
+    /// Request this many records, from one node at a time and only while the application waits,
+    /// because one record from every node would exceed the prefetch limit.
     Sequential(u32),
 }
 
@@ -33,8 +34,8 @@ impl PrefetchEstimator {
         }
     }
 
-    /// Records that the application took `time` to process `records`. A slowdown applies at once and a speedup
-    /// gradually, because expired leases cost more than small batches.
+    /// Records that the application took `time` to process `records`. A slowdown applies at once
+    /// and a speedup gradually, because expired leases cost more than small batches.
     pub(super) fn record_processing_time(&mut self, time: Duration, records: usize) {
         let records = u32::try_from(records).unwrap_or(u32::MAX).max(1);
         let now = time / records;

@@ -1,7 +1,8 @@
 //! The worker loop: leases records for its free handlers, and settles each as its handler ends.
 //!
 //! Invariants: the worker keeps no more records than it can start within milliseconds, and begins
-//! no poll while it holds a record that must run alone. After a stop request, every wait is bounded.
+//! no poll while it holds a record that must run alone. After a stop request, every wait is
+//! bounded.
 
 mod acks;
 mod ahead;
@@ -39,7 +40,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// The concurrency, timeouts and exit conditions of a [`Worker`]. Begin with [`WorkerOptions::new`].
+/// The concurrency, timeouts and exit conditions of a [`Worker`]. Begin with
+/// [`WorkerOptions::new`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct WorkerOptions {
@@ -47,16 +49,18 @@ pub struct WorkerOptions {
     pub concurrency: u32,
     /// How long a lease lasts without an extension, in ms; 0: the topic's setting.
     pub visibility_ms: u32,
-    /// How long handlers may go on after the stop. Then they are dropped, and their records are due at once.
+    /// How long handlers may go on after the stop. Then they are dropped, and their records are due
+    /// at once.
     pub grace: Duration,
     /// The worker exits after this many deliveries, whether they succeed or fail.
     pub count: Option<u64>,
-    /// Ends when no handler runs and no record has been due for a second. Due records that wait for other consumers'
-    /// jobs are waited for. A pause is an error, and so is any other obstacle or outage that outlasts the client's deadline,
-    /// such as jobs that are postponed again and again.
+    /// Ends when no handler runs and no record has been due for a second. Due records that wait for
+    /// other consumers' jobs are waited for. A pause is an error, and so is any other obstacle or
+    /// outage that outlasts the client's deadline, such as jobs that are postponed again and again.
     pub until_empty: bool,
-    /// A handler that runs longer is dropped, and its record is retried with that reason. If handlers that cannot be
-    /// stopped keep all slots for ten limits, or a minute at most, the worker ends with an error. See [`Task::hold_slot`].
+    /// A handler that runs longer is dropped, and its record is retried with that reason. If
+    /// handlers that cannot be stopped keep all slots for ten limits, or a minute at most, the
+    /// worker ends with an error. See [`Task::hold_slot`].
     pub time_limit: Option<Duration>,
     /// The most records that the worker fetches beyond its slots, 0 to 256. It does so only while
     /// jobs are short, and holds about 10 ms of work.
@@ -64,7 +68,8 @@ pub struct WorkerOptions {
 }
 
 impl WorkerOptions {
-    /// Options for `concurrency` parallel handlers that run until stopped, with a grace period of 20 s.
+    /// Options for `concurrency` parallel handlers that run until stopped, with a grace period of
+    /// 20 s.
     pub fn new(concurrency: u32) -> Self {
         Self {
             concurrency,
@@ -102,7 +107,8 @@ pub struct WorkerStats {
     pub failed: u64,
     /// Jobs whose lease was lost, or whose ack or nack got no response. They may be redelivered.
     pub unsettled: u64,
-    /// Jobs interrupted by the worker's shutdown. They are due at once, and their delivery does not count.
+    /// Jobs interrupted by the worker's shutdown. They are due at once, and their delivery does not
+    /// count.
     pub given_back: u64,
     /// Jobs that their handler postponed. Their delivery does not count.
     pub postponed: u64,
@@ -124,11 +130,13 @@ struct Held {
     /// The topic's index and the record's key; set only in an ordered topic.
     key: Option<(usize, Vec<u8>)>,
     alone: bool,
-    /// The handler has ended but the ack or nack is slow, so another record may use its concurrency slot.
+    /// The handler has ended but the ack or nack is slow, so another record may use its concurrency
+    /// slot.
     is_slow: bool,
     /// The record's ack is queued or on its way, so a poll may request a record to replace it.
     is_acking: bool,
-    /// The job failed to start, and is held until other jobs show whether the record or the deployment is at fault.
+    /// The job failed to start, and is held until other jobs show whether the record or the
+    /// deployment is at fault.
     is_on_trial: bool,
 }
 
@@ -190,7 +198,8 @@ pub struct Worker<R: Runtime> {
 }
 
 impl<R: Runtime> Client<R> {
-    /// A worker for one topic, or for a list of [`Topics`] as in `urgent,normal`. It leases nothing before [`Worker::run`].
+    /// A worker for one topic, or for a list of [`Topics`] as in `urgent,normal`. It leases nothing
+    /// before [`Worker::run`].
     pub fn worker(&self, topics: &str, options: WorkerOptions) -> Worker<R> {
         let leasing = ConsumerOptions {
             visibility_ms: options.visibility_ms,
@@ -253,10 +262,12 @@ impl<R: Runtime> Worker<R> {
         self
     }
 
-    /// Runs until `stop` completes, an exit condition of the options is met, or a permanent error occurs, such as an
-    /// unknown topic. Outages are retried. Handlers run on this thread, so one that blocks it lets the leases expire.
+    /// Runs until `stop` completes, an exit condition of the options is met, or a permanent error
+    /// occurs, such as an unknown topic. Outages are retried. Handlers run on this thread, so one
+    /// that blocks it lets the leases expire.
     ///
-    /// Before returning, it confirms received responses as [`Client::close`] does, but leaves the client open.
+    /// Before returning, it confirms received responses as [`Client::close`] does, but leaves the
+    /// client open.
     pub async fn run(
         self,
         handler: impl AsyncFn(Task) -> Result<(), Failure>,
@@ -373,7 +384,8 @@ impl<R: Runtime> Worker<R> {
         parks
     }
 
-    /// Waits for a free concurrency slot. Acks are queued for the next poll, or sent separately if they free no slot.
+    /// Waits for a free concurrency slot. Acks are queued for the next poll, or sent separately if
+    /// they free no slot.
     async fn when_free(&self) {
         self.acks.enable();
         self.when_held(|held| self.free_slots(held) > 0 || self.acks.has_queued_acks())

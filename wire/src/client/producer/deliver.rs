@@ -1,8 +1,8 @@
 //! Sends one producer batch, and retries until each record is stored or has failed for good.
 //!
-//! Invariants: a record leaves the batch only with a result. The first attempt goes to the cached owner, the second to
-//! the owner after a new lookup, and later ones to any node in turn, whose ingress WAL takes records for other nodes.
-//! The backoff between attempts grows up to a limit.
+//! Invariants: a record leaves the batch only with a result. The first attempt goes to the cached
+//! owner, the second to the owner after a new lookup, and later ones to any node in turn, whose
+//! ingress WAL takes records for other nodes. The backoff between attempts grows up to a limit.
 
 use super::ProducerOptions;
 use crate::client::calls;
@@ -34,7 +34,8 @@ pub(in crate::client) struct ProduceBatch {
     pub(in crate::client) partition: Option<PartitionIndex>,
 }
 
-/// Sends a producer's batch, with retries. `report` is called exactly once per record, with its result.
+/// Sends a producer's batch, with retries. `report` is called exactly once per record, with its
+/// result.
 pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
@@ -73,8 +74,8 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
             },
             Err(error) => error,
         };
-        // An older node refuses the whole call if any record has headers, a delay or a dedup id. Fail those records
-        // and resend the rest.
+        // An older node refuses the whole call if any record has headers, a delay or a dedup id.
+        // Fail those records and resend the rest.
         if error.code() == Some(ErrorCode::Unsupported) {
             let full = left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
             if full
@@ -87,14 +88,15 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
                 continue;
             }
         }
-        // A permanent error of the whole call would be the same at every node, so it is not retried.
+        // A permanent error of the whole call would be the same at every node, so it is not
+        // retried.
         let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
         if error.outcome_unknown() {
             doubt = Some(error.clone());
         }
         if lasting || Instant::now() >= until {
-            // If the client was closed after an attempt with an unknown outcome, report that attempt: it may have
-            // stored the records.
+            // If the client was closed after an attempt with an unknown outcome, report that
+            // attempt: it may have stored the records.
             let error = doubt.filter(|_| client.pool().is_closed()).unwrap_or(error);
             for pending in left {
                 report(pending, Err(error.clone()));
@@ -172,7 +174,8 @@ fn sort<R: Runtime>(
     reason
 }
 
-/// Refreshes the owners, and returns the node that owns the partitions of all remaining records, if there is one.
+/// Refreshes the owners, and returns the node that owns the partitions of all remaining records, if
+/// there is one.
 async fn relocate<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     left: &[PendingRecord],

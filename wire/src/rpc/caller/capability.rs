@@ -1,4 +1,5 @@
-//! Implements the capability, request and response hooks through which generated Cap'n Proto code calls a node.
+//! Implements the capability, request and response hooks through which generated Cap'n Proto code
+//! calls a node.
 
 mod unread;
 
@@ -36,12 +37,12 @@ pub(super) fn request_bootstrap_capability(
 }
 
 enum Address {
-    /// The node's root interface (bootstrap capability), with its export id once the node has sent it. A node resolves
-    /// an id faster than a pipeline path.
+    /// The node's root interface (bootstrap capability), with its export id once the node has sent
+    /// it. A node resolves an id faster than a pipeline path.
     Bootstrap(OnceCell<Option<u32>>),
     Export(u32),
-    /// A capability addressed by its path in a call's results (promise pipelining). The path is used even after the
-    /// response, so that calls are not reordered.
+    /// A capability addressed by its path in a call's results (promise pipelining). The path is
+    /// used even after the response, so that calls are not reordered.
     Path(Vec<PipelineOp>),
 }
 

@@ -1,7 +1,8 @@
 //! The outstanding calls of one client connection, which Cap'n Proto calls its question table.
 //!
-//! Invariants: an id is used again only after its Return has come and its [`OutstandingCall`] is dropped. The capabilities of an
-//! answer hold its question, so one Finish releases them all and no import table is needed.
+//! Invariants: an id is used again only after its Return has come and its [`OutstandingCall`] is
+//! dropped. The capabilities of an answer hold its question, so one Finish releases them all and no
+//! import table is needed.
 
 use crate::error::UNREAD;
 use crate::rpc::connection_state::ConnectionState;
@@ -21,7 +22,8 @@ const FINISH_WORDS: u32 = 4;
 enum Slot {
     Free,
     Asked(Option<Waker>),
-    /// The client has cancelled the call with a Finish message, and the node's Return message has not arrived.
+    /// The client has cancelled the call with a Finish message, and the node's Return message has
+    /// not arrived.
     Cancelled,
     Returned {
         /// The Return message; `None` once the caller has taken it.
@@ -173,7 +175,8 @@ pub(super) struct OutstandingCall {
 }
 
 impl OutstandingCall {
-    /// Starts an RPC call: allocates its id, and sends the message that `with_id` builds for that id.
+    /// Starts an RPC call: allocates its id, and sends the message that `with_id` builds for that
+    /// id.
     pub(super) fn start(
         table: &Rc<RefCell<OutstandingCalls>>,
         with_id: impl FnOnce(u32) -> MessageBuilder,

@@ -1,8 +1,8 @@
 //! Counts a connection's requests and responses against its account in the memory budget.
 //!
-//! Invariants: a response counts until it is written, and one with a capability until the peer's `Finish`. A
-//! connection has one waiter at the memory pool, however many of its calls wait. Without an account nothing is counted
-//! and nothing waits.
+//! Invariants: a response counts until it is written, and one with a capability until the peer's
+//! `Finish`. A connection has one waiter at the memory pool, however many of its calls wait.
+//! Without an account nothing is counted and nothing waits.
 
 use crate::limits::UNSENT_RESPONSES_MAX_BYTES;
 use crate::rpc::ConnectionState;
@@ -15,7 +15,8 @@ use tokio::sync::Mutex;
 pub(in crate::rpc) struct ConnectionMemoryMeter {
     account: RefCell<Option<Rc<MemoryAccount>>>,
     answers: RefCell<MemoryReservation>,
-    /// The bytes of all live [`ResponseMemoryGuard`] guards: responses and capabilities held for the peer.
+    /// The bytes of all live [`ResponseMemoryGuard`] guards: responses and capabilities held for
+    /// the peer.
     kept_bytes: Cell<u64>,
     /// The size of the request that the peer is sending.
     arriving_bytes: Cell<u64>,
@@ -39,7 +40,8 @@ impl ConnectionState {
         self.memory_meter().account.borrow().clone()
     }
 
-    /// Counts bytes that are already allocated against the memory budget, without checking its limit.
+    /// Counts bytes that are already allocated against the memory budget, without checking its
+    /// limit.
     #[must_use]
     pub fn charge(&self, share: MemoryShare, bytes: u64) -> MemoryReservation {
         let account = self.memory_meter().account.borrow();
@@ -72,8 +74,8 @@ impl ConnectionState {
         }
         // Boxed, so that the future of every call stays small.
         Box::pin(async {
-            // The socket reader does not queue behind waiting calls, because a message that it reads may free the
-            // memory they need.
+            // The socket reader does not queue behind waiting calls, because a message that it
+            // reads may free the memory they need.
             let _turn = match share {
                 MemoryShare::Answers => Some(self.memory_meter().turn.lock().await),
                 _ => None,
@@ -86,13 +88,14 @@ impl ConnectionState {
         .await
     }
 
-    /// Whether the peer has so many unread or unreleased responses that reading its requests must pause.
+    /// Whether the peer has so many unread or unreleased responses that reading its requests must
+    /// pause.
     pub(in crate::rpc) fn exceeds_response_memory(&self) -> bool {
         let account = self.memory_meter().account.borrow();
         account.as_ref().is_some_and(|account| {
             let (pool, share) = (account.pool(), MemoryShare::Answers);
-            // Calls wait for response memory at a lower threshold than reading does, so that a peer can still free
-            // memory with a `Finish` message.
+            // Calls wait for response memory at a lower threshold than reading does, so that a peer
+            // can still free memory with a `Finish` message.
             let is_beyond =
                 pool.used(share) > pool.limit(share) / 10 * 8 && !account.admits(share, 0);
             self.unsent_bytes() >= UNSENT_RESPONSES_MAX_BYTES
@@ -113,7 +116,8 @@ impl ConnectionState {
         }
     }
 
-    /// The bytes of a memory share that only the peer can free, by reading responses or completing its request.
+    /// The bytes of a memory share that only the peer can free, by reading responses or completing
+    /// its request.
     pub fn held_bytes(&self, share: MemoryShare) -> u64 {
         let meter = self.memory_meter();
         match share {
@@ -128,7 +132,8 @@ impl ConnectionState {
         self.memory_meter().arriving_bytes.set(bytes);
     }
 
-    /// A byte counter that grows when the peer sends, reads or releases anything; it reveals a stalled peer.
+    /// A byte counter that grows when the peer sends, reads or releases anything; it reveals a
+    /// stalled peer.
     pub fn progress_bytes(&self) -> u64 {
         self.memory_meter().progress_bytes.get()
     }
@@ -137,15 +142,16 @@ impl ConnectionState {
         self.memory_meter().progress_bytes.update(|sum| sum + bytes);
     }
 
-    /// Charges the connection for a response or capability that is held for the peer, until the guard is dropped.
+    /// Charges the connection for a response or capability that is held for the peer, until the
+    /// guard is dropped.
     pub(in crate::rpc) fn hold_response_memory(&self, bytes: u64) -> ResponseMemoryGuard {
         self.memory_meter().kept_bytes.update(|sum| sum + bytes);
         self.update_response_memory();
         ResponseMemoryGuard(self.clone(), bytes)
     }
 
-    /// Does nothing, since a connection's memory counts are always exact. Programs written against earlier releases
-    /// may call it.
+    /// Does nothing, since a connection's memory counts are always exact. Programs written against
+    /// earlier releases may call it.
     #[doc(hidden)]
     pub const fn sweep(&self, _thorough: bool) {}
 

@@ -1,7 +1,7 @@
 //! Bounds the memory of a thread's partially received messages.
 //!
-//! Invariants: the total stays within [`PARTIAL_MESSAGES_MAX_BYTES`]; beyond that, the connection that has stalled longest
-//! is closed.
+//! Invariants: the total stays within [`PARTIAL_MESSAGES_MAX_BYTES`]; beyond that, the connection
+//! that has stalled longest is closed.
 
 use crate::limits::{PARTIAL_MESSAGES_MAX_BYTES, PARTIAL_MESSAGES_PREALLOCATION_BYTES};
 use std::cell::RefCell;
@@ -28,8 +28,8 @@ pub(super) fn may_preallocate() -> bool {
 pub(super) struct PartialMessage(u64);
 
 impl PartialMessage {
-    /// Registers a partial message, evicting the oldest ones if memory is short. `waker` is woken if this one is
-    /// evicted.
+    /// Registers a partial message, evicting the oldest ones if memory is short. `waker` is woken
+    /// if this one is evicted.
     pub(super) fn new(bytes: usize, waker: &Waker) -> Self {
         let mut evicted = Vec::new();
         let this = ALL.with_borrow_mut(|all| {

@@ -1,9 +1,9 @@
 //! The calls in progress of one server connection: Cap'n Proto's answer table.
 //!
-//! Invariants: calls start in arrival order, and those pipelined on an answer start before the next message is read.
-//! Every call gets one Return, and `canceled` only after its Finish. A capability lives until both its answer's Finish
-//! and its release, or until its server retires it. Every entry that the peer can cause counts against the connection's
-//! memory budget.
+//! Invariants: calls start in arrival order, and those pipelined on an answer start before the next
+//! message is read. Every call gets one Return, and `canceled` only after its Finish. A capability
+//! lives until both its answer's Finish and its release, or until its server retires it. Every
+//! entry that the peer can cause counts against the connection's memory budget.
 
 mod suspending;
 
@@ -34,7 +34,8 @@ use std::task::{Context, Poll};
 
 type Target = Result<Box<dyn ClientHook>>;
 
-/// An outgoing message, whose memory is counted until it is written and no pipelined call can refer to it.
+/// An outgoing message, whose memory is counted until it is written and no pipelined call can refer
+/// to it.
 struct Sent {
     built: MessageBuilder,
     _kept: ResponseMemoryGuard,
@@ -52,7 +53,8 @@ enum Address {
 /// A received call whose Return has not been sent.
 #[derive(Default)]
 struct Pending {
-    /// The call's running handler; `None` while a pipelined call waits for the earlier call's result.
+    /// The call's running handler; `None` while a pipelined call waits for the earlier call's
+    /// result.
     handler: Option<RunningRpcCall>,
     /// Calls pipelined on this call's results, with their paths.
     pipelined: Vec<(Vec<PipelineOp>, ReceivedRpcCall)>,
@@ -65,7 +67,8 @@ impl Pending {
     }
 }
 
-/// A sent response that contains capabilities, kept until the peer releases it with a Finish message.
+/// A sent response that contains capabilities, kept until the peer releases it with a Finish
+/// message.
 struct Returned {
     sent: Rc<Sent>,
     caps: CapabilityTable,
@@ -78,11 +81,12 @@ pub(super) struct ServerCallTable {
     pending: BTreeMap<u32, Pending>,
     returned: BTreeMap<u32, Returned>,
     exports: ExportTable,
-    /// Pipelined calls whose target is resolved. They are queued to avoid recursion, because the peer controls a
-    /// chain's length.
+    /// Pipelined calls whose target is resolved. They are queued to avoid recursion, because the
+    /// peer controls a chain's length.
     resolved: VecDeque<(Target, ReceivedRpcCall)>,
     woken: Arc<WokenCalls>,
-    /// An empty vector that is reused for the ids of woken calls, to save an allocation per iteration.
+    /// An empty vector that is reused for the ids of woken calls, to save an allocation per
+    /// iteration.
     spare: Vec<u32>,
     outbox: OutgoingMessageQueue<Rc<Sent>>,
 }
@@ -177,8 +181,9 @@ impl ServerCallTable {
                     return Err(Error::disconnected("the peer has closed".into()));
                 }
 
-                // This type is an orderly close, so release the client's receipts while the connection still counts as
-                // open. Any other reports an error, such as an answer that the client could not read.
+                // This type is an orderly close, so release the client's receipts while the
+                // connection still counts as open. Any other reports an error, such as an answer
+                // that the client could not read.
                 if kind == ErrorKind::Disconnected {
                     self.clear();
                 }
@@ -266,8 +271,8 @@ impl ServerCallTable {
         }
     }
 
-    /// Handles a Finish message. An unknown id is no error, because some libraries send Finish despite
-    /// `noFinishNeeded`.
+    /// Handles a Finish message. An unknown id is no error, because some libraries send Finish
+    /// despite `noFinishNeeded`.
     fn finish(&mut self, question: u32, releases: bool) -> Result<()> {
         if let Some(pending) = self.pending.get_mut(&question) {
             pending.is_finished = true;

@@ -1,7 +1,8 @@
 //! The capabilities that the peer of one server connection holds: Cap'n Proto's export table.
 //!
-//! Invariants: a capability has one entry, however often it is sent. Ids count up, so an id that was issued and has no
-//! entry belongs to a capability that has ended, and the peer may still release or call it.
+//! Invariants: a capability has one entry, however often it is sent. Ids count up, so an id that
+//! was issued and has no entry belongs to a capability that has ended, and the peer may still
+//! release or call it.
 
 use crate::limits::CAPABILITY_MEMORY_BYTES;
 use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard};

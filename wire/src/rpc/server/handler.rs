@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
-/// The ids of a connection's calls whose handlers are ready to be polled. Other threads may wake them too.
+/// The ids of a connection's calls whose handlers are ready to be polled. Other threads may wake
+/// them too.
 #[derive(Default)]
 pub(super) struct WokenCalls {
     questions: Mutex<Vec<u32>>,
@@ -85,7 +86,8 @@ pub(super) fn results_payload_builder(reply: return_::Builder<'_>) -> payload::B
     }
 }
 
-/// Reads the Call in a message. Each read counts towards the traversal limit, so a repeated one may fail.
+/// Reads the Call in a message. Each read counts towards the traversal limit, so a repeated one may
+/// fail.
 fn call_of(message: &ReceivedMessage) -> Result<call::Reader<'_>> {
     match message.get_root::<message::Reader<'_>>()?.which()? {
         message::Call(call) => call,
@@ -109,7 +111,8 @@ impl ParamsHook for Params {
     }
 }
 
-/// A call's results. The generated code takes ownership, so the reply is passed back through a shared cell on drop.
+/// A call's results. The generated code takes ownership, so the reply is passed back through a
+/// shared cell on drop.
 struct Results {
     reply: Option<RpcResponseBuilder>,
     dropped: Rc<Cell<Option<RpcResponseBuilder>>>,

@@ -152,7 +152,8 @@ fn call_any(bytes: &[u8]) {
     assert!(calls.iter().all(|call| call.0.is_none()));
 }
 
-/// Takes the bytes as a script for both servers, as damage to that script's messages, and as messages themselves.
+/// Takes the bytes as a script for both servers, as damage to that script's messages, and as
+/// messages themselves.
 pub(crate) fn check(bytes: &[u8]) {
     let [mut ours, mut library] = [false, true].map(Rig::new);
     let steps = play(&mut ours, bytes)

@@ -1,4 +1,5 @@
-//! A client that sends single RPC messages to a small node, without an executor, so that every run is the same.
+//! A client that sends single RPC messages to a small node, without an executor, so that every run
+//! is the same.
 
 use capnp::message::{Builder, ReaderOptions};
 use capnp::traits::HasTypeId;

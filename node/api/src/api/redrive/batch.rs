@@ -48,7 +48,8 @@ pub(super) fn dead_letter_sources(state: &MetaState, from: &Topic) -> Vec<String
     sources.iter().map(|topic| topic.name.0.clone()).collect()
 }
 
-/// The partition count of a redrive's destination, and whether it is a delayed child that gets its own dead letters back.
+/// The partition count of a redrive's destination, and whether it is a delayed child that gets its
+/// own dead letters back.
 pub(super) fn partitions_and_delay(state: &MetaState, from: &Topic, name: &str) -> (usize, bool) {
     let to = state.names.get(name).and_then(|id| state.topics.get(id));
     let source = to.filter(|to| to.settings.dead_letter.as_ref() == Some(&from.name));
@@ -101,7 +102,8 @@ pub(super) fn group_by_destination<'a>(
     sorted
 }
 
-/// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved again after a crash.
+/// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved
+/// again after a crash.
 fn new_message(from: &Topic, one: &DeliveredRecord, letter: Record) -> Record {
     let (record, lease) = (narad_sqs::message::moved(letter), one.lease);
     match from.settings.ordered {

@@ -1,7 +1,8 @@
 //! Sends one dead letter back, by its partition and offset.
 //!
-//! Invariants: the record is acked only after it is durable in its new place; a caller that hangs up does not come
-//! between the two. Meanwhile its owner keeps it from consumers, redrives and other such calls.
+//! Invariants: the record is acked only after it is durable in its new place; a caller that hangs
+//! up does not come between the two. Meanwhile its owner keeps it from consumers, redrives and
+//! other such calls.
 
 use super::{batch, refused};
 use crate::api::Api;
@@ -146,7 +147,8 @@ impl Api {
         Ok((to.into(), request?))
     }
 
-    /// Acks a dead letter that is stored in `to`. No failure is one that clients repeat, which would store it twice.
+    /// Acks a dead letter that is stored in `to`. No failure is one that clients repeat, which
+    /// would store it twice.
     async fn ack_dead_letter(
         &self,
         from: &Topic,

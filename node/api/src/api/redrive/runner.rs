@@ -1,7 +1,8 @@
 //! Runs the active redrives that this node is responsible for.
 //!
-//! A redrive is a consumer and a producer like any other, with the grants of its user. So it needs no state but its
-//! count and where the partitions ended, and another node can go on with it at any time.
+//! A redrive is a consumer and a producer like any other, with the grants of its user. So it needs
+//! no state but its count and where the partitions ended, and another node can go on with it at any
+//! time.
 //!
 //! Invariants: two nodes that both run a redrive for a moment lease different records.
 
@@ -267,7 +268,8 @@ impl Runner {
         Ok(true)
     }
 
-    /// Fails if the redrive is blocked permanently. Leases and delays do not count, since they expire.
+    /// Fails if the redrive is blocked permanently. Leases and delays do not count, since they
+    /// expire.
     fn check_stall(&self, has_spent: bool) -> Result<(), WireFault> {
         let (state, name) = (self.api.ctx().applied_metadata(), &self.topic.name);
         let topic = state.topics.get(&self.topic.id).unwrap_or(&self.topic);
@@ -302,8 +304,8 @@ impl Runner {
                 visibility_ms: REDRIVE_LEASE_MS,
                 partition: Some(partition),
                 below: Some(end),
-                // With several records of a FIFO message group in a batch, those after a refused one would overtake
-                // it.
+                // With several records of a FIFO message group in a batch, those after a refused
+                // one would overtake it.
                 runs: false,
                 redrive: true,
                 ..LeaseRequest::default()
@@ -338,7 +340,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Produces the dead letters that can be redriven. Returns the skipped ones, each with the reason.
+    /// Produces the dead letters that can be redriven. Returns the skipped ones, each with the
+    /// reason.
     async fn send<'a>(
         &mut self,
         leased: Vec<&'a DeliveredRecord>,
@@ -372,7 +375,8 @@ impl Runner {
                     continue;
                 }
                 let cause = match fault.code {
-                    // The error message contains the record's size, so every record would get a separate reason.
+                    // The error message contains the record's size, so every record would get a
+                    // separate reason.
                     ErrorCode::TooLarge => "the records are larger than it allows",
                     _ => &fault.message,
                 };
@@ -397,7 +401,8 @@ impl Runner {
         mono_ms().since(since) < REDRIVE_PRODUCE_RETRY_MAX_MS
     }
 
-    /// Counts the skipped records and releases their leases, before the redrive is reported as ended.
+    /// Counts the skipped records and releases their leases, before the redrive is reported as
+    /// ended.
     async fn finish(&mut self, end: &RedriveStatus) {
         let Redrive { wanted, moved, .. } = self.redrive;
         let open = (*end == RedriveStatus::Completed).then_some(&self.open[..]);
@@ -418,7 +423,8 @@ impl Runner {
             Ok::<_, WireFault>(api.ctx().propose_metadata_command(change).await?.1)
         };
         let reported = api.edit_redrives(self.topic.id, edit, propose).await;
-        // A report that seems to have failed may have been applied, and no record is to be counted twice.
+        // A report that seems to have failed may have been applied, and no record is to be counted
+        // twice.
         self.unreported.clear();
         match reported {
             Ok(moved) => self.redrive.moved = moved.unwrap_or(self.redrive.moved),
@@ -426,8 +432,8 @@ impl Runner {
         }
     }
 
-    /// Returns the records moved by all nodes that ran the redrive. Counts are added, since after a partition move the
-    /// previous node reports late.
+    /// Returns the records moved by all nodes that ran the redrive. Counts are added, since after a
+    /// partition move the previous node reports late.
     fn write(&self, queue: &mut SqsQueueMetadata, end: Option<&RedriveStatus>) -> Option<u64> {
         let is_own = queue.active_redrive().is_some() && self.status().is_some();
         let stored = queue.redrives.first_mut();

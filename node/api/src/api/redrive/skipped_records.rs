@@ -1,8 +1,8 @@
 //! The records that a redrive leaves in the dead-letter topic, and when it stops waiting for more.
 //!
-//! A record that cannot be moved stays leased until the redrive ends. Released at once, it would be delivered again
-//! next; and in an ordered topic its lease holds back later records of its key. Releasing it does not count as a
-//! delivery.
+//! A record that cannot be moved stays leased until the redrive ends. Released at once, it would be
+//! delivered again next; and in an ordered topic its lease holds back later records of its key.
+//! Releasing it does not count as a delivery.
 
 use super::limits::{
     REDRIVE_EMPTY_POLLS_MAX, REDRIVE_HELD_LEASES_MAX, REDRIVE_LEASE_MS, REDRIVE_SKIP_REASONS_MAX,
@@ -59,7 +59,8 @@ impl RedriveSkippedRecords {
         }
     }
 
-    /// Keeps records leased. A record without a reason arrived after the redrive began, and is not counted.
+    /// Keeps records leased. A record without a reason arrived after the redrive began, and is not
+    /// counted.
     pub(super) fn keep_leased(&mut self, staying: Vec<(&DeliveredRecord, Option<String>)>) {
         let mut records = Vec::new();
         for (one, why) in staying {
@@ -84,8 +85,8 @@ impl RedriveSkippedRecords {
         self.held.len().max(self.guards.len()) >= REDRIVE_HELD_LEASES_MAX
     }
 
-    /// Settles the held leases without authorisation, since the user may have lost the grant. A missed lease simply
-    /// expires.
+    /// Settles the held leases without authorisation, since the user may have lost the grant. A
+    /// missed lease simply expires.
     async fn settle(&self, how: Settle) {
         let (name, verdict) = (self.topic.name.as_str(), how.into());
         for leases in Vec::from_iter(self.held.values().copied()).chunks(BATCH_MAX_RECORDS) {
@@ -139,7 +140,8 @@ impl RedriveSkippedRecords {
         self.quiet_rounds < REDRIVE_EMPTY_POLLS_MAX && self.idle_rounds < UNCERTAIN_EMPTY_POLLS_MAX
     }
 
-    /// Counts the records that were never handed out, of the `unmoved` ones. `open` is `None` after an early end.
+    /// Counts the records that were never handed out, of the `unmoved` ones. `open` is `None` after
+    /// an early end.
     pub(super) fn count_undelivered(&mut self, unmoved: u64, open: Option<&[PartitionView]>) {
         let mut rest = unmoved.saturating_sub(self.reasons.values().sum());
         let mut why = "The redrive stopped early.".to_owned();

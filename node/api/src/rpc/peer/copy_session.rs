@@ -1,4 +1,5 @@
-//! RPC handlers for the source's side of a partition copy. Each call goes to the shard of its partition.
+//! RPC handlers for the source's side of a partition copy. Each call goes to the shard of its
+//! partition.
 
 use super::PeerServer;
 use narad_base::faults::parse_node_id;

@@ -38,12 +38,14 @@ pub enum MoveSourceInput {
         /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
-    /// The wait begun by [`MoveSourceEffect::BeginSettle`] is over: no append is queued or in flight.
+    /// The wait begun by [`MoveSourceEffect::BeginSettle`] is over: no append is queued or in
+    /// flight.
     Settled {
         /// The id of the handoff for which `BeginSettle` waited for pending appends.
         handoff_id: HandoffId,
     },
-    /// `renewFreeze`: the target has made progress copying the last bytes, so the freeze's timeout restarts.
+    /// `renewFreeze`: the target has made progress copying the last bytes, so the freeze's timeout
+    /// restarts.
     RenewFreeze {
         /// The handoff whose freeze is extended.
         handoff_id: HandoffId,
@@ -175,6 +177,7 @@ pub enum AppendRefusal {
 pub enum AppendConfirmRefusal {
     /// The partition changed owner during the append.
     NotOwner,
-    /// The owner's write lease expired during the append, so the move's target may have become the owner by force.
+    /// The owner's write lease expired during the append, so the move's target may have become the
+    /// owner by force.
     NoLease,
 }

@@ -1,5 +1,5 @@
-//! The catch-up phase of a move's target: opens the copy session, verifies already staged bytes, and copies in passes
-//! until the freeze.
+//! The catch-up phase of a move's target: opens the copy session, verifies already staged bytes,
+//! and copies in passes until the freeze.
 //!
 //! Invariants: staged bytes are not extended, and no report is used for a promotion, until this
 //! move has verified those bytes against the source (rules R4, R12); an unreachable source is
@@ -35,7 +35,8 @@ impl InboundMoveMachine {
                 self.progress.write_bytes_per_s = write_bytes_per_s;
                 self.hear(manifest.hwm);
                 self.manifest = manifest;
-                // Nothing has arrived since the call began, so bytes beyond this manifest are not the source's.
+                // Nothing has arrived since the call began, so bytes beyond this manifest are not
+                // the source's.
                 self.follows = false;
                 self.convergence.restart();
                 self.progress.tails.clear();
@@ -112,7 +113,8 @@ impl InboundMoveMachine {
         self.compare_staged_with_source(out);
     }
 
-    /// The staged segments without those that were followed beyond the manifest, which can say nothing about them.
+    /// The staged segments without those that were followed beyond the manifest, which can say
+    /// nothing about them.
     pub(super) fn staged_within_manifest(&self) -> Vec<SegmentState> {
         let is_within =
             |one: &&SegmentState| !(self.follows && staged::is_ahead(&self.manifest, one));
@@ -174,8 +176,8 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides whether to copy
-    /// another pass.
+    /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides
+    /// whether to copy another pass.
     fn accept_manifest(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.compared = true;
         self.replace_report(SourcePartitionReport::new(self.move_id, &self.manifest));
@@ -188,7 +190,8 @@ impl InboundMoveMachine {
         match self.convergence.decide_copy_or_freeze(tail) {
             CatchUpDecision::Continue => self.begin_step(InboundMoveStep::Pass, out),
             CatchUpDecision::Steer { why } => {
-                // The source's response reports the count of uncopied bytes again, so avoid listing it twice.
+                // The source's response reports the count of uncopied bytes again, so avoid listing
+                // it twice.
                 self.progress.tails.pop();
                 out.push(InboundMoveEffect::Log(MoveLoggingEvent::Stalled {
                     tail,

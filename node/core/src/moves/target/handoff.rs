@@ -1,7 +1,9 @@
-//! The final phase of a move's target: freezes the source, copies the rest, and proposes the ownership change.
+//! The final phase of a move's target: freezes the source, copies the rest, and proposes the
+//! ownership change.
 //!
-//! Invariants: an attempt that fails before writing its end state cancels its handoff and never proposes the ownership
-//! change (R15); after the rename, only metadata confirmed by a Raft read barrier decides the copy's fate.
+//! Invariants: an attempt that fails before writing its end state cancels its handoff and never
+//! proposes the ownership change (R15); after the rename, only metadata confirmed by a Raft read
+//! barrier decides the copy's fate.
 
 use super::catchup::describe_source_refusal;
 use super::verdict::{ConfirmedAssignment, OwnershipChangeOutcome, ownership_change_outcome};
@@ -159,8 +161,9 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Asks the source again how much is left to copy, since the log may have grown during the wait for a handoff
-    /// permit. That is pointless if the source is dead or the catch-up did not converge.
+    /// Asks the source again how much is left to copy, since the log may have grown during the wait
+    /// for a handoff permit. That is pointless if the source is dead or the catch-up did not
+    /// converge.
     fn permit_wait_ended(&mut self, out: &mut Vec<InboundMoveEffect>) {
         if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
             self.begin_step(InboundMoveStep::Prepare, out);
@@ -173,8 +176,8 @@ impl InboundMoveMachine {
     fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<InboundMoveEffect>) {
         match outcome {
             ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), out),
-            // The outcome is unknown, or an earlier proposal with a lost answer recorded the handoff, or the move is
-            // over. A Raft read barrier shows which.
+            // The outcome is unknown, or an earlier proposal with a lost answer recorded the
+            // handoff, or the move is over. A Raft read barrier shows which.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
                 self.begin_step(InboundMoveStep::AskHandoff, out);
             }
@@ -220,8 +223,8 @@ impl InboundMoveMachine {
 
     fn finished(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.set_stage(CopyInstallStage::Captured);
-        // No ownership change was proposed, yet this node may own the copy: it may have inherited the partition from a
-        // forgotten owner, which ends the epoch as an ownership change would.
+        // No ownership change was proposed, yet this node may own the copy: it may have inherited
+        // the partition from a forgotten owner, which ends the epoch as an ownership change would.
         let lost = self.move_is_over() || self.attempt_lost();
         self.begin_step(
             if lost {
@@ -294,7 +297,8 @@ impl InboundMoveMachine {
 
     fn drained(&mut self, staged: Vec<SegmentState>, out: &mut Vec<InboundMoveEffect>) {
         self.staged = staged;
-        // Followed bytes beyond the capture show that the source appends again. The copy itself is sound.
+        // Followed bytes beyond the capture show that the source appends again. The copy itself is
+        // sound.
         if self.staged_within_manifest().len() < self.staged.len() {
             self.abandon_attempt("the handoff is over at the source".into(), out);
         } else {
@@ -371,8 +375,8 @@ impl InboundMoveMachine {
                 self.end(outcome, out);
             }
             (InboundMoveStep::RollBack, InboundMoveInput::Failed { why }) => {
-                // A copy inherited from a forgotten node cannot be rolled back, so re-read the metadata instead of
-                // retrying forever.
+                // A copy inherited from a forgotten node cannot be rolled back, so re-read the
+                // metadata instead of retrying forever.
                 let step = if self.owns_next() {
                     InboundMoveStep::AskFlip
                 } else {
@@ -381,7 +385,8 @@ impl InboundMoveMachine {
                 self.retry_local(step, why, out);
             }
             (InboundMoveStep::Serve, InboundMoveInput::Failed { why }) => {
-                // The partition may have moved on meanwhile, so check with the Raft leader before serving again.
+                // The partition may have moved on meanwhile, so check with the Raft leader before
+                // serving again.
                 self.retry_local(InboundMoveStep::AskFlip, why, out);
             }
             (_, other) => self.unexpected(step, &other, out),
@@ -409,7 +414,8 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it apply only once.
+    /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it
+    /// apply only once.
     fn flip_again(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<InboundMoveEffect>) {
         if let Some(view) = &confirmed.assignment {
             self.from.clone_from(&view.owner);
@@ -423,8 +429,8 @@ impl InboundMoveMachine {
             return;
         };
         if attempt.handoff_id.is_none() {
-            // The copy was found installed, or the owner has died again. A forced promotion must carry the owner's
-            // current death count, and wait the full delay first.
+            // The copy was found installed, or the owner has died again. A forced promotion must
+            // carry the owner's current death count, and wait the full delay first.
             if dead.is_none() || dead != waited_out {
                 self.note_error(
                     "waiting until the owner has been dead for long enough".into(),

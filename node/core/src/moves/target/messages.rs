@@ -84,7 +84,8 @@ pub enum InboundMoveInput {
         /// The old copy on this node.
         copy: CopyId,
     },
-    /// The result of OpenStaging, SetAside, ResetStaging and TrimStaging with the durable staged state.
+    /// The result of OpenStaging, SetAside, ResetStaging and TrimStaging with the durable staged
+    /// state.
     StagingReady {
         /// Staged segments with their running digests, in offset order.
         staged: Vec<SegmentState>,
@@ -103,7 +104,8 @@ pub enum InboundMoveInput {
         /// The cause of the failure, for logs and operators.
         why: String,
     },
-    /// The result of OpenSource, CheckPrefixes, RefreshSource and FreezeSource: the source refused the request.
+    /// The result of OpenSource, CheckPrefixes, RefreshSource and FreezeSource: the source refused
+    /// the request.
     SourceRefused(SourceRefusal),
     /// The result of CheckPrefixes with the source's comparison.
     PrefixesChecked {
@@ -149,8 +151,8 @@ pub enum InboundMoveInput {
     },
     /// The result of PrepareInstall: the work that can precede the source's freeze is done.
     InstallPrepared,
-    /// The result of PrepareInstall: nothing was prepared, because the move had to wait for a handoff permit. The next
-    /// PrepareInstall does not wait.
+    /// The result of PrepareInstall: nothing was prepared, because the move had to wait for a
+    /// handoff permit. The next PrepareInstall does not wait.
     WaitedForPermit,
     /// The outcome of the requested Raft proposal.
     Proposed(ProposeOutcome),
@@ -159,8 +161,8 @@ pub enum InboundMoveInput {
         /// The source's final manifest, taken after it stopped appending.
         capture: Manifest,
     },
-    /// The result of FinishStaging: the staged copy matches the source's final manifest bit for bit, and recovers to
-    /// that state.
+    /// The result of FinishStaging: the staged copy matches the source's final manifest bit for
+    /// bit, and recovers to that state.
     Finished,
     /// The result of FinishStaging: the staged copy differs from the source's final manifest.
     Mismatch {
@@ -201,30 +203,31 @@ pub struct SegmentByteRange {
     pub to: u64,
 }
 
-/// An action that a move's target asks its caller to perform. At most one effect that needs an answer is outstanding.
+/// An action that a move's target asks its caller to perform. At most one effect that needs an
+/// answer is outstanding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum InboundMoveEffect {
     /// Ask the partition's shard for local copies. Result: LocalClear, LocalOccupied or Failed.
     CheckLocal,
-    /// Open the staging directory of this move, or adopt the newest one of an earlier move of the partition, or create
-    /// it. Result: StagingReady or Failed.
+    /// Open the staging directory of this move, or adopt the newest one of an earlier move of the
+    /// partition, or create it. Result: StagingReady or Failed.
     OpenStaging,
     /// Open the copy session. Result: SourceOpened, SourceUnreachable or SourceRefused.
     OpenSource,
-    /// Ask the source whether these staged prefixes are its own (rule R4). Result: PrefixesChecked, SourceUnreachable
-    /// or SourceRefused.
+    /// Ask the source whether these staged prefixes are its own (rule R4). Result: PrefixesChecked,
+    /// SourceUnreachable or SourceRefused.
     CheckPrefixes {
         /// The staged segments that are shorter than the source's.
         staged: Vec<SegmentState>,
     },
-    /// The staged bytes are not the source's: set them aside until the owner serves, and begin an empty staging
-    /// directory. Result: StagingReady or Failed.
+    /// The staged bytes are not the source's: set them aside until the owner serves, and begin an
+    /// empty staging directory. Result: StagingReady or Failed.
     SetAside {
         /// Staged segments that the source has lost or changed, which are kept for the operator.
         decayed: Vec<SegmentId>,
     },
-    /// The staged bytes are a damaged copy of the source's: begin an empty staging directory. Result: StagingReady or
-    /// Failed.
+    /// The staged bytes are a damaged copy of the source's: begin an empty staging directory.
+    /// Result: StagingReady or Failed.
     ResetStaging {
         /// Staged segments that the source has lost, or has sealed with other contents. If intact,
         /// they may be the only good copy, so they are kept for the operator.
@@ -235,8 +238,9 @@ pub enum InboundMoveEffect {
         /// The segments to keep.
         keep: Vec<SegmentId>,
     },
-    /// Copy these ranges in order, verifying frames on arrival. Periodic checkpoints let a restart resume;
-    /// PrepareInstall, or FinishStaging in the freeze, makes the rest durable. Result: Copied, CopyFailed or NoRoom.
+    /// Copy these ranges in order, verifying frames on arrival. Periodic checkpoints let a restart
+    /// resume; PrepareInstall, or FinishStaging in the freeze, makes the rest durable. Result:
+    /// Copied, CopyFailed or NoRoom.
     CopyRanges {
         /// The bytes that the staging directory lacks.
         ranges: Vec<SegmentByteRange>,
@@ -247,8 +251,8 @@ pub enum InboundMoveEffect {
     },
     /// Fetch the source's current manifest. Result: Refreshed, SourceUnreachable or SourceRefused.
     RefreshSource,
-    /// Like RefreshSource, and ask the source to divert these records to the topic's other partitions. Result: as for
-    /// RefreshSource, or Steered.
+    /// Like RefreshSource, and ask the source to divert these records to the topic's other
+    /// partitions. Result: as for RefreshSource, or Steered.
     SteerSource(crate::moves::Steer),
     /// Do all work that can precede the freeze, and save the report. This needs a handoff permit,
     /// so that the syncs of many moves do not queue inside their freezes. Result: InstallPrepared,
@@ -267,8 +271,8 @@ pub enum InboundMoveEffect {
         /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
-    /// Check the installed copy against the source's final manifest, write its end state and the mark, sync. Result:
-    /// Finished, Mismatch or Failed.
+    /// Check the installed copy against the source's final manifest, write its end state and the
+    /// mark, sync. Result: Finished, Mismatch or Failed.
     FinishStaging {
         /// The manifest that the copy must match.
         capture: Manifest,
@@ -277,16 +281,16 @@ pub enum InboundMoveEffect {
         /// The copy's identity after the ownership change.
         next: CopyId,
     },
-    /// Rename the staged copy into its real place, marked as still lacking its final state (R15). Result: Installed or
-    /// Failed.
+    /// Rename the staged copy into its real place, marked as still lacking its final state (R15).
+    /// Result: Installed or Failed.
     Install {
         /// The copy's identity after the ownership change.
         next: CopyId,
     },
     /// Read the metadata after a Raft read barrier through the leader. Result: Barrier.
     QueryBarrier,
-    /// Move the installed copy back into this move's staging; does nothing if it is not installed. Result: RolledBack
-    /// or Failed.
+    /// Move the installed copy back into this move's staging; does nothing if it is not installed.
+    /// Result: RolledBack or Failed.
     RollBack {
         /// The partition copy that the move has installed on this node.
         copy: CopyId,
@@ -304,8 +308,8 @@ pub enum InboundMoveEffect {
         /// The length of the sleep.
         ms: u64,
     },
-    /// Cancel the outstanding operation (a copy, a wait or a call to the source). Result: the operation's own if it
-    /// finished first, else Interrupted.
+    /// Cancel the outstanding operation (a copy, a wait or a call to the source). Result: the
+    /// operation's own if it finished first, else Interrupted.
     Interrupt,
     /// Write a line to the log. No answer.
     Log(MoveLoggingEvent),
@@ -337,7 +341,8 @@ pub enum MoveLoggingEvent {
         /// The most uncopied bytes at which the copy counts as caught up.
         lag_bound: u64,
     },
-    /// The copy is not catching up, so the source is asked to divert new records to other partitions.
+    /// The copy is not catching up, so the source is asked to divert new records to other
+    /// partitions.
     Stalled {
         /// Bytes left to copy.
         tail: u64,
@@ -375,14 +380,14 @@ pub enum MoveOutcome {
     Flipped,
     /// This node owned the partition and has since lost it, so its copy belongs to a past epoch.
     FlippedAndEnded,
-    /// The metadata shows another move or another owner. The staging directory is left for a later move or the
-    /// janitor.
+    /// The metadata shows another move or another owner. The staging directory is left for a later
+    /// move or the janitor.
     Superseded,
-    /// An operator or the planner cancelled the move, and the owner is unchanged. The staging directory is left as for
-    /// `Superseded`.
+    /// An operator or the planner cancelled the move, and the owner is unchanged. The staging
+    /// directory is left as for `Superseded`.
     Cancelled,
-    /// This node's disk was full and the move was given up. The staging directory may be deleted as soon as the owner
-    /// confirms that it serves.
+    /// This node's disk was full and the move was given up. The staging directory may be deleted as
+    /// soon as the owner confirms that it serves.
     NoRoom,
     /// The topic was deleted; the staged copy is of no use.
     TopicGone,

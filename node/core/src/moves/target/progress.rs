@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MovePhase {
-    /// The move has not begun, or an old copy of the partition must first be removed from the target.
+    /// The move has not begun, or an old copy of the partition must first be removed from the
+    /// target.
     Waiting,
     /// The copy session is being opened, or the source does not answer.
     Opening,
@@ -56,7 +57,8 @@ pub struct MoveProgress {
     pub write_bytes_per_s: u64,
     /// The number of copy passes in the latest catch-up phase.
     pub passes: u32,
-    /// The bytes left to copy, before each copy pass and at the end of the catch-up; at most the passes plus one.
+    /// The bytes left to copy, before each copy pass and at the end of the catch-up; at most the
+    /// passes plus one.
     pub tails: Vec<u64>,
     /// Whether the latest catch-up converged, once it ended.
     pub converged: Option<bool>,

@@ -2,7 +2,8 @@
 //! copy.
 //!
 //! Invariants: a staged segment counts only if the source has it under the same identity, at least
-//! as long, and with the same digest at the same length. Followed bytes are left out until a manifest covers them.
+//! as long, and with the same digest at the same length. Followed bytes are left out until a
+//! manifest covers them.
 
 use super::SegmentByteRange;
 use crate::ids::Offset;

@@ -27,8 +27,8 @@ pub(super) const FREEZE_REQUEST_ATTEMPTS_MAX: u32 = 50;
 
 /// Initial and longest backoff for a copy that found the disk full.
 pub(super) const DISK_FULL_BACKOFF_MS: (u64, u64) = (500, 4_000);
-/// Retries on a full disk before the move is given up: about ten seconds, in which other copies may end and retention
-/// may run.
+/// Retries on a full disk before the move is given up: about ten seconds, in which other copies may
+/// end and retention may run.
 pub(super) const DISK_FULL_RETRIES_MAX: u32 = 5;
 
 /// One operation of a move's target; each requests one I/O effect.

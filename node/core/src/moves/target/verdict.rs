@@ -1,7 +1,8 @@
-//! Decides whether a move's ownership change took effect, from metadata confirmed by a Raft read barrier.
+//! Decides whether a move's ownership change took effect, from metadata confirmed by a Raft read
+//! barrier.
 //!
-//! Invariants: an ownership change counts as refused only if its guard can never hold again; otherwise it is applied
-//! or still open.
+//! Invariants: an ownership change counts as refused only if its guard can never hold again;
+//! otherwise it is applied or still open.
 
 use crate::ids::{CopyId, DeathGeneration, NodeId};
 use crate::manifest::InstallMark;
@@ -30,7 +31,8 @@ pub struct ConfirmedAssignment {
 pub enum OwnershipChangeOutcome {
     /// This node owns the installed copy.
     Flipped,
-    /// This node owned the copy, and the partition has since moved on, so the copy belongs to a past epoch.
+    /// This node owned the copy, and the partition has since moved on, so the copy belongs to a
+    /// past epoch.
     FlippedAndEnded,
     /// The ownership change may still be applied: keep the copy, and propose or ask again.
     Open,
@@ -81,8 +83,8 @@ pub fn ownership_change_outcome(
             OwnershipChangeOutcome::Refused
         };
     }
-    // A forced promotion is valid only for the owner's current death, so it can never apply once the owner is alive
-    // (rule R6).
+    // A forced promotion is valid only for the owner's current death, so it can never apply once
+    // the owner is alive (rule R6).
     match confirmed.owner {
         Some(liveness) if liveness.status == MemberStatus::Dead => OwnershipChangeOutcome::Open,
         Some(_) | None => OwnershipChangeOutcome::Refused,

@@ -1,7 +1,8 @@
-//! Deduplication for topics with `dedup_until_done`: loading the ids, detecting duplicates, and cancelling jobs by id.
+//! Deduplication for topics with `dedup_until_done`: loading the ids, detecting duplicates, and
+//! cancelling jobs by id.
 //!
-//! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is answered after its save,
-//! under the checks of an append.
+//! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is
+//! answered after its save, under the checks of an append.
 
 use super::{DEDUP_MEMORY_FULL_DETAIL, hashed, id_of};
 use crate::limits::{
@@ -20,8 +21,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::CancelOutcome;
 use std::rc::Rc;
 
-/// A full sweep of the dedup id table waits until one in this many ids may be finished, so its cost is proportional
-/// to acks.
+/// A full sweep of the dedup id table waits until one in this many ids may be finished, so its cost
+/// is proportional to acks.
 const SWEEP_RATIO: u64 = 8;
 
 impl Partition {
@@ -48,8 +49,8 @@ impl Partition {
         next.map(|job| job.offset)
     }
 
-    /// Loads the dedup ids of unfinished records. `None` if the partition has moved away, or they do not fit into
-    /// memory.
+    /// Loads the dedup ids of unfinished records. `None` if the partition has moved away, or they
+    /// do not fit into memory.
     pub(super) async fn load_unfinished_dedup_ids(
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
@@ -59,7 +60,8 @@ impl Partition {
                 if !self.may_consume() {
                     return Ok(None);
                 }
-                // Keep loading a small dedup id table even if other partitions have used up the memory.
+                // Keep loading a small dedup id table even if other partitions have used up the
+                // memory.
                 if table.ids_per_full_sweep() > LOG_SCAN_BATCH_RECORDS
                     && !self.is_within_memory_budget(DEDUP_LOAD_MEMORY_PERCENT)
                 {
@@ -128,26 +130,29 @@ impl Partition {
         }
     }
 
-    /// Cancels the unfinished records with this key and dedup id. `save` makes the lease table durable.
+    /// Cancels the unfinished records with this key and dedup id. `save` makes the lease table
+    /// durable.
     pub(crate) async fn cancel_by_dedup_id(
         self: &Rc<Self>,
         key: Option<&[u8]>,
         id: &[u8],
         save: impl Future<Output = bool>,
     ) -> Result<CancelOutcome, WireFault> {
-        // Wait for dead letters in flight, which would otherwise arrive after the cancel has returned.
+        // Wait for dead letters in flight, which would otherwise arrive after the cancel has
+        // returned.
         let idle = self.delivery.dead_letter_lock().lock().await;
         self.check_append_allowed()?;
         let ended = self.end_by_id(key, id)?;
-        // A move's write freeze waits until this cancel is saved, so a move never leaves its outcome unknown.
+        // A move's write freeze waits until this cancel is saved, so a move never leaves its
+        // outcome unknown.
         let _in_flight = self.appends.enter();
         drop(idle);
         self.ctx
             .metrics
             .cancelled_records
             .inc_by(ended.len() as u64);
-        // Save the lease table even if no job was found to cancel: that result may rest on an ack or a cancel that a
-        // crash would undo.
+        // Save the lease table even if no job was found to cancel: that result may rest on an ack
+        // or a cancel that a crash would undo.
         if !save.await || self.check_may_confirm_append().is_err() {
             let message = format!(
                 "the owner of {} could not save the cancel, or may have lost the partition",

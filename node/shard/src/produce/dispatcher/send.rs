@@ -39,7 +39,8 @@ pub(crate) async fn send_batch_to_owner(
         }
     };
     if records.is_empty() {
-        // Every record of the batch was lost to WAL corruption, which the read has already reported.
+        // Every record of the batch was lost to WAL corruption, which the read has already
+        // reported.
         return SendOutcome::Appended;
     }
     let count = records.len() as u64;

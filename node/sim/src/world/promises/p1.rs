@@ -1,8 +1,8 @@
 //! P1: no acked record is lost.
 //!
-//! Invariants: at every moment each acked record is where it can still come back
-//! from: at the owner, in a WAL, in an ended copy at or above its salvage point, or on the disk of a
-//! node that was given up; at rest it is readable at the owner.
+//! Invariants: at every moment each acked record is where it can still come back from: at the
+//! owner, in a WAL, in an ended copy at or above its salvage point, or on the disk of a node that
+//! was given up; at rest it is readable at the owner.
 
 use crate::check::Check;
 use crate::disk::Record;
@@ -44,8 +44,8 @@ impl World {
         self.nodes.iter().filter(gone)
     }
 
-    /// Records of a topic that is gone are nobody's, and so are those that a consumer has had once their
-    /// log was given up.
+    /// Records of a topic that is gone are nobody's, and so are those that a consumer has had once
+    /// their log was given up.
     fn wanted(&self) -> impl Iterator<Item = &Record> {
         self.ghost.acked.iter().filter(|record| {
             let home = self.ghost.home.get(record);

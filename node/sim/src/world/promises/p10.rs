@@ -1,4 +1,5 @@
-//! P10: a child gets every record that was acked after its attach, none early, and none twice for a move alone.
+//! P10: a child gets every record that was acked after its attach, none early, and none twice for a
+//! move alone.
 
 use crate::check::Check;
 use crate::disk::Record;

@@ -1,8 +1,8 @@
 //! P4: the frontier never passes an unacked record, and moves along.
 //!
-//! Invariants: every record below the frontier of an owner, or in a saved range, was acked by a consumer
-//! (or taken by retention); a new owner starts at the frontier that was captured or told; no lease
-//! has another's proof; at rest every record that nobody acked is delivered again.
+//! Invariants: every record below the frontier of an owner, or in a saved range, was acked by a
+//! consumer (or taken by retention); a new owner starts at the frontier that was captured or told;
+//! no lease has another's proof; at rest every record that nobody acked is delivered again.
 
 use crate::check::Check;
 use crate::world::World;

@@ -1,8 +1,8 @@
 //! P5: every move ends.
 //!
-//! Invariants: while nothing fails, no freeze outlasts its time to live; at rest no move runs, no freeze stands, and whoever owns a partition
-//! takes appends to it. That a state comes to rest at all is looked at by
-//! [`World::finish`](crate::world::World::finish).
+//! Invariants: while nothing fails, no freeze outlasts its time to live; at rest no move runs, no
+//! freeze stands, and whoever owns a partition takes appends to it. That a state comes to rest at
+//! all is looked at by [`World::finish`](crate::world::World::finish).
 
 use crate::check::Check;
 use crate::limits::FREEZE_ROUNDS;
@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 pub(crate) type Freezes = BTreeMap<(usize, usize), (Option<HandoffId>, u32)>;
 
 impl World {
-    /// After every round of a fair continuation: a freeze is bounded. It ends by the flip, or by its
-    /// time to live and the cancel that follows.
+    /// After every round of a fair continuation: a freeze is bounded. It ends by the flip, or by
+    /// its time to live and the cancel that follows.
     pub(crate) fn check_freezes(&mut self, frozen: &mut Freezes) {
         for n in 0..self.nodes.len() {
             for p in 0..self.keys.len() {

@@ -8,8 +8,9 @@ use crate::world::World;
 use narad_core::ids::Epoch;
 
 impl World {
-    /// A worker asks to take its install back. The storage would refuse a copy that was served, but no worker may rely
-    /// on that. An heir's own log may have the epoch that its worker had meant to install.
+    /// A worker asks to take its install back. The storage would refuse a copy that was served, but
+    /// no worker may rely on that. An heir's own log may have the epoch that its worker had meant
+    /// to install.
     pub(crate) fn check_roll_back(&mut self, n: usize, p: usize, epoch: Epoch) {
         let copy = self.nodes[n].parts[p].copies.get(&epoch);
         let was_served = copy.is_some_and(|copy| copy.mark.is_none());
@@ -26,7 +27,8 @@ impl World {
             .copies
             .get(&epoch)
             .and_then(|copy| copy.mark);
-        // An heir's epoch begins empty, unless it finds a whole copy when it learns of its inheritance.
+        // An heir's epoch begins empty, unless it finds a whole copy when it learns of its
+        // inheritance.
         let has_learnt = self.view_of(n, p).is_some_and(|own| own.epoch >= epoch);
         let never_served =
             view.born == epoch && mark.is_some_and(|mark| !mark.is_captured() || !has_learnt);

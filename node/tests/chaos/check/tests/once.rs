@@ -98,7 +98,8 @@ fn a_topic_shows_an_id_and_its_child_does_not() {
     );
 }
 
-/// Both records have one key. The second was made after the first's acknowledgement, and came after its ack.
+/// Both records have one key. The second was made after the first's acknowledgement, and came after
+/// its ack.
 fn ordered(change: impl FnOnce(&mut History)) -> String {
     kinds(|h| {
         h.sent.iter_mut().for_each(|sent| sent.order_key = Some(7));

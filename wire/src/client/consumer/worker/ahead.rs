@@ -1,4 +1,5 @@
-//! Turns an answer's records into jobs: those for free slots at once, the others as slots come free.
+//! Turns an answer's records into jobs: those for free slots at once, the others as slots come
+//! free.
 //!
 //! Invariants: a worker polls only with a free slot and no record held ahead, since only a slot can
 //! take a retry. A record that finds no slot in time goes back unread.

@@ -1,6 +1,7 @@
 //! Decides whether a worker's topics are empty, for the `until_empty` option.
 //!
-//! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is due.
+//! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is
+//! due.
 
 use super::{JobId, Source, Worker};
 use crate::error::{ErrorCode, WireError, WireFault};
@@ -64,13 +65,15 @@ fn not_empty(name: &str, why: &str) -> WireFault {
     ))
 }
 
-/// Tracks how long the worker has been idle although due records may remain. A delivery alone is no progress: a job
-/// that is postponed again and again holds its key's records back as long as one that never comes.
+/// Tracks how long the worker has been idle although due records may remain. A delivery alone is no
+/// progress: a job that is postponed again and again holds its key's records back as long as one
+/// that never comes.
 #[derive(Default)]
 pub(super) struct BlockedRecordsTimer {
     idle_since: Option<Instant>,
     waited: Duration,
-    /// The jobs that this worker had finished or failed, and the records that were blocked, at the last check.
+    /// The jobs that this worker had finished or failed, and the records that were blocked, at the
+    /// last check.
     seen: Option<(u64, u64)>,
     has_warned: bool,
 }
@@ -98,18 +101,22 @@ impl BlockedRecordsTimer {
     }
 }
 
-/// Tracks how long the worker has only postponed the same jobs. With a short delay, they leave no poll empty.
+/// Tracks how long the worker has only postponed the same jobs. With a short delay, they leave no
+/// poll empty.
 #[derive(Default)]
 pub(super) struct RepeatedPostponements {
-    /// The highest postponed offset of each topic's partitions. A job beyond it is new, which is progress.
+    /// The highest postponed offset of each topic's partitions. A job beyond it is new, which is
+    /// progress.
     highest: BTreeMap<(usize, PartitionIndex), Offset>,
     since: Option<Instant>,
-    /// The last job that ran when the deadline had passed. It and those before it may still succeed.
+    /// The last job that ran when the deadline had passed. It and those before it may still
+    /// succeed.
     awaited: Option<u64>,
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Notes a job's end. With `until_empty`, repeated postponements alone end the worker after the client's deadline.
+    /// Notes a job's end. With `until_empty`, repeated postponements alone end the worker after the
+    /// client's deadline.
     pub(super) fn watch_postponements(&self, id: JobId, is_postponed: bool) {
         if !self.options.until_empty || self.is_stopping() {
             return;
@@ -151,8 +158,8 @@ impl<R: Runtime> Worker<R> {
         Ok(true)
     }
 
-    /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs and for the topic's rate, and
-    /// fails if another obstacle outlasts the client's deadline.
+    /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs and for
+    /// the topic's rate, and fails if another obstacle outlasts the client's deadline.
     async fn is_empty(
         &self,
         source: &Source<R>,
@@ -179,7 +186,8 @@ impl<R: Runtime> Worker<R> {
             .iter()
             .map(|one| one.backlog.blocked)
             .fold(0, u64::saturating_add);
-        // The first check does not warn, because it may have seen a record that arrived just after the poll.
+        // The first check does not warn, because it may have seen a record that arrived just after
+        // the poll.
         let is_first = stall.observe(
             worked.acknowledged + worked.rejected + worked.failed,
             blocked,

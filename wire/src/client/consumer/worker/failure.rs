@@ -28,7 +28,8 @@ impl<E: Display> From<E> for Failure {
     }
 }
 
-/// Drops a terminal's escape sequences, turns other control characters into spaces, and keeps what a node would.
+/// Drops a terminal's escape sequences, turns other control characters into spaces, and keeps what
+/// a node would.
 fn plain_line(text: &str) -> String {
     let (mut chars, mut line) = (text.chars().peekable(), String::new());
     while let Some(one) = chars.next() {
@@ -74,14 +75,15 @@ impl Failure {
         self
     }
 
-    /// Postpones the job by `delay`, at most 12 h, without counting the delivery. If a member's release is too old for
-    /// that, the job waits in the worker instead, and keeps its lease and its slot.
+    /// Postpones the job by `delay`, at most 12 h, without counting the delivery. If a member's
+    /// release is too old for that, the job waits in the worker instead, and keeps its lease and
+    /// its slot.
     pub fn postpone(delay: Duration) -> Self {
         Self::of(JobFailureKind::Postpone, "postponed").retry_in(delay)
     }
 
-    /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, or a member's release is
-    /// too old, the worker warns, and the job is retried as after any failure.
+    /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, or a
+    /// member's release is too old, the worker warns, and the job is retried as after any failure.
     pub fn reject(reason: impl Display) -> Self {
         Self::of(JobFailureKind::Reject, reason)
     }
@@ -95,13 +97,15 @@ impl Failure {
         self.delay > Some(Duration::from_millis(VISIBILITY_MAX_MS))
     }
 
-    /// The delay that the handler has named. It is never 0, which would ask for the topic's backoff.
+    /// The delay that the handler has named. It is never 0, which would ask for the topic's
+    /// backoff.
     pub(super) fn requested_retry_delay_ms(&self) -> Option<u32> {
         let ms = self.delay?.as_nanos().div_ceil(1_000_000);
         Some(ms.clamp(1, VISIBILITY_MAX_MS.into()) as u32)
     }
 
-    /// A shutdown interrupted the handler. The record is due at once, and the delivery does not count.
+    /// A shutdown interrupted the handler. The record is due at once, and the delivery does not
+    /// count.
     pub fn stopped() -> Self {
         Self::of(JobFailureKind::Stop, "the worker was stopped")
     }
@@ -111,9 +115,9 @@ impl Failure {
         Self::of(JobFailureKind::CannotStart, "")
     }
 
-    /// The job failed to start, because of either the deployment or this record. The worker tries other records. If
-    /// one starts, this record's later failures count as deliveries. If none does, no delivery counts and the worker
-    /// exits with an error.
+    /// The job failed to start, because of either the deployment or this record. The worker tries
+    /// other records. If one starts, this record's later failures count as deliveries. If none
+    /// does, no delivery counts and the worker exits with an error.
     pub fn not_started(reason: impl Display) -> Self {
         Self::of(JobFailureKind::NotStarted, reason)
     }

@@ -1,7 +1,8 @@
 //! The life cycle of one job in a worker, from its lease to its ack or nack.
 //!
-//! Invariants: the lease is extended while the job waits or runs; only a handler's `Ok` is acked; a record is returned
-//! without counting the delivery if no handler saw it, or if the worker's shutdown may have caused its failure.
+//! Invariants: the lease is extended while the job waits or runs; only a handler's `Ok` is acked; a
+//! record is returned without counting the delivery if no handler saw it, or if the worker's
+//! shutdown may have caused its failure.
 
 use super::failure::JobFailureKind;
 use super::task::SharedJobState;
@@ -157,9 +158,9 @@ impl<R: Runtime> Worker<R> {
         SettleAction::Failed(delay_ms, failure.reason.into())
     }
 
-    /// The retry delay for a failed job, or `None` if a shutdown may have caused the failure. A stop signal can kill a
-    /// handler's child process just before it reaches the worker, so this waits briefly for it, and frees the job's
-    /// slot meanwhile.
+    /// The retry delay for a failed job, or `None` if a shutdown may have caused the failure. A
+    /// stop signal can kill a handler's child process just before it reaches the worker, so this
+    /// waits briefly for it, and frees the job's slot meanwhile.
     async fn delay_unless_stopped(
         &self,
         id: JobId,
@@ -175,8 +176,8 @@ impl<R: Runtime> Worker<R> {
         };
         let doubt_ms = match (failure.delay, delay_ms) {
             _ if self.is_last(id, deliveries) => limits::WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS,
-            // Keep the handler's explicit delay: treating the failure as a shutdown would redeliver the record at
-            // once.
+            // Keep the handler's explicit delay: treating the failure as a shutdown would redeliver
+            // the record at once.
             (Some(_), _) => return Some(delay_ms),
             (None, 0) => limits::WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS,
             (None, _) => limits::WORKER_STOP_SIGNAL_WAIT_MS,
@@ -187,8 +188,9 @@ impl<R: Runtime> Worker<R> {
         stopped.await.is_none().then_some(left_ms)
     }
 
-    /// Waits for earlier jobs with the same key, or for all if this one must run alone. The owner delivers one record
-    /// per key at a time, but a handler may still run after the owner has lost its lease.
+    /// Waits for earlier jobs with the same key, or for all if this one must run alone. The owner
+    /// delivers one record per key at a time, but a handler may still run after the owner has lost
+    /// its lease.
     async fn turn(&self, number: u64) {
         self.when_held(|held| {
             let own = &held[&number];
@@ -214,8 +216,8 @@ impl<R: Runtime> Worker<R> {
         )
     }
 
-    /// The worker's own retry delay; 0 if the topic has a backoff or this was the last delivery. The topic's settings
-    /// are fetched at each failure, since they can change.
+    /// The worker's own retry delay; 0 if the topic has a backoff or this was the last delivery.
+    /// The topic's settings are fetched at each failure, since they can change.
     async fn retry_delay_ms(&self, id: JobId, deliveries: u32) -> u32 {
         let locator = self.sources[id.source].locator();
         locator.mark_stale();
@@ -231,16 +233,16 @@ impl<R: Runtime> Worker<R> {
         limits::WORKER_RETRY_MS << doublings.min(limits::WORKER_RETRY_DOUBLINGS)
     }
 
-    /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable the lease is
-    /// not lost, since no other consumer can get the record.
+    /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable
+    /// the lease is not lost, since no other consumer can get the record.
     async fn keep_lease_alive(&self, job: &LeasedJob, lost: &AtomicBool) {
         let every_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
             .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
         let (id, one) = (job.id, std::slice::from_ref(&job.delivery));
         let mut is_away = false;
         loop {
-            // Retry sooner while the owner is unavailable, because after a restart it keeps leases for only a few
-            // seconds.
+            // Retry sooner while the owner is unavailable, because after a restart it keeps leases
+            // for only a few seconds.
             let soon_ms = every_ms.min(limits::CLIENT_PAUSE_MAX_MS);
             self.sleep(if is_away { soon_ms } else { every_ms }).await;
             match self.sources[id.source]
@@ -258,8 +260,8 @@ impl<R: Runtime> Worker<R> {
             }
         }
         lost.store(true, Ordering::Relaxed);
-        // An operator may have revoked the lease because the handler hangs, so stop blocking later records with its
-        // key.
+        // An operator may have revoked the lease because the handler hangs, so stop blocking later
+        // records with its key.
         self.change_held(id.number, |one| one.key = None);
         self.warn_about_job(
             id,
@@ -267,8 +269,9 @@ impl<R: Runtime> Worker<R> {
         );
     }
 
-    /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over or the worker stops.
-    /// A nack with that delay would use up a delivery. Returns whether the lease is still held.
+    /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over
+    /// or the worker stops. A nack with that delay would use up a delivery. Returns whether the
+    /// lease is still held.
     async fn hold_postponed(&self, job: &LeasedJob, delay_ms: u32, refusal: &WireError) -> bool {
         if !self.has_warned_of_postpone.replace(true) {
             (self.warn)(&format!(
@@ -305,8 +308,8 @@ impl<R: Runtime> Worker<R> {
                 .fault()
                 .is_some_and(|fault| settled(Err(fault.clone())) == Settled::Stale)
             {
-                // A stale lease may mean success: the client retries after a lost response, and the retry finds the
-                // lease settled.
+                // A stale lease may mean success: the client retries after a lost response, and the
+                // retry finds the lease settled.
                 let told = "has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it";
                 self.warn_about_job(id, told);
                 return None;
@@ -356,7 +359,8 @@ impl<R: Runtime> Worker<R> {
                 .settle_with_timeout(&self.sources[source].topic, &leases, verdict, patience)
                 .await
         };
-        // Keep trying through the grace period: the owner may be restarting too, and an unsettled job runs again.
+        // Keep trying through the grace period: the owner may be restarting too, and an unsettled
+        // job runs again.
         let too_late = async {
             self.reached(Phase::Over).await;
             self.sleep(limits::WORKER_LAST_CALL_MS).await;

@@ -1,9 +1,9 @@
 //! How a worker leases records.
 //!
-//! A worker with one topic has one poll in flight. A worker with several first probes them in order, with polls that
-//! do not wait. If all are empty, it long-polls each for one record and takes the first that arrives. The other polls
-//! run to their end, and their records are returned without counting a
-//! delivery.
+//! A worker with one topic has one poll in flight. A worker with several first probes them in
+//! order, with polls that do not wait. If all are empty, it long-polls each for one record and
+//! takes the first that arrives. The other polls run to their end, and their records are returned
+//! without counting a delivery.
 
 use super::acks::{last_partition, leases_of};
 use super::topics::TopicPollScheduler;
@@ -20,7 +20,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The error `detail` that a poll gets instead of an empty response while a partition is unreadable.
+/// The error `detail` that a poll gets instead of an empty response while a partition is
+/// unreadable.
 const UNREADABLE: &str = "unreadable";
 
 /// The records that one poll leased from one topic.
@@ -34,12 +35,13 @@ pub(super) struct LeasedBatch {
 /// The long polls of a worker of several topics.
 #[derive(Default)]
 pub(super) struct MultiTopicLongPolls {
-    /// Passes a batch to the idle worker. A failed long poll drops this sender, so that the worker's next non-waiting
-    /// polls handle the error.
+    /// Passes a batch to the idle worker. A failed long poll drops this sender, so that the
+    /// worker's next non-waiting polls handle the error.
     wake: Option<oneshot::Sender<LeasedBatch>>,
     /// The number of long polls in flight, each of which may have leased a record.
     open: usize,
-    /// The number of long polls that are returning a surplus record. A poll sent meanwhile would miss that record.
+    /// The number of long polls that are returning a surplus record. A poll sent meanwhile would
+    /// miss that record.
     returning: usize,
     /// Whether the worker has stopped leasing records, so that no new long poll starts.
     pub(super) are_over: bool,
@@ -51,16 +53,16 @@ pub(super) fn is_temporary_outage(error: &WireError) -> bool {
 }
 
 impl<R: Runtime> Source<R> {
-    /// Builds a poll that one node serves from all owners. Polling every owner would lease more records than can
-    /// start.
+    /// Builds a poll that one node serves from all owners. Polling every owner would lease more
+    /// records than can start.
     fn request(&self, records: u64, wait_ms: u32) -> ConsumeRequest {
         let shared = &self.consumer.shared;
         ConsumeRequest {
             max_records: u32::try_from(records).unwrap_or(u32::MAX),
             max_bytes: shared.options.max_bytes,
             wait_ms,
-            // Pass the visibility timeout explicitly, so that lowering the topic's setting cannot expire a lease
-            // before its extension.
+            // Pass the visibility timeout explicitly, so that lowering the topic's setting cannot
+            // expire a lease before its extension.
             visibility_ms: shared.visibility_ms(),
             local_only: false,
         }
@@ -84,7 +86,8 @@ impl<R: Runtime> Worker<R> {
         wanted: u64,
         schedule: &mut TopicPollScheduler,
     ) -> Result<Option<LeasedBatch>, WireError> {
-        // Look up every topic, which also detects a misspelt one that a busy higher-priority topic would hide.
+        // Look up every topic, which also detects a misspelt one that a busy higher-priority topic
+        // would hide.
         for source in &self.sources {
             let located = source.locator().get_or_refresh().await;
             let table = located.inspect_err(|error| self.report_outage(source, Some(error)))?;
@@ -98,8 +101,8 @@ impl<R: Runtime> Worker<R> {
         }
 
         if let [source] = &self.sources[..] {
-            // A poll with acks waits only 1 ms, so their results return quickly. With 0 the node would wait for a
-            // hanging owner.
+            // A poll with acks waits only 1 ms, so their results return quickly. With 0 the node
+            // would wait for a hanging owner.
             let wait_ms = if self.acks.has_queued_acks() {
                 1
             } else {
@@ -149,8 +152,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Polls all partition owners of a topic without waiting for records. A topic that cannot be read counts as empty,
-    /// so that it does not block the worker's other topics.
+    /// Polls all partition owners of a topic without waiting for records. A topic that cannot be
+    /// read counts as empty, so that it does not block the worker's other topics.
     async fn probe(
         &self,
         source: &Source<R>,
@@ -158,8 +161,8 @@ impl<R: Runtime> Worker<R> {
         ahead: u32,
     ) -> Result<Option<LeasedBatch>, WireError> {
         let (began, ms) = (Instant::now(), Duration::from_millis);
-        // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask for a 1 ms long
-        // poll.
+        // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask
+        // for a 1 ms long poll.
         let is_hurried = source.hurry_until.get().is_some_and(|end| began < end);
         let ask = source.request(records, is_hurried.into());
         let is_unreadable = |error: &WireError| {
@@ -248,7 +251,8 @@ impl<R: Runtime> Worker<R> {
         batch?.ok()
     }
 
-    /// Keeps a long poll open on each topic whenever the worker is idle, until the worker stops leasing.
+    /// Keeps a long poll open on each topic whenever the worker is idle, until the worker stops
+    /// leasing.
     pub(super) async fn run_long_polls(&self) {
         let each = self.sources.iter().map(async |source| {
             loop {
@@ -269,7 +273,8 @@ impl<R: Runtime> Worker<R> {
         let began = Instant::now();
         let polled = async {
             source.locator().get_or_refresh().await?;
-            // The long poll is not retried: after an outage, the first topic to respond need not be the most urgent.
+            // The long poll is not retried: after an outage, the first topic to respond need not be
+            // the most urgent.
             let ask = source.request(1, limits::WORKER_WAIT_MS);
             self.lease(source, ask, 0, |_| true).await
         };
@@ -294,7 +299,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Waits until all of the worker's long polls have ended, so that none can still lease a record.
+    /// Waits until all of the worker's long polls have ended, so that none can still lease a
+    /// record.
     pub(super) async fn wait_for_long_polls(&self) {
         self.when_long_polls(|polls| polls.open == 0).await;
     }

@@ -1,7 +1,8 @@
-//! Decides whether a job failed to start because of its record or because the worker's deployment is broken.
+//! Decides whether a job failed to start because of its record or because the worker's deployment
+//! is broken.
 //!
-//! Invariants: a start failure counts against a record only after a later record has started. Until then the record
-//! keeps its lease, or it would be the next one delivered.
+//! Invariants: a start failure counts against a record only after a later record has started. Until
+//! then the record keeps its lease, or it would be the next one delivered.
 
 use super::{Failure, Held, JobId, Phase, Worker, until};
 use crate::error::{ErrorCode, WireFault};
@@ -39,8 +40,8 @@ fn on_trial(held: &BTreeMap<u64, Held>) -> usize {
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Keeps the lease of a job that failed to start, until other jobs show whether the record or the deployment is at
-    /// fault.
+    /// Keeps the lease of a job that failed to start, until other jobs show whether the record or
+    /// the deployment is at fault.
     pub(super) async fn diagnose_start_failure(&self, id: JobId, reason: &str) {
         let is_first = on_trial(&self.held.borrow()) == 0;
         if is_first {
@@ -80,8 +81,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Stops the worker because no job can start. One failing record does not prove that, so a worker that is meant to
-    /// run indefinitely retries that record instead.
+    /// Stops the worker because no job can start. One failing record does not prove that, so a
+    /// worker that is meant to run indefinitely retries that record instead.
     fn give_up(&self, reason: &str) {
         let records = on_trial(&self.held.borrow());
         if records == 1 && !self.options.until_empty && self.options.count.is_none() {

@@ -5,7 +5,8 @@ use crate::convert::FullRecord;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// The state of one job that the worker shares with the job's handler, which may run on another thread.
+/// The state of one job that the worker shares with the job's handler, which may run on another
+/// thread.
 #[derive(Debug)]
 pub(super) struct SharedJobState {
     topic: Arc<str>,
@@ -47,15 +48,15 @@ impl Task {
         &self.state.topic
     }
 
-    /// Whether the record has gone to another consumer, was cancelled, or has passed the time limit, or its topic is
-    /// deleted. The handler's result is then ignored.
+    /// Whether the record has gone to another consumer, was cancelled, or has passed the time
+    /// limit, or its topic is deleted. The handler's result is then ignored.
     pub fn lease_lost(&self) -> bool {
         self.state.is_lost.load(Ordering::Relaxed)
             || self.state.is_timed_out.load(Ordering::Relaxed)
     }
 
-    /// A guard to move into a thread that the handler starts. The time limit cannot stop a thread, so the job then counts
-    /// towards the concurrency until the guard is dropped.
+    /// A guard to move into a thread that the handler starts. The time limit cannot stop a thread,
+    /// so the job then counts towards the concurrency until the guard is dropped.
     #[must_use]
     pub fn hold_slot(&self) -> SlotGuard {
         self.state.slot_guards.fetch_add(1, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! A worker's time limit for its handlers.
 //!
-//! Invariants: a handler that cannot be stopped keeps its slot, and a worker that has no other slot does not idle for
-//! ever.
+//! Invariants: a handler that cannot be stopped keeps its slot, and a worker that has no other slot
+//! does not idle for ever.
 
 use super::task::SharedJobState;
 use super::{Failure, JobId, Task, Worker, until};
@@ -12,7 +12,8 @@ use futures::future::pending;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A worker whose slots are all held past the limit waits so many limits for one, since a handler may only be slow.
+/// A worker whose slots are all held past the limit waits so many limits for one, since a handler
+/// may only be slow.
 const HUNG_LIMITS: u32 = 10;
 /// The most that it waits, since no job runs meanwhile.
 const HUNG_MAX: Duration = Duration::from_secs(60);
@@ -36,7 +37,8 @@ impl<R: Runtime> Worker<R> {
         })
     }
 
-    /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end does not wait for them.
+    /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end
+    /// does not wait for them.
     pub(super) async fn free_slot(&self, id: JobId, state: &SharedJobState) {
         if state.holds_concurrency_slot() {
             self.warn_about_job(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");

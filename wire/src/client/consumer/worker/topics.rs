@@ -5,8 +5,8 @@ use crate::limits::{WORKER_TOPICS_MAX, WORKER_WEIGHT_MAX};
 use rand::distr::{Distribution, weighted::WeightedIndex};
 use std::str::FromStr;
 
-/// A worker's list of topics: `urgent,normal` in strict order, or `urgent=3,normal=1` by weight. In a list with
-/// weights, a topic without one has 1.
+/// A worker's list of topics: `urgent,normal` in strict order, or `urgent=3,normal=1` by weight. In
+/// a list with weights, a topic without one has 1.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topics(Vec<(String, Option<u32>)>);
 
@@ -20,7 +20,8 @@ impl Topics {
         self.0.iter().any(|(_, weight)| weight.is_some())
     }
 
-    /// Warns of each topic without a weight among others with one, since it looks as if it came first.
+    /// Warns of each topic without a weight among others with one, since it looks as if it came
+    /// first.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         let is_bare = |(_, weight): &&(_, Option<_>)| weight.is_none() && self.has_weights();
         self.0.iter().filter(is_bare).map(|(name, _)| {
@@ -71,8 +72,8 @@ impl FromStr for Topics {
     }
 }
 
-/// Shares jobs among topics by stride scheduling: each job advances its topic's virtual time by the inverse of the
-/// weight, and the topic with the earliest time is asked first.
+/// Shares jobs among topics by stride scheduling: each job advances its topic's virtual time by the
+/// inverse of the weight, and the topic with the earliest time is asked first.
 pub(super) struct TopicPollScheduler {
     /// Each topic's weight; `None` for strict priority order.
     weights: Option<Vec<u64>>,
@@ -99,7 +100,8 @@ impl TopicPollScheduler {
         }
     }
 
-    /// The topics in polling order: each one's index, and how many records to request if all earlier topics are empty.
+    /// The topics in polling order: each one's index, and how many records to request if all
+    /// earlier topics are empty.
     pub(super) fn poll_order(&self, room: u64) -> Vec<(usize, u64)> {
         let mut plan = Vec::from_iter((0..self.times.len()).map(|index| (index, room)));
         if let Some(weights) = &self.weights {
@@ -122,7 +124,8 @@ impl TopicPollScheduler {
         (u64::from(window) * weights[index] / heaviest) as u32
     }
 
-    /// Charges delivered records to a topic's weighted share. A topic earns no credit while it is empty.
+    /// Charges delivered records to a topic's weighted share. A topic earns no credit while it is
+    /// empty.
     pub(super) fn charge_deliveries_to_topic(&mut self, index: usize, records: usize) {
         if let Some(weights) = &self.weights {
             let now = self.times[index];

@@ -10,7 +10,8 @@ use capnp::serialize::compute_serialized_size_in_words;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// An answer that the peer has not finished. Some libraries address all their calls to that of their bootstrap.
+/// An answer that the peer has not finished. Some libraries address all their calls to that of
+/// their bootstrap.
 struct SuspendedAnswer {
     question: u32,
     built: MessageBuilder,
