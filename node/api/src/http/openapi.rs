@@ -93,7 +93,7 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
         paths[route.path]["parameters"] = names.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } })).collect();
         paths[route.path][method] = operation;
     }
-    json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Narad",
@@ -110,5 +110,23 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
                 "certificate": { "type": "mutualTLS" },
             },
         },
-    })
+    });
+
+    join_description_lines(&mut document);
+    document
+}
+
+/// Descriptions come from comments, whose line breaks within a paragraph mean nothing.
+fn join_description_lines(value: &mut Value) {
+    if let Some(Value::String(description)) = value.get_mut("description") {
+        let paragraphs = description.split("\n\n");
+        let joined: Vec<_> = paragraphs.map(|text| text.replace('\n', " ")).collect();
+        *description = joined.join("\n\n");
+    }
+
+    match value {
+        Value::Object(fields) => fields.values_mut().for_each(join_description_lines),
+        Value::Array(items) => items.iter_mut().for_each(join_description_lines),
+        _ => {}
+    }
 }

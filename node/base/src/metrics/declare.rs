@@ -7,14 +7,17 @@ macro_rules! declare {
     (
         $(#[$attribute:meta])*
         $visibility:vis struct $group:ident {
-            $(#[doc = $help:literal] $access:vis $field:ident: $kind:ty = $name:literal $(in $unit:ident)? $(, $first:expr)?;)*
+            $(
+                $(#[doc = $help:literal])+
+                $access:vis $field:ident: $kind:ty = $name:literal $(in $unit:ident)? $(, $first:expr)?;
+            )*
         } $(and {
             $($(#[$note:meta])* $other_access:vis $other:ident: $other_kind:ty,)*
         })?
     ) => {
         $(#[$attribute])*
         $visibility struct $group {
-            $(#[doc = $help] $access $field: $kind,)*
+            $($(#[doc = $help])+ $access $field: $kind,)*
             $($($(#[$note])* $other_access $other: $other_kind,)*)?
         }
 
@@ -29,7 +32,7 @@ macro_rules! declare {
 
         impl $group {
             pub(in crate::metrics) fn register(&self, registry: &mut prometheus_client::registry::Registry) {
-                $(declare!(@register registry, $name, $help.trim(), self.$field.clone() $(, $unit)?);)*
+                $(declare!(@register registry, $name, concat!($($help),+).trim(), self.$field.clone() $(, $unit)?);)*
             }
         }
     };
