@@ -58,7 +58,7 @@ may_run_chaos || die "this machine does not allow it" "run it as root, outside a
 if [[ -n "${NARAD_CHAOS_OLD_PROGRAM:-}" ]]; then
   say "old nodes run $NARAD_CHAOS_OLD_PROGRAM"
 elif has_commit "$PREVIOUS"; then
-  NARAD_CHAOS_OLD_PROGRAM="$(scripts/release.sh "$PREVIOUS")"
+  NARAD_CHAOS_OLD_PROGRAM="$(scripts/build-old-release.sh "$PREVIOUS")"
   export NARAD_CHAOS_OLD_PROGRAM
 else
   say "no round has an old node: this clone has no history; git fetch --unshallow brings it"

@@ -25,12 +25,12 @@ MADE="$(realpath -m "$TARGET_DIR/releases")"
 
 for commit in "${RELEASES[@]}"; do
   began "building $commit"
-  scripts/release.sh "$commit" >/dev/null
+  scripts/build-old-release.sh "$commit" >/dev/null
 done
 began "running old and new nodes together"
 scripts/nextest.sh releases "$TESTS"
 began "running the worker for Node.js on both"
-scripts/javascript.sh --beside "$(scripts/release.sh "${RELEASES[0]}")"
+scripts/javascript.sh --beside "$(scripts/build-old-release.sh "${RELEASES[0]}")"
 
 # The examples are compiled against the libraries of the test build: a package of their own would build them all again.
 began "preparing the examples"

@@ -120,7 +120,10 @@ impl World {
 #[test]
 fn extras_wait_for_the_upgrade_of_the_last_old_node_as_root() {
     let old_program = std::env::var(OLD_PROGRAM).unwrap_or_else(|_| {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release.sh");
+        let script = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../scripts/build-old-release.sh"
+        );
         let built = Command::new(script).arg(V0_3).output().unwrap();
         assert!(built.status.success(), "{built:?}");
         String::from_utf8(built.stdout).unwrap().trim().to_owned()

@@ -1,5 +1,4 @@
-//! What an operator does and meets: founding on disks that were lost, forgetting a node, a lost
-//! quorum, pausing, watching. On real processes.
+//! What users and operators do and meet, on real processes, grouped as the manual is.
 
 #[path = "../support/client.rs"]
 mod client;
@@ -9,58 +8,16 @@ mod support;
 #[path = "../../../storage/tests/common/small_disk.rs"]
 mod small_disk;
 
-mod access;
-mod addresses;
-mod asked;
 mod backups;
-mod cancelled;
-mod cannot_store;
-mod children;
-mod clocks;
+mod clients;
 mod cluster;
-mod compaction;
-mod containers;
-mod controller;
-mod costs;
-mod daily;
-mod damage;
-mod dependents;
-mod descriptors;
-mod disk_errors;
-mod disks;
-mod drains;
-mod drills;
-mod extras;
-mod failed_jobs;
-mod forwarding;
-mod founding;
-mod goodbye;
-mod identity;
-mod job_control;
 mod load;
-mod logs;
-mod once;
-mod package;
-mod queues;
-mod rate_setting;
+mod moves;
+mod old_data;
+mod queue;
 mod releases;
-mod removed;
-mod replica;
-mod restore;
-mod retention;
-mod saved;
-mod service;
-mod session;
-mod silence;
-mod snapshots;
-mod space;
-mod strangers;
+mod security;
 mod surface;
-mod tokio_client;
-mod tokio_worker;
-mod voters;
-mod watching;
-mod worst_day;
 
 use std::collections::BTreeSet;
 use std::process::Command;

@@ -4,8 +4,8 @@
 mod last;
 mod v0_12;
 
-use crate::saved::compacted;
-use crate::saved::jobs::{self, Jobs};
+use crate::old_data::compacted;
+use crate::old_data::jobs::{self, Jobs};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     load, move_to, numbered, ok, produce, says, text, wait_consumed, wait_metric, with_topic,
@@ -31,7 +31,10 @@ pub(crate) fn printed(command: &mut Command) -> String {
 
 /// The path of a release's program.
 pub(crate) fn program(commit: &str) -> String {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release.sh");
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../scripts/build-old-release.sh"
+    );
     printed(Command::new(script).arg(commit)).trim().to_owned()
 }
 
@@ -66,7 +69,7 @@ fn job_control_waits_for_the_last_member_of_release_0_9() {
     let mut cluster = founders("mixed-job-control", 2, &[]);
     cluster.nodes[0].program = program(V0_9);
     with_topic(&mut cluster);
-    crate::job_control::is_held_back(&cluster.nodes[1]);
+    crate::queue::job_control::is_held_back(&cluster.nodes[1]);
 }
 
 #[test]
@@ -116,12 +119,12 @@ fn move_compacted(commit: &str, old: &str) {
 
 #[test]
 fn the_first_release_rejects_a_new_cluster() {
-    crate::drills::rejects_a_new_cluster(FIRST);
+    crate::backups::restore_drills::rejects_a_new_cluster(FIRST);
 }
 
 #[test]
 fn release_0_3_rejects_a_new_cluster() {
-    crate::drills::rejects_a_new_cluster(V0_3);
+    crate::backups::restore_drills::rejects_a_new_cluster(V0_3);
 }
 
 /// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold
@@ -181,7 +184,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
     let old = program(FIRST);
     let mut cluster = founders("held-back", 3, &[]);
     // Too small for a partition from the start.
-    let _mount = crate::disks::on_small_disk(cluster.node("n2"), 400 << 20);
+    let _mount = crate::cluster::disk_kinds::on_small_disk(cluster.node("n2"), 400 << 20);
     let new = std::mem::replace(&mut cluster.node("n3").program, old);
     cluster.start_ready();
     let server = cluster.nodes[0].addr();

@@ -1,7 +1,7 @@
 //! The last release beside this one. CI builds no other.
 
 use super::{LAST, assert_surface_listed, move_compacted, move_jobs, upgrade_under_load};
-use crate::saved::{failures, jobs};
+use crate::old_data::{failures, jobs};
 use narad_core::features::Feature;
 
 #[test]

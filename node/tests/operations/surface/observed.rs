@@ -21,7 +21,7 @@ impl Surface {
     /// Starts the three nodes.
     pub(super) fn add_cluster(&mut self, cluster: &mut Cluster) {
         for node in &mut cluster.nodes {
-            crate::saved::users::check_logins(node, "log");
+            crate::old_data::users::check_logins(node, "log");
         }
         let server = crate::with_topic(cluster);
         crate::produce(&server, "t", &crate::numbered("r", 3));

@@ -1,9 +1,9 @@
 //! Purge, pause, consumers and the orders about one record, through other nodes, moves and
 //! restarts.
 
-use crate::asked::at_a_terminal;
 use crate::client::{ask, leases, with_client};
-use crate::extras::records;
+use crate::moves::drain_confirmation::at_a_terminal;
+use crate::queue::headers_and_delays::records;
 use crate::support::{Node, founders, wait_for};
 use crate::{
     fails, json, lines_and_notes, move_to, narad, numbered, partition, produce, produce_everywhere,

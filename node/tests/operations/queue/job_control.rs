@@ -145,7 +145,11 @@ fn a_rejected_job_becomes_a_dead_letter_or_keeps_its_lease() {
     assert_eq!(post(other, "rejects", &format!(r#"{{"{handle}"}}"#)).0, 200);
     let lease = take(other, "c", 1);
     let letters = wait_for("both are dead letters", || {
-        Some(crate::extras::records(&server, "peek dead")).filter(|all| all.len() == 2)
+        Some(crate::queue::headers_and_delays::records(
+            &server,
+            "peek dead",
+        ))
+        .filter(|all| all.len() == 2)
     });
     for (letter, reason) in letters
         .iter()

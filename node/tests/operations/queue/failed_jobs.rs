@@ -262,7 +262,7 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
     ] {
         run(&owner.addr(), line);
     }
-    crate::saved::jobs::gather(owner, &["dead", "t"], "n1");
+    crate::old_data::jobs::gather(owner, &["dead", "t"], "n1");
     produce(&owner.addr(), "dead", &["first".into(), "second".into()]);
     wait_for("both have left the ingress WAL", || {
         (jobs(caller, "dead", "ready").len() == 2).then_some(())

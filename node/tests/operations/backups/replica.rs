@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 fn a_child_keeps_the_records_of_a_lost_disk() {
     let mut cluster = started("replica", 3, &[]);
     let server = cluster.nodes[0].addr();
-    let mut blocks = include_str!("../../docs/guides/replica.md")
+    let mut blocks = include_str!("../../../docs/guides/replica.md")
         .split("```sh\n")
         .skip(1);
     let mut next_block = || -> String {

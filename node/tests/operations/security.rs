@@ -1,15 +1,15 @@
 //! TLS, logins and grants on real processes.
 
+mod careless_clients;
 mod certificates;
-mod company;
-mod dependents;
+mod company_certificates;
+mod connection_moves;
+mod dependent_topics;
+mod grant_matrix;
 mod logins;
-mod matrix;
-mod neighbours;
-mod privacy;
+mod private_topics;
 mod quotas;
-mod relocation;
-mod switching;
+mod turning_on_and_off;
 
 use crate::on_tokio;
 use crate::support::{Cluster, founders};

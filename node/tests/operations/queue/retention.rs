@@ -1,7 +1,7 @@
 //! Only a cause that an operator chose deletes an unfinished job, and sparing it stops no producer.
 
-use crate::clocks::wait_retention;
-use crate::disks::on_small_disk;
+use crate::cluster::disk_kinds::on_small_disk;
+use crate::queue::retention_clocks::wait_retention;
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     json, move_to, narad, ok, partition, produce, producing, run, text, wait_appended, wait_metric,

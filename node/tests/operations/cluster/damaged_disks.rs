@@ -1,6 +1,6 @@
 //! Disks that are damaged or full.
 
-use crate::disks::{on_small_disk, segments};
+use crate::cluster::disk_kinds::{on_small_disk, segments};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     json, load, move_to, numbered, ok, partition, produce, producing, run, says, wait_appended,
@@ -208,7 +208,7 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root(
         assert_eq!(partition(&server)["hwm"], 100);
     }
     // Acks behind a record that is out want a file of their own.
-    crate::silence::strand_one(&server);
+    crate::clients::command_notices::strand_one(&server);
     ok(&server, &["consume", "t", "--count", "1"]);
     ok(
         &server,

@@ -1,6 +1,6 @@
 //! Unfinished records keep only their own space, and their state.
 
-use crate::disks::segments;
+use crate::cluster::disk_kinds::segments;
 use crate::support::{Node, copy_dir, founders, wait_for};
 use crate::{
     fails, move_to, ok, partition, produce, producing, run, says, wait_appended, with_topic, words,

@@ -1,7 +1,7 @@
 //! Nodes that live but cannot store, because their disks are full or hang.
 
 use crate::client::with_client;
-use crate::disks::on_small_disk;
+use crate::cluster::disk_kinds::on_small_disk;
 use crate::small_disk::Mount;
 use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
 use crate::{

@@ -309,7 +309,7 @@ fn only_a_module_and_its_own_children_import_each_other() {
 
 #[test]
 fn the_architecture_page_names_every_crate_and_only_files_that_exist() {
-    let page = include_str!("../docs/ARCHITECTURE.md");
+    let page = include_str!("../../docs/ARCHITECTURE.md");
     let quoted: Vec<_> = page.split('`').skip(1).step_by(2).collect();
     for (dir, _) in ARROWS {
         let is_part_of_another = dir.ends_with("/tests") || dir.ends_with("/cflags");
@@ -320,6 +320,8 @@ fn the_architecture_page_names_every_crate_and_only_files_that_exist() {
         .iter()
         .filter(|text| tops.iter().any(|top| text.starts_with(top)))
     {
+        // A command has arguments after its path.
+        let path = path.split(' ').next().expect("a first word");
         assert!(root().join(path.replace('*', ".rs")).exists(), "{path}");
     }
 }

@@ -1,6 +1,6 @@
 //! Space that comes back by itself: `--delete-acked` and `--feed-only`.
 
-use crate::disks::{on_small_disk, segments};
+use crate::cluster::disk_kinds::{on_small_disk, segments};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     fails, json, move_to, numbered, ok, partition, produce, run, says, wait_appended,

@@ -1,7 +1,7 @@
 //! Headers, due times and the stories of dead letters, on every path that a record takes.
 
 use crate::client::{ask, with_client};
-use crate::clocks::{set_clock, wait_retention, with_clocks};
+use crate::queue::retention_clocks::{set_clock, wait_retention, with_clocks};
 use crate::support::{founders, wait_for};
 use crate::{
     fails, json, move_to, numbered, partition, producing, run, says, text, wait_appended,

@@ -1,7 +1,7 @@
 //! What partitions cost that do nothing: no open file, a few KiB of disk, one short read at a
 //! start.
 //!
-//! `NARAD_IDLE_PARTITIONS=10000 cargo test --release -p narad --test data idle_partitions --
+//! `NARAD_IDLE_PARTITIONS=10000 cargo test --release -p narad --test delivery idle_partitions --
 //! --nocapture` prints the figures for idle partitions in bench/README.md.
 
 use crate::client::{one_node, topic, with_client};

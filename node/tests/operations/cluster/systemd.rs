@@ -6,9 +6,9 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::Command;
 
-const UNIT: &str = include_str!("../../docs/narad.service");
-const WORKER_UNIT: &str = include_str!("../../docs/narad-worker.service");
-const SAMPLE: &str = include_str!("../../docs/narad.toml");
+const UNIT: &str = include_str!("../../../docs/narad.service");
+const WORKER_UNIT: &str = include_str!("../../../docs/narad-worker.service");
+const SAMPLE: &str = include_str!("../../../docs/narad.toml");
 
 /// The manager's side of `NOTIFY_SOCKET`.
 pub(crate) struct Manager(UnixDatagram);
@@ -113,7 +113,7 @@ fn systemd_has_nothing_to_say_about_the_units() {
 
 #[test]
 fn no_sample_of_the_settings_opens_a_node_to_the_network() {
-    for sample in [SAMPLE, include_str!("../../package/narad.toml")] {
+    for sample in [SAMPLE, include_str!("../../../package/narad.toml")] {
         let active: toml::Table = sample.parse().expect("TOML");
         assert!(active.contains_key("listen"));
         assert!(!active.contains_key("insecure"));

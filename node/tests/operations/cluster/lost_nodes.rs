@@ -1,8 +1,8 @@
-//! The worst day: a node that never comes back, and one that does after all; a quorum that is lost.
+//! A node that never comes back, and one that does after all; a quorum that is lost.
 
 mod new_disk;
 
-use crate::service::Manager;
+use crate::cluster::systemd::Manager;
 use crate::support::{Cluster, started, wait_for};
 use crate::{fails, narad, numbered, ok, produce, produce_everywhere, wait_consumed, wait_dead};
 use nix::sys::signal::Signal;

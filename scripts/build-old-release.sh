@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# usage: scripts/release.sh COMMIT
+# usage: scripts/build-old-release.sh COMMIT
 # Builds an earlier release from history and prints the path of its program. Its sources stay beside it, in `source`.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"

@@ -1,7 +1,7 @@
 //! Dedup ids and ordered topics, through other nodes, restarts and moves.
 
 use crate::client::{ask, eventually, leases, only_if, value, with_client};
-use crate::extras::records;
+use crate::queue::headers_and_delays::records;
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     fails, move_to, numbered, partition, producing, run, says, text, wait_appended, wait_dead,
@@ -111,13 +111,13 @@ fn a_large_call_keeps_its_order_while_a_repeat_in_it_waits() {
 
 #[test]
 fn an_id_counts_for_its_window_and_its_segment_stays_so_long() {
-    let (mut cluster, server) = crate::clocks::with_clocks("once-window", 1);
+    let (mut cluster, server) = crate::queue::retention_clocks::with_clocks("once-window", 1);
     run(&server, "topic alter t --dedup-window 1h --retention-ms 1s");
     produce(&server, "t --from-json", &with_ids(0..1));
     run(&server, "produce t --count 4 --size 900KiB");
     assert_eq!(run(&server, "consume t --json").lines().count(), 5);
     run(&server, "topic trim t");
-    crate::clocks::wait_retention(&server, "n1");
+    crate::queue::retention_clocks::wait_retention(&server, "n1");
     cluster.nodes[0].restart();
     produce(&server, "t --from-json", &with_ids(0..2));
     wait_appended(&server, 6);
@@ -257,10 +257,10 @@ fn what_would_break_the_order_is_refused_with_its_reason() {
 
 #[test]
 fn a_record_that_is_put_off_is_not_overtaken_within_its_call() {
-    let (cluster, server) = crate::clocks::with_clocks("once-put-off", 1);
+    let (cluster, server) = crate::queue::retention_clocks::with_clocks("once-put-off", 1);
     run(&server, "topic create keys --partitions 1 --ordered");
     produce(&server, "keys --key-separator :", &keyed("c1"));
-    crate::clocks::set_clock(&cluster.nodes[0], 1);
+    crate::queue::retention_clocks::set_clock(&cluster.nodes[0], 1);
     wait_metric(&cluster.nodes[0], "narad_clock_doubted 1");
     let body = r#"{"key":"a","payload":"a1","delay":"1s"}
         {"key":"a","payload":"a2"}

@@ -1,4 +1,4 @@
-//! Nothing is taken or left in silence.
+//! Commands say what they take and what they leave waiting.
 
 use crate::client::{ask, with_client};
 use crate::support::{founders, wait_for};

@@ -1,0 +1,8 @@
+//! Drains, as an operator orders and cancels them. The protocol of one move is tested in
+//! `node/tests/moving`.
+
+mod cancelled_drains;
+pub(crate) mod drain_confirmation;
+mod drains;
+mod five_node_script;
+mod leaving_nodes;

@@ -1,0 +1,15 @@
+//! What topics do with jobs: delays, order, repeats, failures, children, retention and purges.
+
+mod children;
+mod compaction;
+mod costs;
+mod dedup_and_order;
+mod delete_acked;
+mod dependent_topics;
+mod failed_jobs;
+mod headers_and_delays;
+pub(crate) mod job_control;
+mod purge_and_pause;
+mod rate_setting;
+mod retention;
+mod retention_clocks;
