@@ -46,11 +46,13 @@ interface Node {
   # but staleLease, ask again. After its end it is still accepted until another consumer is given the record;
   # with inTime, nodes from 0.8.0 on call it stale then.
   nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false,
-           unread :Bool = false, unconfirmed :Bool = false, reason :Text)
+           unread :Bool = false, unconfirmed :Bool = false, reason :Text, detail :Text)
       -> (results :List(LeaseResult), error :Common.Error);
   # Gives records back for delivery after delayMs: at most 43200000 (12 h), more is invalid.
   # delayMs 0: after the topic's retry backoff, or at once if it has none.
   # reason: why they failed, cut to 512 bytes. listJobs shows it until the next delivery; after the last, the dead letter has it as narad.reason.
+  # detail: a stack trace or the like, cut to its first 4096 bytes. As reason, with the header narad.detail, but a restart or a move
+  # forgets it. Nodes before 0.17.0 pass over it.
   # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
   # unconfirmed (with unread; for nodes): their consumer's connection ended before it released the Receipt.
   extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false, consumer :Text)
@@ -213,10 +215,10 @@ interface Node {
   # As nack, but the delivery does not count. delayMs: 0 (at once) to 43200000 (12 h); the retry backoff does not apply.
   # This method and the next three are unsupported until every member is of release 0.12.0.
 
-  reject @48 (topic :Text, leases :List(Lease), reason :Text, localOnly :Bool = false)
+  reject @48 (topic :Text, leases :List(Lease), reason :Text, localOnly :Bool = false, detail :Text)
       -> (results :List(LeaseResult), error :Common.Error);
   # Makes dead letters of the records at once, with reason (cut to 512 bytes) as narad.reason. Where the topic has no
-  # dead-letter topic, each lease is refused (detail "no_dead_letter") and goes on.
+  # dead-letter topic, each lease is refused (detail "no_dead_letter") and goes on. detail: as in nack.
 
   cancel @49 (topic :Text, dedupId :Data, key :Data, partition :Int32 = -1) -> (outcome :CancelOutcome, error :Common.Error);
   # Ends the unfinished record with this id and key (null: none), and frees the id. partition: the one that its produce has
@@ -230,6 +232,14 @@ interface Node {
   # Sends one record of a dead-letter topic back to the topic that it came from, which is answered. It is stored there
   # first and then acked here, so after unknownOutcome it may be in both. It needs the grants to consume here and to
   # produce there. refused: it is done, in flight, or names no topic whose dead letters come here.
+
+  findJobs @52 (topic :Text, search :Text, newest :Bool = false, state :JobState, anyState :Bool = true,
+                partition :Int32 = -1, pageToken :Text, maxRecords :UInt32 = 100)
+      -> (jobs :List(Job), nextPageToken :Text, scanned :UInt64, unreached :List(Unreached), error :Common.Error);
+  # As listJobs, of all states unless anyState is false. search: only jobs with this text (at most 1024 bytes, in any letter
+  # case) in their value, key, reason or producer's headers; empty: all. newest: by falling time, of a dead letter's death or else
+  # of the record, and within a partition by falling offset. A call looks at a bounded number of jobs, which is `scanned`, so a
+  # page may be empty: go on with nextPageToken and the same arguments until it is empty. Unsupported until every member is of 0.17.0.
 }
 
 enum CancelOutcome {
@@ -279,6 +289,8 @@ struct Job {
   address @8 :Text;
   reason @9 :Text;         # why its last delivery failed, as its consumer said; absent: none. Nodes before 0.16.0 send none
   reasonLost @10 :Bool;    # there was a reason, and its owner had no room to keep it
+  detail @11 :Text;        # as in nack; absent: none. From 0.17.0 on, a dead letter's reason and detail are those of its headers
+  state @12 :JobState;     # nodes before 0.17.0 send none
 }
 
 struct Touch {
