@@ -108,7 +108,8 @@ impl ConnectionAffinity {
             *calls = calls.saturating_add(1);
         }
         if !is_alone || self.topic.is_some_and(|(known, _)| known != topic) {
-            (self.topic, self.owner) = (None, None);
+            self.topic = None;
+            self.owner = None;
         }
         if is_alone {
             extend_streak(&mut self.topic, topic);
@@ -125,7 +126,8 @@ impl ConnectionAffinity {
             return false;
         }
         self.calls_since_review = 0;
-        (self.moved).is_none_or(|(at, calls)| calls >= STAY_CALLS || now().since(at) >= STAY_MS)
+        self.moved
+            .is_none_or(|(at, calls)| calls >= STAY_CALLS || now().since(at) >= STAY_MS)
     }
 
     /// The one topic that the connection works on, if it makes one call at a time.
@@ -143,7 +145,9 @@ impl ConnectionAffinity {
             Some(owner) if owner == here => return None,
             Some(owner) => hosts.find(|host| host.shard == owner && host.has_room),
             None if hosts.clone().any(|host| host.shard == here) => return None,
-            None => (hosts.filter(|host| host.has_room)).min_by_key(|host| host.guests),
+            None => hosts
+                .filter(|host| host.has_room)
+                .min_by_key(|host| host.guests),
         };
         chosen.map(|host| host.shard)
     }

@@ -71,13 +71,13 @@ impl MemoryShares {
     /// Computes the shares of a memory budget of at least [`min_memory_budget_bytes`].
     pub const fn from_budget(memory_bytes: u64, shards: u32) -> Self {
         let percent = memory_bytes.saturating_sub(fixed_bytes(shards)) / 100;
-        let each = percent / shards as u64;
+        let shard_percent = percent / shards as u64;
         Self {
-            requests: 22 * each,
-            answers: 22 * each,
-            connections: 13 * each,
-            polls: 18 * each,
-            caches: 10 * each,
+            requests: 22 * shard_percent,
+            answers: 22 * shard_percent,
+            connections: 13 * shard_percent,
+            polls: 18 * shard_percent,
+            caches: 10 * shard_percent,
             delivery: 15 * percent,
         }
     }
@@ -120,11 +120,15 @@ mod tests {
     fn the_shares_never_exceed_the_budget() {
         for shards in [1, 2, 7, 64, 512] {
             for memory in [1, 3, 100].map(|times| times * min_memory_budget_bytes(shards)) {
-                let one = MemoryShares::from_budget(memory, shards);
-                let each = one.requests + one.answers + one.connections + one.polls + one.caches;
-                let all = fixed_bytes(shards) + u64::from(shards) * each + one.delivery;
+                let shares = MemoryShares::from_budget(memory, shards);
+                let per_shard = shares.requests
+                    + shares.answers
+                    + shares.connections
+                    + shares.polls
+                    + shares.caches;
+                let all = fixed_bytes(shards) + u64::from(shards) * per_shard + shares.delivery;
                 assert!(all <= memory && all > memory / 100 * 99);
-                assert!(one.requests > 20 * MIB);
+                assert!(shares.requests > 20 * MIB);
             }
         }
         assert!(min_memory_budget_bytes(1) <= 256 * MIB && min_memory_budget_bytes(2) <= 512 * MIB);
@@ -132,7 +136,9 @@ mod tests {
 
     #[test]
     fn greedy_holders_leave_room_for_a_modest_one_and_for_operators() {
-        let (limit, mut used, mut taken) = (100_000, 0, [0; 20]);
+        let limit = 100_000;
+        let mut used = 0;
+        let mut taken = [0; 20];
         let standing = |used, held, is_privileged| MemoryShareUsage {
             limit,
             used,
@@ -141,7 +147,8 @@ mod tests {
         };
         for (greedy, held) in taken.iter_mut().enumerate() {
             while standing(used, *held, false).may_reserve(1) {
-                (used, *held) = (used + 1, *held + 1);
+                used += 1;
+                *held += 1;
             }
             assert!(greedy > 3 || standing(used, 0, false).may_reserve(1_000));
         }

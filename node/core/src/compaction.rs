@@ -160,13 +160,18 @@ impl CompactionPlanner {
     ) {
         self.has_old_records =
             frontier.0 < core::mem::replace(&mut self.done, frontier.0 + acked_ahead);
-        self.sizes
-            .retain(|id, _| segments.binary_search_by_key(id, |one| one.id).is_ok());
+        self.sizes.retain(|id, _| {
+            segments
+                .binary_search_by_key(id, |segment| segment.id)
+                .is_ok()
+        });
         let sparse = segments
             .iter()
-            .filter(|one| self.is_done_by_share(one, URGENT_DONE_SHARE));
+            .filter(|segment| self.is_done_by_share(segment, URGENT_DONE_SHARE));
         let since = |id| self.sparse_since.get(&id).copied().unwrap_or(now);
-        self.sparse_since = sparse.map(|one| (one.id, since(one.id))).collect();
+        self.sparse_since = sparse
+            .map(|segment| (segment.id, since(segment.id)))
+            .collect();
     }
 
     /// Whether the active segment is sealed now, so that consumers can finish it before it is
@@ -196,31 +201,34 @@ impl CompactionPlanner {
         segments: &[SegmentUsage],
         conditions: PlanningContext,
     ) -> Vec<SegmentId> {
-        let bytes: u64 = segments.iter().map(|one| one.bytes).sum();
-        let least: u64 = segments.iter().map(|one| self.least_bytes(one)).sum();
+        let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+        let least: u64 = segments
+            .iter()
+            .map(|segment| self.least_bytes(segment))
+            .sum();
         let is_urgent = conditions.is_short_of_space && self.has_old_records;
-        let is_due = |one: &&SegmentUsage| {
-            let since = self.sparse_since.get(&one.id);
+        let is_due = |segment: &&SegmentUsage| {
+            let since = self.sparse_since.get(&segment.id);
             let waited_ms = since.map_or(0, |since| conditions.now.since(*since));
             let is_cheap = self.has_old_records
-                && one.unfinished.saturating_mul(CHEAP_SHARE) <= one.records
-                && self.least_bytes(one) * CHEAP_SHARE <= one.bytes;
+                && segment.unfinished.saturating_mul(CHEAP_SHARE) <= segment.records
+                && self.least_bytes(segment) * CHEAP_SHARE <= segment.bytes;
             let is_overdue = waited_ms >= PATIENCE_MS && bytes > 2 * least + TOLERATED_WASTE_BYTES;
             let share = if is_urgent && waited_ms >= PATIENCE_MS {
                 URGENT_DONE_SHARE
             } else {
                 2
             };
-            one.end <= conditions.held_from
-                && one.unfinished < one.records
-                && self.is_done_by_share(one, share)
+            segment.end <= conditions.held_from
+                && segment.unfinished < segment.records
+                && self.is_done_by_share(segment, share)
                 && waited_ms > 0
                 && (is_cheap || is_overdue || is_urgent)
         };
         let due = segments.iter().filter(is_due);
         let gain: u64 = due
             .clone()
-            .map(|one| one.bytes - self.least_bytes(one))
+            .map(|segment| segment.bytes - self.least_bytes(segment))
             .sum();
         let pays = gain
             >= if is_urgent {
@@ -228,7 +236,7 @@ impl CompactionPlanner {
             } else {
                 GAIN_MIN_BYTES
             };
-        due.filter(|_| pays).map(|one| one.id).collect()
+        due.filter(|_| pays).map(|segment| segment.id).collect()
     }
 
     /// The ranges of a segment whose sizes [`Self::plan`] needs, given the
@@ -280,7 +288,7 @@ impl CompactionPlanner {
         let mut groups: Vec<Group> = Vec::new();
         for segment in segments
             .iter()
-            .filter(|one| one.end <= conditions.held_from)
+            .filter(|segment| segment.end <= conditions.held_from)
         {
             let is_rewritten = candidates.binary_search(&segment.id).is_ok();
             let sizes = self.sizes.get(&segment.id);

@@ -98,7 +98,11 @@ impl ConsumerActivityTable {
     fn entry(&mut self, topic: TopicId, holder: LeaseHolderHash, now: MonoMs) -> &mut Entry {
         if self.0.len() >= TRACKED_CONSUMERS_MAX && !self.0.contains_key(&(topic, holder)) {
             // Evict the oldest quarter at once, so that sorting is rare.
-            let mut ages: Vec<_> = self.0.iter().map(|(key, one)| (one.seen, *key)).collect();
+            let mut ages: Vec<_> = self
+                .0
+                .iter()
+                .map(|(key, entry)| (entry.seen, *key))
+                .collect();
             ages.sort_unstable();
             for (_, key) in &ages[..TRACKED_CONSUMERS_MAX / 4] {
                 self.0.remove(key);

@@ -148,13 +148,11 @@ impl DedupTable {
             from: base,
             to: base,
         };
-        let (mut slots, mut ticket) = (
-            Vec::with_capacity(ids.len()),
-            AdmittedBatch {
-                run,
-                ids: Vec::new(),
-            },
-        );
+        let mut slots = Vec::with_capacity(ids.len());
+        let mut ticket = AdmittedBatch {
+            run,
+            ids: Vec::new(),
+        };
         for id in ids {
             let first = id.map_or(Ok(None), |id| first_copy(self, id));
             let first = first.inspect_err(|_| self.forget(&ticket))?;
@@ -288,7 +286,8 @@ mod tests {
             }
         }
         let fed = |across_keys, key: &[u8], id: &[u8], accepted| {
-            let (mut fed, cleared) = (Fed::default(), WallMs(10));
+            let mut fed = Fed::default();
+            let cleared = WallMs(10);
             DedupScope {
                 across_keys,
                 cleared,
@@ -350,7 +349,8 @@ mod tests {
 
     #[test]
     fn a_table_says_what_it_has_forgotten_and_waits_for_a_late_wal() {
-        let (mut table, late) = (DedupTable::new(WallMs(0)), WallMs(1_000_000));
+        let mut table = DedupTable::new(WallMs(0));
+        let late = WallMs(1_000_000);
         append(&mut table, &[id(1, 50)], 1);
         table.pause_expiry_if_late(WallMs(60), late);
         table.expire_old_ids(late, WINDOW, false, 9);

@@ -73,7 +73,8 @@ pub fn decide_bootstrap(
         let empty: Vec<NodeId> = voters.iter().filter(is_empty).cloned().collect();
         let majority = majority_of(voters.len());
         if voters.contains(me) && voters.len() - empty.len() < majority {
-            let (at, voters) = (at.clone(), voters.len());
+            let at = at.clone();
+            let voters = voters.len();
             return BootstrapDecision::Lost { at, empty, voters };
         }
         return BootstrapDecision::Exists { at: at.clone() };

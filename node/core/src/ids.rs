@@ -147,7 +147,8 @@ impl MonoMs {
     /// absolute time.
     #[must_use]
     pub fn rebased(self, now: Self) -> Self {
-        let (zero, far) = (Self::REBASED_NOW.0, Self::REBASED_NOW.0 / 2);
+        let zero = Self::REBASED_NOW.0;
+        let far = Self::REBASED_NOW.0 / 2;
         let later = (zero + self.since(now)).min(zero + far);
         Self(later - now.since(self).min(far))
     }

@@ -251,11 +251,11 @@ impl LeaseTable {
             return 0;
         }
         let unseen = self.unseen.ranges_from(run.from);
-        let unseen = unseen.take_while(|one| one.from < run.to);
+        let unseen = unseen.take_while(|range| range.from < run.to);
         let sets = self.waiting_sets();
         let jobs: usize = sets.into_iter().map(|set| set.count_within(run)).sum();
         unseen
-            .map(|one| one.to.min(run.to).0 - one.from.0)
+            .map(|range| range.to.min(run.to).0 - range.from.0)
             .sum::<u64>()
             + (jobs + self.held.range(run.from..run.to).count()) as u64
     }

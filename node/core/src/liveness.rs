@@ -159,7 +159,8 @@ impl FailureDetectorMachine {
             leading.confirmed_at = leading.confirmed_at.rebased(now);
             leading.held_until = MonoMs(0);
             if let Some((round, started, _)) = &mut leading.round {
-                (*round, *started) = (LeadershipCheckId(0), started.rebased(now));
+                *round = LeadershipCheckId(0);
+                *started = started.rebased(now);
             }
         }
         machine

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn a_detour_stands_in_for_one_registered_address_while_it_answers() {
-        let (mut detours, id) = (FallbackAddresses::default(), NodeId("a".into()));
+        let mut detours = FallbackAddresses::default();
+        let id = NodeId("a".into());
         assert!(!detours.record_discovered_addresses(&id, "old", &["copy", "old"]));
         assert!(detours.record_discovered_addresses(&id, "old", &["new"]));
         assert!(!detours.record_discovered_addresses(&id, "old", &["copy", "new"]));

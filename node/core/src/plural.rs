@@ -6,9 +6,9 @@ use core::fmt::Display;
 
 /// Formats a count with the words that agree with it, as in `1 record is` and `2 records are`. The
 /// count may be formatted already, such as `1,000`.
-pub fn count_with_noun(count: impl Display, one: &str, many: &str) -> String {
+pub fn count_with_noun(count: impl Display, singular: &str, plural: &str) -> String {
     let count = count.to_string();
-    format!("{count} {}", if count == "1" { one } else { many })
+    format!("{count} {}", if count == "1" { singular } else { plural })
 }
 
 #[cfg(test)]

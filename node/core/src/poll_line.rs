@@ -69,7 +69,8 @@ impl<W: Clone> PollLine<W> {
     pub fn next_scouts(&mut self) -> Vec<W> {
         let after = self.others.range((Excluded(self.last_scout), Unbounded));
         let in_turn = after.chain(self.others.range(..=self.last_scout));
-        let (places, scouts): (Vec<Place>, _) = (in_turn.take(SCOUTS))
+        let (places, scouts): (Vec<Place>, _) = in_turn
+            .take(SCOUTS)
             .map(|(place, consumer)| (*place, consumer.clone()))
             .unzip();
         self.last_scout = places.last().copied().unwrap_or_default();

@@ -299,10 +299,8 @@ mod tests {
             decide_staging_cleanup(&me, &state, key),
             StagingCleanup::Keep
         );
-        let (new, next) = (
-            state.topic_id_for_raft_index(RaftIndex(15)),
-            state.topic_id_for_raft_index(RaftIndex(25)),
-        );
+        let new = state.topic_id_for_raft_index(RaftIndex(15));
+        let next = state.topic_id_for_raft_index(RaftIndex(25));
         assert_eq!(
             classify_partition_copy(&me, &state, copy(new.0, 1), None),
             PartitionCopyStatus::TopicGone

@@ -44,7 +44,8 @@ impl Record {
     /// Sets a header, replacing any other of that name.
     #[must_use]
     pub fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
-        let (old, name) = (self.extras.as_ref(), name.as_bytes());
+        let old = self.extras.as_ref();
+        let name = name.as_bytes();
         let others = old.raw_headers().filter(|(other, _)| *other != name);
         self.extras = Extras::new(old.fields(), others.chain([(name, value.as_ref())]));
         self

@@ -108,7 +108,8 @@ impl StickyPartition {
 
     /// Begins a turn of this partition.
     pub const fn stick_to(&mut self, partition: PartitionIndex) {
-        (self.at, self.bytes) = (Some(partition), 0);
+        self.at = Some(partition);
+        self.bytes = 0;
     }
 
     /// Makes the next unkeyed records go to the next partition.

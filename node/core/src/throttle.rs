@@ -193,14 +193,17 @@ impl AdaptiveCopyThrottle {
         if unlimited {
             self.peak.update_from_unlimited_window(window);
             if self.peak.has_enough_samples() {
-                (self.peak_known, self.since_probe) = (true, 0);
+                self.peak_known = true;
+                self.since_probe = 0;
             }
         } else {
             self.peak.skip_window();
         }
         self.overridden = true;
         let has_foreground = self.record_baseline(window);
-        (self.probing, self.starved_windows, self.boost_windows) = (None, 0, 0);
+        self.probing = None;
+        self.starved_windows = 0;
+        self.boost_windows = 0;
         self.low_priority = has_foreground;
         let bytes_per_s = self.between_copies(has_foreground);
         self.limits(bytes_per_s)
@@ -249,7 +252,8 @@ impl AdaptiveCopyThrottle {
             self.starved_windows = if starved { self.starved_windows + 1 } else { 0 };
         }
         if self.starved_windows == STARVED_WINDOWS {
-            (self.starved_windows, self.boost_windows) = (0, BOOST_WINDOWS);
+            self.starved_windows = 0;
+            self.boost_windows = BOOST_WINDOWS;
         }
         self.boost_windows == 0
     }
@@ -443,7 +447,8 @@ impl AdaptiveCopyThrottle {
         self.clear_recent();
         if self.calibrating_windows > 0 {
             // Drop the minimum rate limit, which served only to measure the baseline latency.
-            (self.calibrating_windows, self.limit) = (0, None);
+            self.calibrating_windows = 0;
+            self.limit = None;
         }
         self.starting_limit(has_foreground)
     }
@@ -492,7 +497,8 @@ impl AdaptiveCopyThrottle {
         self.probing = (left > 0).then_some((left, max));
         if left == 0 {
             self.peak.replace_estimate(max);
-            (self.peak_known, self.since_probe) = (true, 0);
+            self.peak_known = true;
+            self.since_probe = 0;
             self.queue.reset_trials();
         }
         left > 0

@@ -194,7 +194,7 @@ mod tests {
         let (first, subjects) = watcher.next_call().unwrap();
         let mut owner = Watched::default();
         owner.begin_call(first, subjects.len()).unwrap();
-        subjects.iter().for_each(|one| owner.park(*one, ()));
+        subjects.iter().for_each(|subject| owner.park(*subject, ()));
         assert_eq!(watcher.next_call(), None);
 
         watcher.answered(&[]);

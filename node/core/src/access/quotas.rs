@@ -76,7 +76,8 @@ impl MetaState {
         let topics = self.topics_of_kind(TopicKind::HasQuota);
         let changes = topics.into_iter().filter_map(|topic| {
             let quota_bytes = topic.settings.quota_bytes?;
-            let (mut bytes, mut is_known) = (0_u64, true);
+            let mut bytes = 0_u64;
+            let mut is_known = true;
             for (index, assignment) in (0..).zip(topic.partitions.iter()) {
                 let told = size(PartitionKey {
                     topic: topic.id,

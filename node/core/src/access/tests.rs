@@ -73,7 +73,7 @@ fn a_login_ends_with_its_secret_and_does_not_pass_to_a_namesake() {
         assert!(change(&mut state, add("admin")) && !change(&mut state, add("admin")));
         assert!(!alloc::format!("{state:?}").contains("hidden"));
         assert_eq!(state.authorize(&login(), Look, ""), Ok(()));
-        assert!(changes.iter().all(|one| change(&mut state, one.clone())));
+        assert!(changes.iter().all(|next| change(&mut state, next.clone())));
         assert_eq!(
             state.authorize(&login(), Look, ""),
             Err(AccessDenial::LoginEnded)
@@ -93,9 +93,9 @@ fn a_removed_node_can_only_hand_over() {
         Order,
         ManageUsers,
     ]
-    .map(|one| {
+    .map(|operation| {
         state
-            .authorize(&Principal::Node(id.clone()), one, "t")
+            .authorize(&Principal::Node(id.clone()), operation, "t")
             .is_ok()
     });
     assert_eq!(allowed, [true, false, false, false, false]);

@@ -27,8 +27,12 @@ impl CompactionPlanner {
             true => URGENT_DONE_SHARE,
             false => 2,
         };
-        let (mut planned, mut ranges) = (plan.into_iter().peekable(), Vec::new());
-        let (mut bytes, mut done_bytes, mut has_added, mut worthwhile) = (0, 0, false, 0);
+        let mut planned = plan.into_iter().peekable();
+        let mut ranges = Vec::new();
+        let mut bytes = 0;
+        let mut done_bytes = 0;
+        let mut has_added = false;
+        let mut worthwhile = 0;
         for segment in segments {
             let Some(next) = planned.peek() else { break };
             if segment.end <= next.from {

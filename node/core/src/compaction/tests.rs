@@ -36,7 +36,8 @@ impl Log {
             unfinished: 0,
             stored: WallMs(self.conditions.now.0),
         });
-        (self.end, self.produced_bytes) = (offsets.end, self.produced_bytes + bytes);
+        self.end = offsets.end;
+        self.produced_bytes += bytes;
         self.unfinished
             .extend(offsets.filter(|at| stays(*at)).map(|at| (at, size(at))));
     }
@@ -50,7 +51,7 @@ impl Log {
     }
 
     fn bytes(&self) -> u64 {
-        self.segments.iter().map(|one| one.bytes).sum()
+        self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
     fn pass(&mut self, seconds: u64) {
@@ -61,7 +62,7 @@ impl Log {
         self.conditions.now.0 += 5_000;
         self.conditions.held_from = self.held_from.unwrap_or(Offset(self.end));
         let frontier = self.unfinished.keys().next().copied().unwrap_or(self.end);
-        self.segments.retain(|one| one.end.0 > frontier);
+        self.segments.retain(|segment| segment.end.0 > frontier);
         let count = |run: OffsetRange| self.unfinished.range(run.from.0..run.to.0).count() as u64;
         for segment in &mut self.segments {
             segment.unfinished = count(segment.offset_range());
@@ -82,8 +83,10 @@ impl Log {
         }
         for run in self.planner.plan(&self.segments, self.conditions) {
             let sizes = self.sizes(run);
-            let [from, to] =
-                [run.from, run.to].map(|at| self.segments.partition_point(|one| one.id.base < at));
+            let [from, to] = [run.from, run.to].map(|at| {
+                self.segments
+                    .partition_point(|segment| segment.id.base < at)
+            });
             let merged = SegmentUsage {
                 id: self.segments[from].id.next_generation().unwrap(),
                 bytes: sizes.most_bytes() + 512,
@@ -103,9 +106,8 @@ fn a_log_shrinks_to_its_bound_whatever_the_sizes_and_places_of_its_records() {
         .flat_map(|n| [(n, false), (n, true)])
     {
         for (staying, acked) in [(10, 1024 * KIB), (64 * KIB, 64 * KIB), (1024 * KIB, KIB)] {
-            let (mut log, stays) = (Log::default(), |at: u64| {
-                at.is_multiple_of(every) != inverted
-            });
+            let mut log = Log::default();
+            let stays = |at: u64| at.is_multiple_of(every) != inverted;
             (0..40).for_each(|_| {
                 log.append(1_000, |at| if stays(at) { staying } else { acked }, stays)
             });
@@ -171,7 +173,8 @@ fn a_small_log_is_compacted_only_when_space_is_short_and_nothing_holds_it() {
     let mut log = Log::default();
     log.append(1_000, |_| KIB, |at| at == 0);
     log.pass(60);
-    (log.conditions.is_short_of_space, log.held_from) = (true, Some(Offset(999)));
+    log.conditions.is_short_of_space = true;
+    log.held_from = Some(Offset(999));
     log.pass(60);
     assert_eq!(log.copied_bytes, 0);
     log.held_from = None;
@@ -189,7 +192,10 @@ fn records_of_different_ages_expire_apart() {
             log.pass(15);
         }
         assert_eq!(
-            log.segments.iter().map(|one| one.end.0).collect::<Vec<_>>(),
+            log.segments
+                .iter()
+                .map(|segment| segment.end.0)
+                .collect::<Vec<_>>(),
             ends
         );
     }

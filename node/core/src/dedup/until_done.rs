@@ -90,7 +90,9 @@ impl DedupTable {
                 .expiry
                 .pop_front_if(|id| leases.is_done(Offset(id.accepted.0)))
             {
-                Some(id) => drop(self.offsets.remove(&id)),
+                Some(id) => {
+                    self.offsets.remove(&id);
+                }
                 None => self.expiry.rotate_left(1),
             }
         }

@@ -21,7 +21,7 @@ impl DeadOwners {
             topic
                 .partitions
                 .iter()
-                .any(|one| state.is_alive(&one.owner))
+                .any(|assignment| state.is_alive(&assignment.owner))
         };
         *self.has_living_owner.entry(topic.id).or_insert_with(look)
     }

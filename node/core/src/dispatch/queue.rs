@@ -151,7 +151,9 @@ impl PartitionSendQueue {
     }
 
     pub(super) fn clear_timing_state(&mut self) {
-        (self.retry_at, self.backoff_ms, self.attempt_state) = (None, 0, None);
+        self.retry_at = None;
+        self.backoff_ms = 0;
+        self.attempt_state = None;
     }
 
     /// Allows the next attempt at once, after a success or a change of the owner's state.

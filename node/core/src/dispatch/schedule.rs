@@ -55,7 +55,9 @@ impl SendSchedule {
                     self.ready.remove(&to);
                 }
             }
-            Some(Listing::Due(at)) => drop(self.due.remove(&(at, key))),
+            Some(Listing::Due(at)) => {
+                self.due.remove(&(at, key));
+            }
             None => {}
         }
     }

@@ -281,7 +281,8 @@ fn gaps<'a>(
     entries: impl Iterator<Item = UnfinishedEntry<'a>>,
 ) -> impl Iterator<Item = OffsetRange> {
     entries.filter_map(move |entry| {
-        let (from, to) = (at, entry.offset_range().from);
+        let from = at;
+        let to = entry.offset_range().from;
         at = entry.offset_range().to;
         (from < to).then_some(OffsetRange { from, to })
     })

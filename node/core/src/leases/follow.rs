@@ -48,14 +48,15 @@ impl UnfinishedEntry<'_> {
 
 /// Merges two sequences that are in offset order.
 fn merge<'a>(
-    one: impl Iterator<Item = UnfinishedEntry<'a>>,
-    other: impl Iterator<Item = UnfinishedEntry<'a>>,
+    left: impl Iterator<Item = UnfinishedEntry<'a>>,
+    right: impl Iterator<Item = UnfinishedEntry<'a>>,
 ) -> impl Iterator<Item = UnfinishedEntry<'a>> {
-    let (mut one, mut other) = (one.peekable(), other.peekable());
-    core::iter::from_fn(move || match (one.peek(), other.peek()) {
-        (Some(a), Some(b)) if b.offset_range().from < a.offset_range().from => other.next(),
-        (Some(_), _) => one.next(),
-        (None, _) => other.next(),
+    let mut left = left.peekable();
+    let mut right = right.peekable();
+    core::iter::from_fn(move || match (left.peek(), right.peek()) {
+        (Some(a), Some(b)) if b.offset_range().from < a.offset_range().from => right.next(),
+        (Some(_), _) => left.next(),
+        (None, _) => right.next(),
     })
 }
 
@@ -108,7 +109,8 @@ impl LeaseTable {
         mut budget: usize,
     ) -> LeaseTableUpdate {
         let mut tracker = self.trackers[follower as usize].take().unwrap_or_default();
-        let (frontier, mut changes) = (self.ack_frontier(), Vec::new());
+        let frontier = self.ack_frontier();
+        let mut changes = Vec::new();
         let mut describe = |from: Offset, to| {
             let from = from.max(frontier).min(to);
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
@@ -125,7 +127,8 @@ impl LeaseTable {
         }
         let mut sent = Vec::new();
         tracker.dirty.retain_mut(|run| {
-            let (from, to) = (run.from, describe(run.from, run.to));
+            let from = run.from;
+            let to = describe(run.from, run.to);
             sent.extend((from.max(frontier) < to).then_some(OffsetRange { from, to }));
             run.from = to;
             to < run.to

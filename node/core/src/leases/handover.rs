@@ -29,7 +29,8 @@ impl LeaseSyncCursor {
 
     /// Creates the next request. Responses to all earlier requests are ignored from now on.
     pub fn next_request(&mut self, handover: bool) -> LeaseSyncRequest {
-        (self.0.seq, self.0.handover) = (self.0.seq + 1, handover);
+        self.0.seq += 1;
+        self.0.handover = handover;
         self.0
     }
 

@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn each_standing_is_saved_with_the_marks_that_earlier_releases_read() {
-        let (now, flipped) = (MonoMs(9), Nonce(7 | 1 << 63));
+        let now = MonoMs(9);
+        let flipped = Nonce(7 | 1 << 63);
         for (standing, since, silences, saved) in [
             (Standing::Settled, None, 1, (None, 1)),
             (Standing::Open, Some(now), 0, (Some(Nonce(7)), 0)),

@@ -57,8 +57,10 @@ impl KeyOrderIndex {
         let end = run.to.min(self.end);
         let indexed = unseen
             .ranges_from(run.from)
-            .take_while(|one| one.from < end);
-        let records: u64 = indexed.map(|one| one.to.min(end).0 - one.from.0).sum();
+            .take_while(|range| range.from < end);
+        let records: u64 = indexed
+            .map(|range| range.to.min(end).0 - range.from.0)
+            .sum();
         self.dropped += records - self.free.range(run.from..run.to).count() as u64;
     }
 
@@ -222,7 +224,8 @@ impl LeaseTable {
 
     /// Whether a restored or scheduled job may have an earlier record of its key that is not done.
     pub fn has_unindexed_job(&self) -> bool {
-        let (end, sets) = (self.keys.end, [&self.scheduled, &self.waiting]);
+        let end = self.keys.end;
+        let sets = [&self.scheduled, &self.waiting];
         self.policy.ordered
             && (self.held.range(end..).next().is_some()
                 || sets

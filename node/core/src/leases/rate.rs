@@ -49,7 +49,9 @@ impl Topic {
     /// Each partition's share of the topic's `max_rate`.
     pub fn rate_share(&self) -> Option<RateShare> {
         let partitions = self.partitions.len() as u32;
-        (self.settings.max_rate).map(|rate| RateShare { rate, partitions })
+        self.settings
+            .max_rate
+            .map(|rate| RateShare { rate, partitions })
     }
 }
 
@@ -83,7 +85,8 @@ impl TokenBucket {
     }
 
     fn refill(&mut self, now: MonoMs) {
-        (self.drops, self.at) = (self.drops_at(now), self.at.max(now));
+        self.drops = self.drops_at(now);
+        self.at = self.at.max(now);
         if self.drops == self.share.burst_drops() {
             self.spent.clear();
         }
@@ -132,7 +135,10 @@ impl TokenBucket {
         let later = (1..).zip(self.spent.range(place..).rev());
         let owed = later
             .map(|(leases, (_, at))| (leases * token).saturating_sub(self.inflow(*at, self.at)));
-        let most = (self.share.burst_drops()).saturating_sub(owed.max().unwrap_or(0));
+        let most = self
+            .share
+            .burst_drops()
+            .saturating_sub(owed.max().unwrap_or(0));
         self.drops = (self.drops + token).min(most).max(self.drops);
     }
 

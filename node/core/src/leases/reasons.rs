@@ -100,7 +100,8 @@ impl ReasonTexts {
 
     /// Returns the texts that an update's jobs have, and makes those jobs refer to that list.
     pub(super) fn extract_for(&self, changes: &mut [JobStateChange]) -> Vec<String> {
-        let (mut texts, mut listed) = (Vec::new(), BTreeMap::new());
+        let mut texts = Vec::new();
+        let mut listed = BTreeMap::new();
         if self.slots.is_empty() {
             return texts;
         }
@@ -144,8 +145,9 @@ impl LeaseTable {
     pub fn failure_reason(&self, offset: Offset) -> Option<FailureReason> {
         let reserved = self.held.get(&offset).filter(|held| held.since.is_none());
         let mut sets = self.waiting_sets().into_iter();
-        let job =
-            (reserved.map(|held| &held.job)).or_else(|| sets.find_map(|set| set.get(offset)))?;
+        let job = reserved
+            .map(|held| &held.job)
+            .or_else(|| sets.find_map(|set| set.get(offset)))?;
         match job.reason {
             ReasonRef::NOT_KEPT => Some(FailureReason::NotKept),
             _ => Some(FailureReason::Text(self.reason_text(job)?.into())),

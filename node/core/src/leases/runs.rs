@@ -70,7 +70,8 @@ impl LeaseTable {
                 (offset < hwm && is_due).then(|| Job::fresh(offset, now))
             }
         });
-        let (jobs, mut before): (Vec<Job>, _) = (ready.take(max).collect(), head);
+        let jobs: Vec<Job> = ready.take(max).collect();
+        let mut before = head;
         for &job in &jobs {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
             self.later.remove(job.offset);

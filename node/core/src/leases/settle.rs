@@ -112,7 +112,8 @@ impl LeaseTable {
         if job.nonce != nonce {
             // The consumer received the record after all, so its request decides whether the
             // delivery counts.
-            (job.nonce, job.deliveries) = (nonce, job.deliveries.saturating_add(1));
+            job.nonce = nonce;
+            job.deliveries = job.deliveries.saturating_add(1);
         }
         self.take_job(offset);
         // A record that comes back unread has not been tried again, so its last failure stands.
@@ -128,7 +129,8 @@ impl LeaseTable {
                 self.hold(job, since);
             }
             Settle::Nack { delay_ms } => {
-                (job.standing, job.silences) = (Standing::Settled, 0);
+                job.standing = Standing::Settled;
+                job.silences = 0;
                 job.due = now.plus_ms(match delay_ms {
                     0 => self.policy.backoff_ms(&job),
                     named => named,
@@ -136,26 +138,29 @@ impl LeaseTable {
                 self.wait(job);
             }
             Settle::Postpone { delay_ms } => {
-                (job.standing, job.deliveries) =
-                    (Standing::Postponed, job.deliveries.saturating_sub(1));
+                job.standing = Standing::Postponed;
+                job.deliveries = job.deliveries.saturating_sub(1);
                 // Like a nack, a postpone shows that the job has not killed its consumer.
-                (job.due, job.silences) = (now.plus_ms(delay_ms), 0);
+                job.due = now.plus_ms(delay_ms);
+                job.silences = 0;
                 self.wait(job);
             }
             Settle::Reject => {
-                (job.standing, job.silences) = (Standing::Rejected, 0);
+                job.standing = Standing::Rejected;
+                job.silences = 0;
                 self.wait(job);
             }
             Settle::Undeliver => {
                 if let Some(bucket) = &mut self.bucket {
                     bucket.refund(nonce, now);
                 }
-                (job.standing, job.deliveries) =
-                    (Standing::Settled, job.deliveries.saturating_sub(1));
+                job.standing = Standing::Settled;
+                job.deliveries = job.deliveries.saturating_sub(1);
                 self.wait(job);
             }
             Settle::Abandon if job.silences == 0 => {
-                (job.silences, job.deliveries) = (1, job.deliveries.saturating_sub(1));
+                job.silences = 1;
+                job.deliveries = job.deliveries.saturating_sub(1);
                 job.nonce = uncounted(nonce);
                 self.wait(job);
             }

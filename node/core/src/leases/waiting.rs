@@ -94,7 +94,9 @@ impl WaitingJobs {
         let is_any_due = self.first_due_time().is_some_and(|first| first <= by);
         let chunks = is_any_due.then(|| self.chunks.range(self.key_of(at)..));
 
-        (chunks.into_iter().flatten())
+        chunks
+            .into_iter()
+            .flatten()
             .filter(move |(_, chunk)| chunk.first_due <= by)
             .flat_map(move |(_, Chunk { jobs, .. })| {
                 &jobs[jobs.partition_point(|job| job.offset < at)..]
@@ -302,7 +304,7 @@ fn insert_sorted(jobs: &mut Vec<Job>, job: Job) {
     if jobs.len() == jobs.capacity() {
         jobs.reserve_exact(GROWTH);
     }
-    jobs.insert(jobs.partition_point(|one| one.offset < job.offset), job);
+    jobs.insert(jobs.partition_point(|other| other.offset < job.offset), job);
 }
 
 #[cfg(test)]

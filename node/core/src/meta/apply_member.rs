@@ -144,7 +144,7 @@ impl MetaState {
         let uses = |settings: &TopicSettings| {
             settings
                 .chosen()
-                .any(|one| one.feature() == Some(Feature::QueueCommands))
+                .any(|setting| setting.feature() == Some(Feature::QueueCommands))
         };
         if !Feature::QueueCommands.is_supported_by_version(&new.version)
             && self.topics.values().any(|topic| uses(&topic.settings))
@@ -239,7 +239,7 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
     NodeId::parse(member.id.as_str()).map_err(|error| Refusal::BadName {
         detail: format!("node id {:?} {error}", member.id.as_str()),
     })?;
-    for (what, text, required) in [
+    for (field, text, required) in [
         ("address", &member.addr, true),
         ("bulk address", &member.bulk_addr, true),
         ("admin address", &member.http_addr, false),
@@ -247,7 +247,7 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
     ] {
         if text.len() > MEMBER_FIELD_MAX_BYTES || (required && text.is_empty()) {
             return Err(bad_settings_refusal(format!(
-                "the {what} of node {} must have 1 to {MEMBER_FIELD_MAX_BYTES} bytes",
+                "the {field} of node {} must have 1 to {MEMBER_FIELD_MAX_BYTES} bytes",
                 member.id
             )));
         }

@@ -162,10 +162,10 @@ impl MetaState {
         let topic = self.topics.get(&id).ok_or(Refusal::UnknownTopic)?;
         let mut all = topic.forgotten_ids.as_deref().cloned().unwrap_or_default();
         all.extend(purged);
-        all.retain(|one| (one.partition.0 as usize) < topic.partitions.len());
+        all.retain(|range| (range.partition.0 as usize) < topic.partitions.len());
         // Two purges may arrive in either order.
-        all.sort_by_key(|one| (one.partition, Reverse((one.epoch, one.end, one.at))));
-        all.dedup_by_key(|one| one.partition);
+        all.sort_by_key(|range| (range.partition, Reverse((range.epoch, range.end, range.at))));
+        all.dedup_by_key(|range| range.partition);
         self.change_topic(id, |topic| topic.forgotten_ids = Some(Arc::new(all)));
         Ok(index)
     }

@@ -42,9 +42,12 @@ impl MetaState {
         old: &'a Self,
     ) -> impl Iterator<Item = TopicId> {
         let policy = |topic: &Topic| (topic.delivery_policy(), topic.settings.feed_only);
-        (self.topics.values_not_shared_with(&old.topics))
+        self.topics
+            .values_not_shared_with(&old.topics)
             .filter(move |new| {
-                (old.topics.get(&new.id)).is_some_and(|old| policy(old) != policy(new))
+                old.topics
+                    .get(&new.id)
+                    .is_some_and(|old| policy(old) != policy(new))
             })
             .map(|topic| topic.id)
     }

@@ -302,9 +302,12 @@ mod tests {
 
     #[test]
     fn the_map_is_a_sorted_map_of_which_a_change_copies_little() {
-        let (mut map, mut model, mut rng) = (ChunkedMap::default(), BTreeMap::new(), Rng::new(1));
+        let mut map = ChunkedMap::default();
+        let mut model = BTreeMap::new();
+        let mut rng = Rng::new(1);
         for step in 0..12_000 {
-            let (old, key) = (map.clone(), rng.below(700));
+            let old = map.clone();
+            let key = rng.below(700);
             let before = model.get(&key).copied();
             if step < 3_000 && rng.below(4) > 0 {
                 map.insert(key, step);

@@ -329,7 +329,9 @@ impl Topic {
         let index = |at: usize| PartitionIndex(u32::try_from(at).unwrap_or(u32::MAX));
 
         match (old, new) {
-            (Some(old), Some(new)) => (new.partitions.indexes_not_shared_with(&old.partitions))
+            (Some(old), Some(new)) => new
+                .partitions
+                .indexes_not_shared_with(&old.partitions)
                 .filter(|at| new.partitions.get(*at) != old.partitions.get(*at))
                 .map(index)
                 .collect(),
@@ -447,7 +449,7 @@ impl Topic {
     /// The dedup ids of a partition that a purge has freed.
     pub fn purged_dedup_range(&self, partition: PartitionIndex) -> Option<PurgedDedupRange> {
         let all = self.forgotten_ids.as_ref()?;
-        let at = all.binary_search_by_key(&partition, |one| one.partition);
+        let at = all.binary_search_by_key(&partition, |range| range.partition);
         at.ok().map(|at| all[at])
     }
 

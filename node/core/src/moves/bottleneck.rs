@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_running_copy_forgets_a_lifted_throttle_and_ignores_one_slow_sync() {
-        let (mut recent, mut totals) = (RecentBottleneck::default(), CopyTimes::default());
+        let mut recent = RecentBottleneck::default();
+        let mut totals = CopyTimes::default();
         assert_eq!(recent.observe(totals), None);
         for tick in 1..=7_200 {
             match tick % 11 {

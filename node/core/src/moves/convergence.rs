@@ -201,7 +201,9 @@ impl CatchUpTracker {
     pub fn record_copy_pass(&mut self, bytes: u64, elapsed_us: u64) {
         let round_trip_us = self.round_trip_us.unwrap_or(0);
         if self.passes == 0 && elapsed_us / SLOW_START_PASS_TRIPS < round_trip_us {
-            (self.previous, self.first, self.shortest) = (None, None, None);
+            self.previous = None;
+            self.first = None;
+            self.shortest = None;
         }
         self.passes = self.passes.saturating_add(1);
         if bytes >= SAMPLE_MIN_BYTES {
@@ -215,7 +217,10 @@ impl CatchUpTracker {
         let most = self.limits.lag_bound_max_bytes;
         // A freeze takes three round trips whatever its tail, so a wide link allows for half of
         // one.
-        let budget_ms = (self.limits.freeze_budget_ms).max(self.round_trip_us.unwrap_or(0) / 2_000);
+        let budget_ms = self
+            .limits
+            .freeze_budget_ms
+            .max(self.round_trip_us.unwrap_or(0) / 2_000);
         let bound = self.measured.map_or(LAG_BOUND_UNMEASURED_BYTES, |rate| {
             rate.saturating_mul(budget_ms) / 1_000
         });
@@ -302,10 +307,8 @@ impl CatchUpTracker {
     fn record_tail(&mut self, tail: u64) {
         self.first.get_or_insert(tail);
         if let Some(before) = self.previous.replace(tail) {
-            let (copied, written) = (
-                before.saturating_sub(self.deferred),
-                tail.saturating_sub(self.deferred),
-            );
+            let copied = before.saturating_sub(self.deferred);
+            let written = tail.saturating_sub(self.deferred);
             self.copied = self.copied.saturating_add(copied);
             self.written = self.written.saturating_add(written);
             let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
@@ -332,7 +335,8 @@ impl CatchUpTracker {
             .is_none_or(|best| at_most(tail, best, CATCH_UP_PROGRESS_PERCENT))
         {
             self.shortest = Some(tail);
-            (self.unproductive_passes, self.burst_passes) = (0, 0);
+            self.unproductive_passes = 0;
+            self.burst_passes = 0;
         }
     }
 

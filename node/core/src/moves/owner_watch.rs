@@ -151,7 +151,8 @@ mod tests {
 
     fn deaths_of(state: &MetaState, id: &NodeId) -> (Command, Command) {
         let member = &state.members[id];
-        let (id, incarnation) = (id.clone(), member.incarnation);
+        let id = id.clone();
+        let incarnation = member.incarnation;
         let dead = Command::MarkDead {
             id: id.clone(),
             incarnation,

@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn a_gap_or_a_new_segment_begins_a_new_tail() {
-        let (old, staged) = (piece(0, 0, 9), (piece(0, 0, 0).segment, 5));
+        let old = piece(0, 0, 9);
+        let staged = (piece(0, 0, 0).segment, 5);
         assert_eq!(
             old.clone()
                 .with_group_appended(piece(0, 10, 20))

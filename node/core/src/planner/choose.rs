@@ -458,7 +458,8 @@ fn take(
 
 /// The number of partitions that must move beyond the chosen steps, and their bytes.
 fn remaining_moves(view: &PlacementModel<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
-    let (mut count, mut bytes) = (0, 0_u64);
+    let mut count = 0;
+    let mut bytes = 0_u64;
     for node in (0..view.nodes.len()).filter(|n| !stuck[*n]) {
         let mut sizes: Vec<u64> = view.movable[node].iter().map(|item| item.bytes).collect();
         // A node that can choose sheds its smallest partitions.
@@ -501,11 +502,13 @@ impl Unplaced {
     fn notes(self, view: &mut PlacementModel<'_>, node: usize) {
         let node = view.nodes[node].clone();
         if self.place > 0 {
-            let (node, partitions) = (node.clone(), self.place);
+            let node = node.clone();
+            let partitions = self.place;
             view.add_plan_note(PlanNote::NoPlace { node, partitions });
         }
         if self.unreported > 0 {
-            let (node, partitions) = (node.clone(), self.unreported);
+            let node = node.clone();
+            let partitions = self.unreported;
             view.add_plan_note(PlanNote::Unreported { node, partitions });
         }
         if let Some((partitions, target)) = self.hung {
@@ -559,34 +562,41 @@ fn note_stuck(
 /// Swaps the targets of two steps if fewer children then share a node with their parents. Greedy
 /// steps are not always the cheapest together.
 fn swap_targets(view: &mut PlacementModel<'_>, steps: &mut [ChosenPartitionMove]) {
-    for one in 0..steps.len() {
-        for two in 0..steps.len() {
-            let (a, b) = (steps[one].target, steps[two].target);
-            let meets = view.related_partitions_on(steps[one].item.key, a);
+    for first in 0..steps.len() {
+        for second in 0..steps.len() {
+            let a = steps[first].target;
+            let b = steps[second].target;
+            let meets = view.related_partitions_on(steps[first].item.key, a);
             if meets == 0 {
                 break;
             }
             if a == b
-                || !view.partition_fits_on_node(&steps[one].item, b)
-                || !view.partition_fits_on_node(&steps[two].item, a)
+                || !view.partition_fits_on_node(&steps[first].item, b)
+                || !view.partition_fits_on_node(&steps[second].item, a)
             {
                 continue;
             }
-            let before = meets + view.related_partitions_on(steps[two].item.key, b);
-            swap(view, steps, one, two);
-            let after = view.related_partitions_on(steps[one].item.key, b)
-                + view.related_partitions_on(steps[two].item.key, a);
+            let before = meets + view.related_partitions_on(steps[second].item.key, b);
+            swap(view, steps, first, second);
+            let after = view.related_partitions_on(steps[first].item.key, b)
+                + view.related_partitions_on(steps[second].item.key, a);
             if after >= before {
-                swap(view, steps, one, two);
+                swap(view, steps, first, second);
             }
         }
     }
 }
 
-fn swap(view: &mut PlacementModel<'_>, steps: &mut [ChosenPartitionMove], one: usize, two: usize) {
-    let (a, b) = (steps[one].target, steps[two].target);
-    view.simulate_move(&steps[one].item, a, b);
-    view.simulate_move(&steps[two].item, b, a);
-    steps[one].target = b;
-    steps[two].target = a;
+fn swap(
+    view: &mut PlacementModel<'_>,
+    steps: &mut [ChosenPartitionMove],
+    first: usize,
+    second: usize,
+) {
+    let a = steps[first].target;
+    let b = steps[second].target;
+    view.simulate_move(&steps[first].item, a, b);
+    view.simulate_move(&steps[second].item, b, a);
+    steps[first].target = b;
+    steps[second].target = a;
 }

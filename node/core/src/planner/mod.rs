@@ -96,7 +96,9 @@ impl PlannedMove {
     fn take_slot(&self, slots: &mut ConcurrentMoveSlots) -> bool {
         let is_free = slots.can_start_move(&self.owner, &self.target, self.bytes);
         if is_free {
-            let (owner, target, bytes) = (self.owner.clone(), self.target.clone(), self.bytes);
+            let owner = self.owner.clone();
+            let target = self.target.clone();
+            let bytes = self.bytes;
             slots.add_running_move(
                 self.key,
                 MoveInSlot {

@@ -225,7 +225,8 @@ impl fmt::Display for HumanReadableBytes {
         if step == 0 {
             return write!(f, "{} B", self.0);
         }
-        let (unit, shift) = (units[step], step * 10);
+        let unit = units[step];
+        let shift = step * 10;
         let tenths = ((self.0 >> (shift - 10)) * 10) >> 10;
         write!(f, "{}.{} {unit}", tenths / 10, tenths % 10)
     }

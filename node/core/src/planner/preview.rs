@@ -52,12 +52,17 @@ impl DrainTotals {
         sizes: &BTreeMap<PartitionKey, u64>,
     ) -> Self {
         let drains =
-            |id: &NodeId| id == node || state.members.get(id).is_some_and(|one| one.draining);
-        let leaving = state.assignments().filter(|(_, one)| drains(&one.owner));
-        let leaving = leaving.map(|(key, one)| match partition_log_was_created(one) {
-            true => sizes.get(&key).copied(),
-            false => Some(0),
-        });
+            |id: &NodeId| id == node || state.members.get(id).is_some_and(|member| member.draining);
+        let leaving = state
+            .assignments()
+            .filter(|(_, assignment)| drains(&assignment.owner));
+        let leaving =
+            leaving.map(
+                |(key, assignment)| match partition_log_was_created(assignment) {
+                    true => sizes.get(&key).copied(),
+                    false => Some(0),
+                },
+            );
         let steps = plan.steps.iter().chain(&plan.later);
         let balancing = steps.filter(|step| !drains(&step.owner));
         let mut totals = Self::default();

@@ -41,7 +41,8 @@ impl PendingMoveQueue {
             return None;
         }
         for key in state.partitions_changed_since(&self.seen) {
-            let (before, now) = (self.seen.assignment(key)?, state.assignment(key)?);
+            let before = self.seen.assignment(key)?;
+            let now = state.assignment(key)?;
             match (self.slots.running.get(&key), &now.target) {
                 (Some(held), Some(target)) if target.node == held.target => {}
                 (Some(held), None) if now.owner == held.target => {

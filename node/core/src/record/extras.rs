@@ -224,7 +224,8 @@ impl fmt::Debug for ExtrasRef<'_> {
             list.entry(&self.fields());
         }
         for (name, value) in self.raw_headers() {
-            let (name, value) = (name.escape_ascii(), value.escape_ascii());
+            let name = name.escape_ascii();
+            let value = value.escape_ascii();
             list.entry(&format_args!("{name}={value}"));
         }
         list.finish()

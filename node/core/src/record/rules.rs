@@ -86,7 +86,8 @@ impl ExtrasRef<'_> {
         {
             return Err(InvalidExtras::DedupId(id.len()));
         }
-        let (mut producers, mut own) = ((0, 0), (0, 0));
+        let mut producers = (0, 0);
+        let mut own = (0, 0);
         for (index, (name, value)) in self.raw_headers().enumerate() {
             let shown = || String::from_utf8_lossy(&name[..name.len().min(NAME_MAX_BYTES)]).into();
             let is_text = name.iter().all(u8::is_ascii_graphic)

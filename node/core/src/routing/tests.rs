@@ -158,7 +158,8 @@ fn a_named_partition_is_never_changed() {
 #[test]
 fn a_key_stays_with_its_partition_until_it_is_frozen() {
     let mut fixture = Fixture::new();
-    let (here, there) = (fixture.key_of(2), fixture.key_of(3));
+    let here = fixture.key_of(2);
+    let there = fixture.key_of(3);
     let to = |fixture: &Fixture, key: &str| {
         fixture.route(
             PartitionAffinity::Keyed(key.as_bytes()),
@@ -284,7 +285,8 @@ fn partitions_of_idle_shards_get_turns_and_those_of_busy_ones_cost_no_hop() {
         .map(|p| (PartitionIndex(p), ShardIndex(p % 4)))
         .collect();
     for busy in 1..=4 {
-        let (mut turns, mut counts) = (PartitionRotation::default(), [0; 12]);
+        let mut turns = PartitionRotation::default();
+        let mut counts = [0; 12];
         for turn in 0..1_200 {
             let shard = turn % busy;
             let chosen = turns.next_partition(ShardIndex(shard), 4, &open).0;
@@ -313,7 +315,8 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
                 manual: false,
             });
     };
-    let (home, key) = (PartitionIndex(0), fixture.key_of(0));
+    let home = PartitionIndex(0);
+    let key = fixture.key_of(0);
     let routes = |fixture: &Fixture| {
         [
             PartitionAffinity::Any,
@@ -330,10 +333,8 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
             )
         })
     };
-    let (stays, beside) = (
-        RecordDestination::Append(home),
-        RecordDestination::Append(PartitionIndex(4)),
-    );
+    let stays = RecordDestination::Append(home);
+    let beside = RecordDestination::Append(PartitionIndex(4));
     (0..4).for_each(|index| moves(&mut fixture, index));
     assert_eq!(routes(&fixture), [stays; 3]);
     fixture.steer = Some(Steer::Unkeyed);

@@ -80,7 +80,8 @@ impl PeakCopyRate {
     /// Skips a window that is no valid sample, for example because an operator's limit applied
     /// during part of it.
     pub(super) fn skip_window(&mut self) {
-        (self.pending_sample, self.copying) = (None, false);
+        self.pending_sample = None;
+        self.copying = false;
     }
 
     /// Replaces the estimated peak copy rate with a directly measured one.

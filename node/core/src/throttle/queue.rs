@@ -49,11 +49,11 @@ pub(super) struct CopyIoDepthTuner {
     /// copy rate; 0 if none.
     pub(super) too_short_bytes: u64,
     /// Measurement windows until an I/O depth that was too low is retried, and the next backoff.
-    pub(super) shorter_backoff: (u32, u32),
+    pub(super) shorter_backoff: Backoff,
     trial: Option<Trial>,
     /// Measurement windows until a longer disk queue is retried after gaining nothing, and the next
     /// backoff.
-    longer_backoff: (u32, u32),
+    longer_backoff: Backoff,
     /// An I/O depth at which copies miss the guaranteed copy rate although a longer disk queue
     /// gains nothing; 0 if none.
     plateau_bytes: u64,
@@ -67,9 +67,9 @@ impl Default for CopyIoDepthTuner {
             bytes: IDLE_COPY_IN_FLIGHT_BYTES,
             sufficient_bytes: COPY_IN_FLIGHT_MIN_BYTES,
             too_short_bytes: 0,
-            shorter_backoff: (0, DEPTH_DECREASE_BACKOFF_WINDOWS),
+            shorter_backoff: Backoff::new(DEPTH_DECREASE_BACKOFF_WINDOWS),
             trial: None,
-            longer_backoff: (0, DEPTH_INCREASE_BACKOFF_WINDOWS),
+            longer_backoff: Backoff::new(DEPTH_INCREASE_BACKOFF_WINDOWS),
             plateau_bytes: 0,
             idle_windows: IDLE_WINDOWS,
         }
@@ -83,7 +83,8 @@ impl CopyIoDepthTuner {
 
     /// Notes a window without client load, and lifts the limit on in-flight copy bytes.
     pub(super) fn note_no_client_load(&mut self) {
-        (self.bytes, self.trial) = (IDLE_COPY_IN_FLIGHT_BYTES, None);
+        self.bytes = IDLE_COPY_IN_FLIGHT_BYTES;
+        self.trial = None;
         self.idle_windows = self.idle_windows.saturating_add(1);
     }
 
@@ -100,7 +101,9 @@ impl CopyIoDepthTuner {
 
     /// Sets the I/O depth and records it as sufficient.
     pub(super) fn set_sufficient_depth(&mut self, bytes: u64) {
-        (self.bytes, self.sufficient_bytes, self.trial) = (bytes, bytes, None);
+        self.bytes = bytes;
+        self.sufficient_bytes = bytes;
+        self.trial = None;
         self.idle_windows = 0;
     }
 
@@ -117,22 +120,24 @@ impl CopyIoDepthTuner {
 
     /// Backs off from longer disk queues, because one gained nothing or hurt client traffic.
     fn back_off_longer(&mut self, plateau_bytes: u64) {
-        self.longer_backoff = next_backoff(self.longer_backoff);
+        self.longer_backoff.start();
         self.plateau_bytes = plateau_bytes;
     }
 
     /// Forgets the results of I/O depth trials, because the peak copy rate was measured again.
     pub(super) fn reset_trials(&mut self) {
-        (self.too_short_bytes, self.shorter_backoff) = (0, (0, DEPTH_DECREASE_BACKOFF_WINDOWS));
-        (self.plateau_bytes, self.longer_backoff) = (0, (0, DEPTH_INCREASE_BACKOFF_WINDOWS));
+        self.too_short_bytes = 0;
+        self.shorter_backoff = Backoff::new(DEPTH_DECREASE_BACKOFF_WINDOWS);
+        self.plateau_bytes = 0;
+        self.longer_backoff = Backoff::new(DEPTH_INCREASE_BACKOFF_WINDOWS);
     }
 
     /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside
     /// client load.
     pub(super) fn count_down_backoffs(&mut self, throttled: bool) {
-        self.longer_backoff.0 = self.longer_backoff.0.saturating_sub(1);
+        self.longer_backoff.left_windows = self.longer_backoff.left_windows.saturating_sub(1);
         if throttled {
-            self.shorter_backoff.0 = self.shorter_backoff.0.saturating_sub(1);
+            self.shorter_backoff.left_windows = self.shorter_backoff.left_windows.saturating_sub(1);
         }
     }
 
@@ -143,10 +148,10 @@ impl CopyIoDepthTuner {
             return false;
         };
         if reached >= trial.needed_bytes_per_s {
-            self.longer_backoff = (0, DEPTH_INCREASE_BACKOFF_WINDOWS);
+            self.longer_backoff = Backoff::new(DEPTH_INCREASE_BACKOFF_WINDOWS);
             if trial.below_floor {
                 self.too_short_bytes = trial.from_bytes;
-                self.shorter_backoff = next_backoff(self.shorter_backoff);
+                self.shorter_backoff.start();
             }
             return false;
         }
@@ -186,7 +191,7 @@ impl CopyIoDepthTuner {
             // The I/O depth that was found too low suffices after all.
             self.too_short_bytes = 0;
         }
-        let backing_off = self.shorter_backoff.0 > 0;
+        let backing_off = self.shorter_backoff.left_windows > 0;
         let shorter = match self.too_short_bytes {
             0 => self.bytes / 2,
             too_short_bytes if backing_off => self.bytes.midpoint(too_short_bytes),
@@ -209,8 +214,8 @@ impl CopyIoDepthTuner {
         let from_bytes = self.bytes;
         // An I/O depth that gained nothing above the guaranteed copy rate may still be needed to
         // reach that rate.
-        let backing_off =
-            self.longer_backoff.0 > 0 && (!below_floor || from_bytes == self.plateau_bytes);
+        let backing_off = self.longer_backoff.left_windows > 0
+            && (!below_floor || from_bytes == self.plateau_bytes);
         if from_bytes >= BUSY_COPY_IN_FLIGHT_MAX_BYTES || backing_off || self.trial.is_some() {
             return false;
         }
@@ -232,7 +237,7 @@ impl CopyIoDepthTuner {
     /// low. The disk queue stays within the limit for client load. Returns whether a trial began.
     pub(super) fn try_double_depth(&mut self, reached: u64) -> bool {
         if self.bytes >= BUSY_COPY_IN_FLIGHT_MAX_BYTES
-            || self.longer_backoff.0 > 0
+            || self.longer_backoff.left_windows > 0
             || self.trial.is_some()
         {
             return false;
@@ -255,7 +260,24 @@ fn add_third(bytes: u64) -> u64 {
         .next_multiple_of(COPY_IN_FLIGHT_STEP_BYTES)
 }
 
-/// Starts the pending backoff and doubles the next one.
-fn next_backoff((_, backoff): (u32, u32)) -> (u32, u32) {
-    (backoff, (backoff * 2).min(PROBE_EVERY_WINDOWS))
+/// A pause between trials, in measurement windows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Backoff {
+    left_windows: u32,
+    pub(super) next_windows: u32,
+}
+
+impl Backoff {
+    const fn new(first_windows: u32) -> Self {
+        Self {
+            left_windows: 0,
+            next_windows: first_windows,
+        }
+    }
+
+    /// Starts the pending backoff and doubles the next one.
+    fn start(&mut self) {
+        self.left_windows = self.next_windows;
+        self.next_windows = (self.next_windows * 2).min(PROBE_EVERY_WINDOWS);
+    }
 }

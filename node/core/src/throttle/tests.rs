@@ -27,7 +27,9 @@ fn play(
     windows: usize,
     slower_us: u64,
 ) -> (u64, u64) {
-    let (mut limit, mut copied, mut worst) = (machine.limit, 0, 0);
+    let mut limit = machine.limit;
+    let mut copied = 0;
+    let mut worst = 0;
     for n in 0..windows {
         let speed = limit.unwrap_or(wire).min(wire);
         let p99_us = 1_000 + speed / MB * slower_us;
@@ -273,14 +275,18 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
         for (number, p99_us) in patterns.iter().enumerate() {
             let mut machine = with_baseline();
             let mut limits = machine.compute_next_limits(window(9_000, 0));
-            let (mut all, mut windows, mut below, mut worst) = (0, 0, 0, u64::MAX);
+            let mut all = 0;
+            let mut windows = 0;
+            let mut below = 0;
+            let mut worst = u64::MAX;
             for n in 0..400 {
                 let kib = limits.in_flight_max_bytes >> 10;
                 let able = 800 * MB / (kib + half) * kib;
                 let speed = limits.bytes_per_s.unwrap_or(able).min(able);
                 limits = machine.compute_next_limits(window(p99_us(kib), speed));
                 if n >= 100 {
-                    (all, windows) = (all + speed, windows + 1);
+                    all += speed;
+                    windows += 1;
                     let half = machine.peak.bytes_per_s() / 1_000 * 499;
                     below += u64::from(speed < half);
                     worst = worst.min(speed);
@@ -377,7 +383,8 @@ fn the_peak_is_probed_with_the_longest_queue() {
 fn a_small_copy_does_not_hold_the_next_one_down() {
     let mut machine = with_baseline();
     machine.compute_next_limits(window(9_000, 2 * MB));
-    let (mut limits, mut copied) = (machine.compute_next_limits(window(1_000, 0)), 0);
+    let mut limits = machine.compute_next_limits(window(1_000, 0));
+    let mut copied = 0;
     for _ in 0..10 {
         let speed = limits.bytes_per_s.unwrap_or(400 * MB).min(400 * MB);
         copied += speed;
@@ -511,7 +518,7 @@ fn a_disk_that_was_slow_for_a_moment_is_no_slow_disk() {
     slow(&mut machine, 100, 3);
     let longer = machine.queue.sufficient_bytes;
     assert!(longer > COPY_IN_FLIGHT_MIN_BYTES, "{longer}");
-    let before = machine.queue.shorter_backoff.1;
+    let before = machine.queue.shorter_backoff.next_windows;
     slow(&mut machine, 100, 2 * before);
     assert_eq!(machine.queue.sufficient_bytes, COPY_IN_FLIGHT_MIN_BYTES);
     // On a disk that really needs the longer queue, the retries back off.
@@ -556,7 +563,8 @@ fn a_large_copy_does_not_inherit_the_rate_of_small_ones() {
     for (before, probes) in [(2 * MB, PROBE_WINDOWS), (400 * MB, 0)] {
         let mut machine = with_baseline();
         play(&mut machine, before, 20, 5_000);
-        let (mut limit, mut unlimited) = (machine.limit, 0);
+        let mut limit = machine.limit;
+        let mut unlimited = 0;
         for _ in 0..20 {
             let long = ThrottleWindowStats {
                 longest_range_bytes: 4 * MB,

@@ -56,7 +56,9 @@ mod tests {
             (900, 4_000),
             (5_000, 60),
         ] {
-            let (mut budget, mut worked, mut waited) = (CopyWaitBudget::new(), 0, 0);
+            let mut budget = CopyWaitBudget::new();
+            let mut worked = 0;
+            let mut waited = 0;
             for _ in 0..100_000 {
                 worked += piece_us;
                 let allowed_us = budget.credit_work_time(piece_us);

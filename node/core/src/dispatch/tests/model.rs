@@ -199,7 +199,9 @@ impl Model {
 
     fn recount(&self) -> BTreeMap<NodeId, u64> {
         let state = &self.s.d.state;
-        let all_dead = (state.assignments()).all(|(_, one)| !state.is_alive(&one.owner));
+        let all_dead = state
+            .assignments()
+            .all(|(_, assignment)| !state.is_alive(&assignment.owner));
 
         let mut waiting = BTreeMap::new();
         for (key, queue) in &self.s.d.queues {

@@ -81,7 +81,7 @@ impl History {
     fn read(&mut self) {
         while self.table.due_time_review_offset().is_some() {
             let since = self.now - self.table.policy().queue_delay_ms.unwrap();
-            let is_recent = |one: &Record| one.sent >= Some(WallMs(since));
+            let is_recent = |record: &Record| record.sent >= Some(WallMs(since));
             let recent = self.log.iter().position(is_recent);
             let recent = recent.map_or(self.hwm(), |at| Offset(at as u64));
             let next =
@@ -100,14 +100,16 @@ impl History {
 
     fn take(&mut self) {
         self.read();
-        let (clock, max) = (clock(self.now), 1 + self.rng.below(4));
+        let clock = clock(self.now);
+        let max = 1 + self.rng.below(4);
         for offset in offsets(&self.table.reserve_same_key_batches(
             clock.mono,
             self.hwm(),
             max,
             true,
         )) {
-            let (at, due) = (offset.0 as usize, self.due(offset));
+            let at = offset.0 as usize;
+            let due = self.due(offset);
             if due.is_some_and(|due| self.table.defer_if_not_due(offset, due, clock)) {
                 continue;
             } else if self.rng.chance(10) {
@@ -121,7 +123,9 @@ impl History {
 
     fn end(&mut self, ended: OffsetRange) {
         let records = &mut self.log[ended.from.0 as usize..ended.to.0 as usize];
-        records.iter_mut().for_each(|one| one.state = State::Done);
+        records
+            .iter_mut()
+            .for_each(|record| record.state = State::Done);
     }
 
     fn settle(&mut self, offset: Offset) {
@@ -140,34 +144,36 @@ impl History {
 
     fn step(&mut self) {
         let frontier = self.table.ack_frontier().0.min(self.hwm().0 - 1);
-        let one = Offset(frontier + self.rng.below((self.hwm().0 - frontier) as usize) as u64);
+        let offset = Offset(frontier + self.rng.below((self.hwm().0 - frontier) as usize) as u64);
         match self.rng.below(30) {
             0..=6 => self.append(),
             7..=9 => self.now += self.rng.below(40) as u64,
             10..=14 => self.take(),
             15..=17 => {
-                self.table.mark_done(OffsetRange::single_offset(one));
-                self.end(OffsetRange::single_offset(one));
+                self.table.mark_done(OffsetRange::single_offset(offset));
+                self.end(OffsetRange::single_offset(offset));
             }
             18 if self.rng.chance(30) => {
-                self.table.purge(one).unwrap();
-                self.end(run(0, one.0));
+                self.table.purge(offset).unwrap();
+                self.end(run(0, offset.0));
             }
             19 => self.table = restored(&mut self.table, self.now),
             20 | 21 if self.table.policy().runs => self.table.set_policy(DeliveryPolicy {
                 queue_delay_ms: Some(*self.rng.pick(&[0, 50, 300])),
                 ..self.table.policy()
             }),
-            _ => self.settle(one),
+            _ => self.settle(offset),
         }
     }
 
     fn check(&mut self) {
         self.read();
-        let (mut keys, mut counts) = (BTreeSet::new(), [0; 4]);
+        let mut keys = BTreeSet::new();
+        let mut counts = [0; 4];
         let [in_flight, delayed, behind_key, ready] = &mut counts;
-        for record in self.log.iter().filter(|one| one.state != State::Done) {
-            let (is_head, waits) = (keys.insert(record.key), self.waits_until(record) > self.now);
+        for record in self.log.iter().filter(|record| record.state != State::Done) {
+            let is_head = keys.insert(record.key);
+            let waits = self.waits_until(record) > self.now;
             *match record.state {
                 State::Leased(_) => &mut *in_flight,
                 State::Fresh if waits => &mut *delayed,
@@ -176,7 +182,8 @@ impl History {
                 _ => &mut *ready,
             } += 1;
         }
-        let (now, hwm) = (MonoMs(self.now), self.hwm());
+        let now = MonoMs(self.now);
+        let hwm = self.hwm();
         let told = self.table.backlog_breakdown(now, hwm);
         let open = hwm.0 - self.table.ack_frontier().0 - told.acked_ahead;
         let ready = open - told.in_flight - told.delayed - told.blocked;
@@ -202,14 +209,17 @@ impl History {
 #[test]
 fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_delay() {
     for seed in 0..300 {
-        let (mut table, is_queue) = (table(), seed % 2 == 0);
+        let mut table = table();
+        let is_queue = seed % 2 == 0;
         table.set_policy(DeliveryPolicy {
             ordered: true,
             runs: is_queue,
             queue_delay_ms: is_queue.then_some(50),
             ..DeliveryPolicy::default()
         });
-        let (rng, log, now) = (Rng::new(seed), vec![], 1_000);
+        let rng = Rng::new(seed);
+        let log = vec![];
+        let now = 1_000;
         let mut history = History {
             rng,
             table,
@@ -248,7 +258,8 @@ fn a_block_names_its_cause() {
     });
     assert_eq!(cause(&t, 3), Some(Block::Paused));
 
-    let (mut t, mut doubted) = (table(), clock(0));
+    let mut t = table();
+    let mut doubted = clock(0);
     doubted.is_trusted = false;
     t.schedule_delayed_record(Offset(0), WallMs(1), doubted);
     assert_eq!(cause(&t, 1), Some(Block::Clock));

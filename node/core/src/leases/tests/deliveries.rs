@@ -39,12 +39,15 @@ fn a_delivery_is_taken_off_at_most_once_in_every_order() {
     for number in 0..EVENTS.len().pow(LENGTH) {
         let digit = |place| EVENTS[number / EVENTS.len().pow(place) % EVENTS.len()];
         let events: Vec<_> = (0..LENGTH).map(digit).collect();
-        let (mut t, mut now, at) = (table(), 0, Offset(0));
+        let mut t = table();
+        let mut now = 0;
+        let at = Offset(0);
         for _ in 0..2 {
             let nonce = deliver(&mut t, 0, 1, 1)[0].1.nonce;
             t.settle(at, nonce, nack(0), MonoMs(0)).unwrap();
         }
-        let (nonce, mut has_failed) = (deliver(&mut t, 0, 1, 1)[0].1.nonce, false);
+        let nonce = deliver(&mut t, 0, 1, 1)[0].1.nonce;
+        let mut has_failed = false;
         for event in &events {
             match *event {
                 Event::Word(how) => {
@@ -54,7 +57,9 @@ fn a_delivery_is_taken_off_at_most_once_in_every_order() {
                     now += VISIBLE;
                     t.expire(MonoMs(now));
                 }
-                Event::Order => drop(t.give_back_by_operator(at, MonoMs(now))),
+                Event::Order => {
+                    let _ = t.give_back_by_operator(at, MonoMs(now));
+                }
                 Event::Restart => t = restored(&mut t, now),
             }
         }
@@ -77,7 +82,8 @@ fn a_record_whose_answer_was_unconfirmed_takes_its_ack() {
 
 #[test]
 fn a_queue_spends_a_message_when_a_consumer_would_get_it_and_a_nack_spends_it_at_once() {
-    let (mut t, now) = (table(), MonoMs(VISIBLE));
+    let mut t = table();
+    let now = MonoMs(VISIBLE);
     t.set_policy(DeliveryPolicy {
         max_deliveries: Some(1),
         exhausted_on_receive: true,

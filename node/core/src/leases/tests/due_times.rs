@@ -50,7 +50,8 @@ fn copy(t: &mut LeaseTable, mut into: LeaseTable) -> LeaseTable {
 fn records_come_at_their_times_whatever_the_table_remembers() {
     let dues = [300, 0, 100, 200];
     let known = scheduled(table(), &dues);
-    let (moved, lost) = (copy(&mut known.clone(), table()), table());
+    let moved = copy(&mut known.clone(), table());
+    let lost = table();
     let wrong = scheduled(table(), &[1, 1, 1, 1]);
     for mut t in [known, moved, lost, wrong] {
         assert_eq!(consume(&mut t, &dues, clock(99)), [1]);

@@ -48,7 +48,8 @@ fn an_update_costs_what_has_changed() {
 
 #[test]
 fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
-    let (mut t, mut copy) = (table(), table());
+    let mut t = table();
+    let mut copy = table();
     t.track_changes_for(LeaseUpdateReceiver::Target);
     (0..300_000).for_each(|n| t.mark_done(run(2 * n + 1, 2 * n + 2)));
     assert!(
@@ -77,7 +78,8 @@ fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
     let got = deliver(&mut t, 0, 2, 2);
     t.settle(got[1].0, got[1].1.nonce, nack(60_000), NOW)
         .unwrap();
-    let (mut later, now) = (table(), MonoMs(50_000));
+    let mut later = table();
+    let now = MonoMs(50_000);
     later.apply_sync_update(
         &t.next_sync_update(LeaseUpdateReceiver::Journal, NOW),
         Offset(2),
@@ -95,7 +97,9 @@ fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
 
 #[test]
 fn a_new_owner_delivers_only_new_records_until_the_handover() {
-    let (mut source, mut target, mut stream) = (table(), table(), LeaseSyncCursor::new(9));
+    let mut source = table();
+    let mut target = table();
+    let mut stream = LeaseSyncCursor::new(9);
     let (offset, grant) = deliver(&mut source, 0, 3, 1)[0];
     target.suspend_until_handover(Offset(3));
     assert_eq!(deliver(&mut target, 0, 4, 9)[0].0, Offset(3));
@@ -104,7 +108,8 @@ fn a_new_owner_delivers_only_new_records_until_the_handover() {
             && target.is_authoritative_for_offset(Offset(3))
     );
     source.reserve_for_delivery(NOW, Offset(3), 1, true);
-    let (lost, call) = (stream.next_request(true), stream.next_request(true));
+    let lost = stream.next_request(true);
+    let call = stream.next_request(true);
     assert!(source.accept_sync_request(lost));
     source.next_sync_update(LeaseUpdateReceiver::Target, NOW);
     assert_eq!(source.grant(Offset(1), NOW, VISIBLE), None);

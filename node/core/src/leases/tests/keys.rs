@@ -22,17 +22,19 @@ fn ready(t: &mut LeaseTable, keys: &[u8], now: u64) -> Vec<(u64, Nonce)> {
     got.map(|(offset, grant)| (offset.0, grant.nonce)).collect()
 }
 
-fn settle(t: &mut LeaseTable, (offset, nonce): (u64, Nonce), how: Settle) {
+fn settle(t: &mut LeaseTable, lease: (u64, Nonce), how: Settle) {
+    let (offset, nonce) = lease;
     t.settle(Offset(offset), nonce, how, MonoMs(0)).unwrap();
 }
 
 fn places(got: &[(u64, Nonce)]) -> Vec<u64> {
-    got.iter().map(|one| one.0).collect()
+    got.iter().map(|lease| lease.0).collect()
 }
 
 #[test]
 fn a_key_waits_for_its_retry_and_is_freed_by_an_ack_or_a_dead_letter() {
-    let (mut t, keys) = (ordered(), b"aaabb");
+    let mut t = ordered();
+    let keys = b"aaabb";
     let first = ready(&mut t, keys, 0);
     assert_eq!(places(&first), [0, 3]);
     assert_eq!(t.backlog_breakdown(MonoMs(0), Offset(5)).behind_key, 3);
@@ -51,7 +53,8 @@ fn a_key_waits_for_its_retry_and_is_freed_by_an_ack_or_a_dead_letter() {
 
 #[test]
 fn retention_frees_a_key_and_finished_keys_cost_nothing() {
-    let (mut t, keys) = (ordered(), b"aaaab");
+    let mut t = ordered();
+    let keys = b"aaaab";
     let first = ready(&mut t, keys, 0);
     t.mark_done(run(0, 3));
     let next = ready(&mut t, keys, 0);

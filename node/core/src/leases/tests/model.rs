@@ -37,7 +37,8 @@ impl History {
 
     /// Takes records, and resolves each before anything else happens.
     fn take(&mut self) {
-        let (now, max) = (MonoMs(self.now), 1 + self.rng.below(12));
+        let now = MonoMs(self.now);
+        let max = 1 + self.rng.below(12);
         let taken = offsets(&self.table.reserve_for_delivery(
             now,
             Offset(self.model.len() as u64),
@@ -89,7 +90,8 @@ impl History {
     }
 
     fn save(&mut self) -> bool {
-        let (now, budget) = (MonoMs(self.now), 1 + self.rng.below(30));
+        let now = MonoMs(self.now);
+        let budget = 1 + self.rng.below(30);
         let update = self
             .table
             .next_sync_update_limited(LeaseUpdateReceiver::Journal, now, budget);
@@ -120,15 +122,17 @@ impl History {
     }
 
     fn check(&mut self) {
-        let (now, end) = (MonoMs(self.now), self.model.len() as u64);
+        let now = MonoMs(self.now);
+        let end = self.model.len() as u64;
         let records = |wanted: &dyn Fn(Model) -> bool| -> Vec<Offset> {
             let all = (0..).map(Offset).zip(&self.model);
-            all.filter(|(_, one)| wanted(one.0))
+            all.filter(|(_, record)| wanted(record.0))
                 .map(|(at, _)| at)
                 .collect()
         };
-        let leased = |one| matches!(one, Model::Leased(_, until) if until > now.0);
-        let (mut at, mut runs) = (0, Vec::new());
+        let leased = |state| matches!(state, Model::Leased(_, until) if until > now.0);
+        let mut at = 0;
+        let mut runs = Vec::new();
         while at < end {
             runs.push(
                 self.table
@@ -138,14 +142,14 @@ impl History {
         }
         assert_eq!(
             offsets(&runs),
-            records(&|one| one != Model::Done && !leased(one))
+            records(&|state| state != Model::Done && !leased(state))
         );
-        let open = records(&|one| one != Model::Done);
+        let open = records(&|state| state != Model::Done);
         let frontier = open.first().map_or(end, |first| first.0);
         assert_eq!(self.table.ack_frontier(), Offset(frontier));
         self.table.expire(now);
         let backlog = self.table.backlog_breakdown(now, Offset(end));
-        let delayed = records(&|one| matches!(one, Model::Delayed(due) if due > now.0));
+        let delayed = records(&|state| matches!(state, Model::Delayed(due) if due > now.0));
         assert_eq!(
             [backlog.in_flight, backlog.delayed, backlog.acked_ahead],
             [
@@ -170,7 +174,9 @@ impl History {
                 self.table.mark_done(run(from as u64, to as u64));
                 self.model[from..to].fill((Model::Done, 0));
             }
-            11 | 12 => drop(self.save()),
+            11 | 12 => {
+                self.save();
+            }
             13 if self.rng.chance(30) => self.restart(),
             14..=17 => self.check(),
             _ => self.settle(),

@@ -42,7 +42,8 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
     t.settle(got[1].0, got[1].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     let reserved = t.reserve_for_delivery(MonoMs(1), Offset(6), 1, true)[0].from;
-    let (mut closed, mut arriving) = (t.clone(), t.clone());
+    let mut closed = t.clone();
+    let mut arriving = t.clone();
     closed.close();
     arriving.suspend_until_handover(Offset(6));
     assert_eq!(
@@ -80,7 +81,7 @@ fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
     );
     let listed = next.list_unfinished_jobs(run(1, 3), true, MonoMs(500));
     let listed: Vec<_> = listed
-        .map(|one| (one.state, one.holder, one.held_ms, one.due_in_ms))
+        .map(|job| (job.state, job.holder, job.held_ms, job.due_in_ms))
         .collect();
     assert_eq!(
         listed,

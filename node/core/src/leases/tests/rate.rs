@@ -37,7 +37,9 @@ fn a_consumer_that_follows_the_timer_gets_the_share_and_after_a_pause_the_burst(
         ("90/min", 1, 60_030, 90, 1),
         ("1/h", 1_024, 2 * 1_024 * 3_600_000, 2, 1),
     ] {
-        let (mut t, mut now, mut got) = (limited(rate, partitions), MonoMs(0), 0);
+        let mut t = limited(rate, partitions);
+        let mut now = MonoMs(0);
+        let mut got = 0;
         while now.0 <= for_ms {
             got += drain(&mut t, now.0);
             let (readiness, next) = t.readiness(Offset(HWM), || now);
@@ -85,7 +87,8 @@ fn another_share_keeps_the_tokens_that_fit_and_adds_none() {
 
 #[test]
 fn a_batch_that_is_given_back_unread_costs_nothing_in_any_order() {
-    let (mut t, mut rng) = (limited("100/s", 1), Rng::new(1));
+    let mut t = limited("100/s", 1);
+    let mut rng = Rng::new(1);
     for _ in 0..20 {
         let mut got = deliver(&mut t, 500, HWM, usize::MAX);
         assert_eq!(got.len(), 10);
@@ -101,8 +104,11 @@ fn a_batch_that_is_given_back_unread_costs_nothing_in_any_order() {
 fn random_histories_stay_within_the_rate_and_the_burst() {
     for seed in 0..100 {
         let (per_s, burst) = [(5, 1), (40, 4), (300, 30)][seed as usize % 3];
-        let (mut t, mut rng) = (limited(&alloc::format!("{per_s}/s"), 1), Rng::new(seed));
-        let (mut now, mut reserved, mut started) = (0, Vec::new(), Vec::new());
+        let mut t = limited(&alloc::format!("{per_s}/s"), 1);
+        let mut rng = Rng::new(seed);
+        let mut now = 0;
+        let mut reserved = Vec::new();
+        let mut started = Vec::new();
         for _ in 0..400 {
             match rng.below(5) {
                 0 => now += rng.below(120) as u64,

@@ -24,7 +24,8 @@ fn text(text: &str) -> Option<FailureReason> {
 
 /// Describes the whole table to a new one. Returns that, and the updates.
 fn describe_to_new_table(t: &mut LeaseTable) -> (LeaseTable, Vec<LeaseTableUpdate>) {
-    let (mut copy, mut updates) = (table(), Vec::new());
+    let mut copy = table();
+    let mut updates = Vec::new();
     copy.set_policy(t.policy);
     t.start_full_sync(LeaseUpdateReceiver::Journal);
     while t.has_unsent_changes(LeaseUpdateReceiver::Journal) {
@@ -61,7 +62,8 @@ fn a_million_retries_with_one_reason_take_no_more_memory_or_updates() {
 fn beyond_the_bounds_reasons_are_not_kept_and_exhausted_records_still_have_theirs() {
     let most_long = RETRY_REASONS_MAX_BYTES / NACK_REASON_MAX_BYTES;
     for (width, most) in [(1, RETRY_REASONS_MAX), (NACK_REASON_MAX_BYTES, most_long)] {
-        let (mut t, most) = (table_with(LEASES_MAX, Some(9)), most as u64);
+        let mut t = table_with(LEASES_MAX, Some(9));
+        let most = most as u64;
         let why = |at: u64| format!("{at:width$}");
         fail(&mut t, most + 1, why);
         fail(&mut t, most + 2, |_| why(0));
@@ -142,8 +144,10 @@ fn a_reason_outlasts_only_a_lease_that_is_given_back() {
 fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
     const RECORDS: u64 = 12;
     for seed in 0..100 {
-        let (mut rng, mut t) = (Rng::new(seed), table());
-        let (mut expected, mut leases) = (vec![None; RECORDS as usize], Vec::new());
+        let mut rng = Rng::new(seed);
+        let mut t = table();
+        let mut expected = vec![None; RECORDS as usize];
+        let mut leases = Vec::new();
         for _ in 0..200 {
             let at = rng.below(RECORDS as usize);
             match rng.below(12) {
@@ -169,7 +173,9 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
                     max_deliveries: [None, Some(1), Some(3)][rng.below(3)],
                     ..t.policy
                 }),
-                9 => drop(t.give_back_by_operator(Offset(at as u64), NOW)),
+                9 => {
+                    let _ = t.give_back_by_operator(Offset(at as u64), NOW);
+                }
                 10 if rng.chance(20) => {
                     t.mark_done(OffsetRange::single_offset(Offset(at as u64)));
                     expected[at] = None;

@@ -35,7 +35,8 @@ fn waiting_records_block_nothing_unless_the_topic_asks_for_order() {
 
 #[test]
 fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
-    let (mut t, most) = (table(), WAITING_RECORDS_MAX as u64);
+    let mut t = table();
+    let most = WAITING_RECORDS_MAX as u64;
     let hwm = 2 * most + 10;
     work(&mut t, hwm, |at| {
         if at % 2 == 0 {
@@ -162,7 +163,8 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
     for (max, poison, confirms) in
         (2..6).flat_map(|max| [(max, 0, true), (max, 5, true), (max, 3, false)])
     {
-        let (mut t, mut now) = (table_with(LEASES_MAX, Some(max)), 0);
+        let mut t = table_with(LEASES_MAX, Some(max));
+        let mut now = 0;
         while t.next_due_time().is_some() || now == 0 {
             let got = deliver(&mut t, now, 8, 8);
             assert!(got.len() == 1 || got.iter().all(|(_, grant)| !grant.alone));

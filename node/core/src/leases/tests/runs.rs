@@ -41,7 +41,8 @@ fn settles(t: &mut LeaseTable, (offset, nonce): Lease, how: Settle, now: u64) ->
 
 #[test]
 fn an_answer_fills_up_from_one_key_and_that_key_waits_for_all_of_it() {
-    let (mut t, keys) = (fifo(), b"abaaab");
+    let mut t = fifo();
+    let keys = b"abaaab";
     let first = receive(&mut t, keys, 0, 3);
     assert_eq!(places(&first), [0, 2, 3]);
     assert_eq!(t.backlog_breakdown(MonoMs(0), Offset(6)).behind_key, 2);
@@ -56,7 +57,8 @@ fn an_answer_fills_up_from_one_key_and_that_key_waits_for_all_of_it() {
 #[test]
 fn a_run_comes_again_up_to_the_first_record_that_is_still_held() {
     for held in 0..3 {
-        let (mut t, keys) = (fifo(), b"aaa");
+        let mut t = fifo();
+        let keys = b"aaa";
         let first = receive(&mut t, keys, 0, 9);
         assert!(settles(&mut t, first[held], extend(10 * VISIBLE), 0));
         let again = receive(&mut t, keys, VISIBLE, 9);
@@ -68,7 +70,8 @@ fn a_run_comes_again_up_to_the_first_record_that_is_still_held() {
 
 #[test]
 fn a_consumer_that_asks_for_no_runs_gets_the_followers_one_by_one() {
-    let (mut t, keys) = (fifo(), b"aaa");
+    let mut t = fifo();
+    let keys = b"aaa";
     receive(&mut t, keys, 0, 9);
     for offset in 0..3 {
         let got = deliver(&mut t, VISIBLE, 3, 9);
@@ -84,7 +87,8 @@ fn a_consumer_that_asks_for_no_runs_gets_the_followers_one_by_one() {
 
 #[test]
 fn a_run_ends_before_a_record_that_is_not_delivered() {
-    let (mut t, keys) = (fifo(), b"aaaa");
+    let mut t = fifo();
+    let keys = b"aaaa";
     let reserved = reserve(&mut t, keys, 0, 9);
     let first = t.grant(reserved[0], MonoMs(0), VISIBLE).unwrap();
     let clock = ClockSnapshot {
@@ -105,7 +109,8 @@ fn a_run_ends_before_a_record_that_is_not_delivered() {
 
 #[test]
 fn only_an_ack_in_time_minds_that_its_lease_has_expired() {
-    let (mut t, keys) = (fifo(), b"aaa");
+    let mut t = fifo();
+    let keys = b"aaa";
     let first = receive(&mut t, keys, 0, 9);
     assert!(settles(&mut t, first[0], Settle::AckInTime, VISIBLE - 1));
     assert!(!settles(&mut t, first[1], Settle::AckInTime, VISIBLE));
@@ -138,7 +143,9 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
     for seed in 0..300 {
         let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
         let keys: Vec<u8> = (0..24).map(|_| rng.random_range(0..3)).collect();
-        let (mut t, mut now, mut leases) = (fifo(), 0, Vec::<Lease>::new());
+        let mut t = fifo();
+        let mut now = 0;
+        let mut leases = Vec::<Lease>::new();
         let is_done = |t: &LeaseTable, at: u64| {
             t.list_unfinished_jobs(OffsetRange::single_offset(Offset(at)), true, MonoMs(0))
                 .next()
@@ -164,10 +171,11 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
                         if rng.random_bool(0.1) {
                             t.release_reservation(at, MonoMs(now));
                         } else if let Some(grant) = t.grant(at, MonoMs(now), VISIBLE) {
-                            let mut earlier =
-                                (0..at.0).filter(|one| keys[*one as usize] == keys[at.0 as usize]);
+                            let mut earlier = (0..at.0)
+                                .filter(|offset| keys[*offset as usize] == keys[at.0 as usize]);
                             assert!(
-                                earlier.all(|one| answer.contains(&one) || is_done(&t, one)),
+                                earlier
+                                    .all(|offset| answer.contains(&offset) || is_done(&t, offset)),
                                 "seed {seed}"
                             );
                             answer.push(at.0);

@@ -88,7 +88,8 @@ impl Cluster {
     }
 
     fn change_leader(&mut self) {
-        let (old, new) = (self.real, 1 - self.real);
+        let old = self.real;
+        let new = 1 - self.real;
         self.real = new;
         self.since = self.now;
         // Whoever is elected has everything committed; the old one may not know yet.
@@ -175,7 +176,8 @@ impl Cluster {
     fn check(&mut self) {
         for owner in 1..=3 {
             let member = &self.world.state.members[&node(owner)];
-            let (deaths, status) = (member.deaths, member.status);
+            let deaths = member.deaths;
+            let status = member.status;
             // Only what the real leader proposes commits, and only over the death that stands.
             let allowed = self.leaders[self.real]
                 .check_forced_promotion(MonoMs(self.now), &node(owner), deaths)

@@ -46,9 +46,10 @@ impl TopicKind {
             Self::HasQuota => topic.settings.quota_bytes.is_some(),
             Self::HasChildren => !topic.children.is_empty(),
             Self::DropsFinished => topic.settings.delete_acked || topic.only_feeds_children(),
-            Self::HasActiveRedrive => {
-                (topic.queue.as_ref()).is_some_and(|queue| queue.active_redrive().is_some())
-            }
+            Self::HasActiveRedrive => topic
+                .queue
+                .as_ref()
+                .is_some_and(|queue| queue.active_redrive().is_some()),
         }
     }
 }
@@ -183,7 +184,9 @@ impl Tables {
         let sums = &mut self.partitions_by_creator;
         let before = sums.get(user).copied().unwrap_or(0);
         match step(before, topic.partitions.len()) {
-            0 => drop(sums.remove(user)),
+            0 => {
+                sums.remove(user);
+            }
             sum => sums.insert(user.clone(), sum),
         }
     }
@@ -258,7 +261,9 @@ impl MetaState {
         let tables = self.tables();
         let first = (name.clone(), TopicId(0));
 
-        (tables.dead_letter_sources.iter_from(&first))
+        tables
+            .dead_letter_sources
+            .iter_from(&first)
             .take_while(|((to, _), ())| to == name)
             .map(|((_, id), ())| &self.topics[id])
             .collect()

@@ -81,7 +81,8 @@ fn moves_from_and_to_it_end_and_late_commands_about_them_are_refused_for_good() 
         let found = world.state.partitions_owned_by(&id).next();
         found.expect("each owns one").0
     };
-    let (from, to) = (of(&world, 2), of(&world, 1));
+    let from = of(&world, 2);
+    let to = of(&world, 1);
     let command = world.set_target(from, 3);
     world.done(command);
     let command = world.begin(from);

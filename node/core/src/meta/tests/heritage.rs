@@ -180,10 +180,8 @@ fn topics_are_not_given_the_identity_of_one_that_was_lost() {
     let kept = world.topic("a", 1, None);
     let end = world.state.applied.0;
     world.done(recovered(7, 1, end));
-    let (gone, future) = (
-        TopicId(end + 1),
-        world.state.topic_id_for_raft_index(RaftIndex(end + 50)),
-    );
+    let gone = TopicId(end + 1);
+    let future = world.state.topic_id_for_raft_index(RaftIndex(end + 50));
     let again = world.topic("b", 1, None);
     assert_ne!(again, gone);
     assert_eq!(

@@ -29,7 +29,7 @@ pub(super) fn assert_counts_match_a_recount(state: &MetaState) {
         }
     }
 
-    let counts = counts.into_iter().map(|(id, one)| (id.clone(), one));
+    let counts = counts.into_iter().map(|(id, count)| (id.clone(), count));
     assert_eq!(state.partition_counts_by_node(), counts.collect());
     assert_eq!(state.moving_partitions(), moving);
 }
@@ -53,7 +53,9 @@ fn assert_topics_match_a_recount(state: &MetaState) {
 
     let creations = &state.access.creations;
     for user in USERS {
-        let own = creations.iter().filter(|(_, one)| one.user == user);
+        let own = creations
+            .iter()
+            .filter(|(_, creation)| creation.user == user);
         let own = own.filter_map(|(id, _)| state.topics.get(id));
         let partitions: usize = own.map(|topic| topic.partitions.len()).sum();
         assert_eq!(state.partitions_created_by(user), partitions);

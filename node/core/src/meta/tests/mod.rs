@@ -54,8 +54,10 @@ impl World {
             "what changed is told, and nothing else"
         );
         let told: alloc::vec::Vec<_> = self.state.topics_with_new_policy_since(&before).collect();
-        for (old, new) in
-            (before.topics.values()).filter_map(|old| Some((old, self.state.topics.get(&old.id)?)))
+        for (old, new) in before
+            .topics
+            .values()
+            .filter_map(|old| Some((old, self.state.topics.get(&old.id)?)))
         {
             assert!(told.contains(&old.id) || old.delivery_policy() == new.delivery_policy());
         }

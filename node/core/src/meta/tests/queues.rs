@@ -126,7 +126,8 @@ fn a_rate_is_in_range_and_keeps_older_releases_out() {
 
 #[test]
 fn what_a_queue_could_not_keep_is_refused() {
-    let (mut world, mut across) = (world(), SqsQueueMetadata::default());
+    let mut world = world();
+    let mut across = SqsQueueMetadata::default();
     across.dedup.across_keys = true;
     assert!(is_bad(
         world.refused(&create("q", 2, None, across)),
@@ -161,7 +162,8 @@ fn a_redrive_makes_no_queue_and_never_meets_an_older_member() {
         only_redrives: true,
         ..SqsQueueMetadata::default()
     };
-    let (mut world, redriven) = (World::new(0), create("q", 1, None, queue));
+    let mut world = World::new(0);
+    let redriven = create("q", 1, None, queue);
     world.done(member(1, "0.11.0"));
     let id = TopicId(world.done(redriven.clone()));
     assert!(
@@ -197,10 +199,12 @@ fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
     let mut world = World::new(0);
     world.done(member(1, "0.12.0"));
     let topic = TopicId(world.done(create("q", 2, None, SqsQueueMetadata::default())));
-    let (partition, at) = (PartitionIndex(1), WallMs(1));
+    let partition = PartitionIndex(1);
+    let at = WallMs(1);
     // A promotion may begin the next epoch at a lower offset.
     for (epoch, end, kept) in [(1, 9, 9), (1, 5, 9), (2, 3, 3)] {
-        let (epoch, end) = (Epoch(epoch), Offset(end));
+        let epoch = Epoch(epoch);
+        let end = Offset(end);
         let purged = vec![crate::meta::PurgedDedupRange {
             partition,
             epoch,

@@ -59,8 +59,8 @@ fn new_topics_avoid_dead_and_draining_members_and_count_moves_at_their_target() 
     let from_3 = (0..4).find(|p| world.owners(topic)[*p as usize] == node(3));
     let command = world.set_target(key(topic, from_3.unwrap()), 4);
     world.done(command);
-    let one = world.topic("one", 1, None);
-    assert_eq!(world.owners(one), [node(3)], "n4 has one more inbound");
+    let single = world.topic("one", 1, None);
+    assert_eq!(world.owners(single), [node(3)], "n4 has one more inbound");
     world.kill(3);
     world.kill(4);
     assert_eq!(world.refused(&create("x", 1, None)), Refusal::NoReceiver);

@@ -346,10 +346,8 @@ fn a_restarted_owner_starts_frozen_and_captures_anew() {
         }]
     );
     let current = Some(MoveId(10));
-    let (none, other) = (
-        SourceRefusal::NoSession,
-        SourceRefusal::OtherMove { current },
-    );
+    let none = SourceRefusal::NoSession;
+    let other = SourceRefusal::OtherMove { current };
     assert_eq!(side.require_copy_session(MoveId(10)), Err(none));
     open_session(&mut side, 10);
     assert_eq!(side.require_copy_session(MoveId(10)), Ok(()));

@@ -117,7 +117,7 @@ impl InboundMoveMachine {
     /// nothing about them.
     pub(super) fn staged_within_manifest(&self) -> Vec<SegmentState> {
         let is_within =
-            |one: &&SegmentState| !(self.follows && staged::is_ahead(&self.manifest, one));
+            |segment: &&SegmentState| !(self.follows && staged::is_ahead(&self.manifest, segment));
         self.staged.iter().filter(is_within).copied().collect()
     }
 

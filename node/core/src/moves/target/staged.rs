@@ -246,7 +246,7 @@ mod tests {
         let left = [staged[0], staged[3]];
         assert_eq!(
             segments_retained_by_source(&m, &staged),
-            left.map(|one| one.id)
+            left.map(|segment| segment.id)
         );
         assert_eq!(
             (

@@ -9,24 +9,46 @@ use crate::manifest::Manifest;
 use crate::meta::Command;
 use alloc::vec::Vec;
 
+/// The first and the longest pause of an exponential backoff.
+#[derive(Clone, Copy)]
+pub(super) struct BackoffMs {
+    first: u64,
+    pub(super) longest: u64,
+}
+
 /// Initial and longest backoff for calls to the source.
-pub(super) const MOVE_SOURCE_BACKOFF_MS: (u64, u64) = (50, 2_000);
+pub(super) const MOVE_SOURCE_BACKOFF_MS: BackoffMs = BackoffMs {
+    first: 50,
+    longest: 2_000,
+};
 /// Consecutive `NotYet` refusals that are not reported as errors. Their backoff totals 750 ms, in
 /// which a follower that is not lagging applies the move.
 pub(super) const UNLOGGED_SOURCE_REFUSALS_MAX: u32 = 4;
 /// Initial and longest backoff for a failed local step.
-pub(super) const LOCAL_FAILURE_BACKOFF_MS: (u64, u64) = (200, 10_000);
+pub(super) const LOCAL_FAILURE_BACKOFF_MS: BackoffMs = BackoffMs {
+    first: 200,
+    longest: 10_000,
+};
 /// Initial and longest backoff after a failed handoff.
-pub(super) const FAILED_HANDOFF_BACKOFF_MS: (u64, u64) = (250, 30_000);
+pub(super) const FAILED_HANDOFF_BACKOFF_MS: BackoffMs = BackoffMs {
+    first: 250,
+    longest: 30_000,
+};
 /// Initial and longest backoff for calls to the leader.
-pub(super) const LEADER_CALL_BACKOFF_MS: (u64, u64) = (50, 1_000);
+pub(super) const LEADER_CALL_BACKOFF_MS: BackoffMs = BackoffMs {
+    first: 50,
+    longest: 1_000,
+};
 /// Pause before repeating a freeze request that the move's source was not ready for.
 pub(super) const FREEZE_RETRY_MS: u64 = 10;
 /// The maximum number of early Freeze calls before the handoff is cancelled.
 pub(super) const FREEZE_REQUEST_ATTEMPTS_MAX: u32 = 50;
 
 /// Initial and longest backoff for a copy that found the disk full.
-pub(super) const DISK_FULL_BACKOFF_MS: (u64, u64) = (500, 4_000);
+pub(super) const DISK_FULL_BACKOFF_MS: BackoffMs = BackoffMs {
+    first: 500,
+    longest: 4_000,
+};
 /// Retries on a full disk before the move is given up: about ten seconds, in which other copies may
 /// end and retention may run.
 pub(super) const DISK_FULL_RETRIES_MAX: u32 = 5;
@@ -141,7 +163,8 @@ pub(super) struct OwnershipAttempt {
 }
 
 /// Returns the next pause of an exponential backoff, and counts the failure.
-pub(super) fn next_backoff_ms((first, longest): (u64, u64), failures: &mut u32) -> u64 {
+pub(super) fn next_backoff_ms(backoff: BackoffMs, failures: &mut u32) -> u64 {
+    let BackoffMs { first, longest } = backoff;
     let ms = first.saturating_mul(1 << (*failures).min(16)).min(longest);
     *failures = failures.saturating_add(1);
     ms

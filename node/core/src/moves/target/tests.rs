@@ -418,7 +418,7 @@ fn a_source_that_does_not_answer_is_asked_for_ever_with_bounded_pauses() {
             InboundMoveEffect::OpenSource
         );
     }
-    assert_eq!(longest, MOVE_SOURCE_BACKOFF_MS.1);
+    assert_eq!(longest, MOVE_SOURCE_BACKOFF_MS.longest);
 }
 
 #[test]

@@ -262,16 +262,14 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     let leader = node(2);
     let raft = group.view(&leader);
     let listed = list_node_removal_obstacles(&world.state, &node(5), Some(&reports), None, raft);
-    let (from, waiting) = (
-        NodeRemovalObstacle::InboundFromDead {
-            node: node(1),
-            moves: 1,
-        },
-        NodeRemovalObstacle::WaitingFor {
-            node: node(1),
-            records: 4,
-        },
-    );
+    let from = NodeRemovalObstacle::InboundFromDead {
+        node: node(1),
+        moves: 1,
+    };
+    let waiting = NodeRemovalObstacle::WaitingFor {
+        node: node(1),
+        records: 4,
+    };
     // Records for n2, which is alive, will be delivered.
     let all = [
         from.clone(),

@@ -247,7 +247,8 @@ fn reached(world: &mut World, reports: &DiskReports) -> Outcome {
 
 #[test]
 fn with_little_room_a_draining_node_is_emptied_as_far_as_any_plan_could() {
-    let (mut emptied, mut partly) = (0, 0);
+    let mut emptied = 0;
+    let mut partly = 0;
     for seed in 0..3_000 {
         let (mut world, reports) = tight(seed, true);
         let best = best(&world.state, &reports);
@@ -263,7 +264,9 @@ fn with_little_room_a_draining_node_is_emptied_as_far_as_any_plan_could() {
 fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
     // Optimal bin packing needs an unbounded search. The partitions left over must at least fit
     // nowhere.
-    let (mut missed, mut longer, mut compared) = (0, 0, 0);
+    let mut missed = 0;
+    let mut longer = 0;
+    let mut compared = 0;
     for seed in 0..3_000 {
         let (mut world, reports) = tight(seed, false);
         let best = best(&world.state, &reports);

@@ -19,7 +19,9 @@ fn next(queue: &mut Option<PendingMoveQueue>, world: &World) -> Option<Vec<Plann
 #[test]
 fn a_long_rebalance_takes_few_plans_and_keeps_its_slots_full() {
     let mut world = owned_by(4, &[1; 200]);
-    let (mut queue, mut plans, mut moves) = (None, 0, 0);
+    let mut queue = None;
+    let mut plans = 0;
+    let mut moves = 0;
     loop {
         match next(&mut queue, &world) {
             Some(steps) => carry_out(

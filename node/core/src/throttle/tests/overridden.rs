@@ -79,7 +79,8 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
     // pause.
     for n in 0..FORGET_WINDOWS {
         let limits = machine.record_overridden_window(window(2_000, 20 * MB), false);
-        let (rate, queue) = (limits.bytes_per_s, limits.in_flight_max_bytes);
+        let rate = limits.bytes_per_s;
+        let queue = limits.in_flight_max_bytes;
         assert_eq!(
             (rate, queue, limits.low_priority),
             (last_limit, sufficient_bytes, true),

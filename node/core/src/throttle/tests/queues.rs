@@ -17,7 +17,8 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
     for _ in 0..6 {
         machine.record_overridden_window(window(9_000, 400 * MB), true);
     }
-    let (mut longer, mut limit) = (0, None);
+    let mut longer = 0;
+    let mut limit = None;
     for n in 0..200 {
         let speed = limit.unwrap_or(400 * MB);
         let speed = if n < 20 { speed } else { speed.min(150 * MB) };
@@ -68,7 +69,8 @@ fn copies(
     windows: u32,
     able: impl Fn(u64) -> u64,
 ) -> (u64, CopyThrottleLimits) {
-    let (mut speed, mut limit) = (0, machine.limit);
+    let mut speed = 0;
+    let mut limit = machine.limit;
     let mut limits = CopyThrottleLimits::UNTHROTTLED;
     for _ in 0..windows {
         speed = (able(machine.queue.bytes) * MB).min(limit.unwrap_or(u64::MAX));

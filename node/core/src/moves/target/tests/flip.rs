@@ -204,7 +204,8 @@ fn a_freeze_without_a_tail_is_one_call_to_the_source_and_one_raft_entry() {
     let mut effect = w.one(InboundMoveInput::Frozen {
         capture: source(100),
     });
-    let (mut entries, mut local) = (0, 0);
+    let mut entries = 0;
+    let mut local = 0;
     loop {
         effect = match effect {
             InboundMoveEffect::CopyRanges { ranges, .. } => {

@@ -89,7 +89,8 @@ fn a_pass_that_goes_through_begins_the_count_anew() {
         full(&mut w);
         w.one(InboundMoveInput::Timer);
     }
-    let (first, more) = (1 << 30, (1 << 30) + (1 << 27));
+    let first = 1 << 30;
+    let more = (1 << 30) + (1 << 27);
     w.opened(first);
     assert_eq!(w.copied(first), InboundMoveEffect::RefreshSource);
     let copy = w.refreshed(more);
