@@ -62,8 +62,8 @@ impl State {
             step(&|next| next.turned.extend([peer]));
         }
 
-        for answer in &self.answers {
-            step(&|next| next.take_answer(*answer, off));
+        for &(peer, number) in &self.answers {
+            step(&|next| next.take_answer(peer, number, off));
         }
         all
     }
@@ -77,7 +77,7 @@ impl State {
         self.answers.extend(loyal.map(|peer| (peer, self.latest)));
     }
 
-    fn take_answer(&mut self, (peer, number): (u8, RequestNumber), off: Option<Mutation>) {
+    fn take_answer(&mut self, peer: u8, number: RequestNumber, off: Option<Mutation>) {
         self.answers.remove(&(peer, number));
 
         let number = match off {

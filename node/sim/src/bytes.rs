@@ -71,7 +71,8 @@ fn image(ident: SegmentIdent, synced: &[Record], group: &[Record]) -> (Vec<u8>, 
         pad(&mut out);
         at += 1;
     }
-    let (durable, begin) = (at, out.len());
+    let durable = at;
+    let begin = out.len();
     for record in group {
         frame(ident, at, durable, *record, &mut out);
         at += 1;
@@ -110,7 +111,8 @@ fn tear(ident: SegmentIdent, bytes: &mut [u8], begin: usize, blocks: u8) {
 /// Opens the bytes as the storage does; `known` is a durable end from elsewhere.
 fn recover(ident: SegmentIdent, bytes: &[u8], known: Offset) -> Vec<Record> {
     let mut scanner = FrameScanner::new(ident);
-    let (mut frames, mut holes) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut holes = Vec::new();
     let mut sink = |event| match event {
         ScanEvent::Frame { pos, header, .. } => frames.push((pos, header)),
         ScanEvent::Hole(hole) => holes.push(hole),

@@ -75,15 +75,15 @@ pub struct Violation {
     /// Which.
     pub check: Check,
     /// How.
-    pub what: String,
+    pub message: String,
 }
 
-pub(crate) fn broken(check: Check, what: String) -> Result<(), Violation> {
-    Err(Violation { check, what })
+pub(crate) fn broken(check: Check, message: String) -> Result<(), Violation> {
+    Err(Violation { check, message })
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.check, self.what)
+        write!(f, "{:?}: {}", self.check, self.message)
     }
 }

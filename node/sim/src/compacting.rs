@@ -101,14 +101,16 @@ impl Model {
             keys,
             ..Settings::default()
         };
-        (settings.rules.off, settings.rules.policy.ordered) = (off, !keys.is_empty());
+        settings.rules.off = off;
+        settings.rules.policy.ordered = !keys.is_empty();
         let mut model = Self {
             partition: Partition::new(settings, 0),
             ..Self::default()
         };
         for offset in (0..RECORDS).map(Offset) {
             model.partition.append(offset.0 as u32);
-            let (base, epoch) = (offset, Epoch(1));
+            let base = offset;
+            let epoch = Epoch(1);
             let file = File {
                 end: offset.plus(1),
                 records: vec![offset.0],
@@ -251,7 +253,8 @@ impl Feature for Model {
 
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
-        (self.writing, self.planned) = (None, Vec::new());
+        self.writing = None;
+        self.planned = Vec::new();
         self.may_lack_acks |= matches!(event, Event::Restart(End::LostJournal) | Event::Move);
         let omits = event == Event::Move && self.partition.is_off(Mutation::CopyWithoutCompacted);
         let found = self
@@ -297,10 +300,10 @@ impl Feature for Model {
                 to,
             }]),
             Action::BeginEach => {
-                let each = self
+                let ranges = self
                     .segments()
                     .map(|(id, file)| self.usage(*id, file).offset_range());
-                self.begin(each.collect());
+                self.begin(ranges.collect());
             }
             Action::FailRead => match &mut self.writing {
                 Some((_, file, _))
@@ -308,10 +311,15 @@ impl Feature for Model {
                 {
                     file.records.pop();
                 }
-                _ => (self.writing, self.planned) = (None, Vec::new()),
+                _ => {
+                    self.writing = None;
+                    self.planned = Vec::new();
+                }
             },
             Action::Continue => self.continue_writing(),
-            Action::Delete(id) => drop(self.files.remove(&id)),
+            Action::Delete(id) => {
+                self.files.remove(&id);
+            }
         }
         Ok(())
     }
@@ -326,14 +334,12 @@ impl Feature for Model {
             );
         }
         for offset in 0..RECORDS {
-            let (is_removed, is_done) = (
-                self.is_removed(offset),
-                self.partition.owner.is_done(offset),
-            );
+            let is_removed = self.is_removed(offset);
+            let is_done = self.partition.owner.is_done(offset);
             let covering = self
                 .segments()
                 .filter(|(id, file)| (id.base.0..file.end.0).contains(&offset));
-            let what = match covering.count() {
+            let fault = match covering.count() {
                 1 if (is_removed || is_done) && !self.acked.contains(&offset) => {
                     "is gone without an ack".into()
                 }
@@ -343,7 +349,7 @@ impl Feature for Model {
                 1 => continue,
                 count => format!("is in {count} segments"),
             };
-            return broken(Check::Deletion, format!("{offset} {what}"));
+            return broken(Check::Deletion, format!("{offset} {fault}"));
         }
         Ok(())
     }

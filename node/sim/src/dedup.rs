@@ -38,8 +38,8 @@ fn id_of(record: Record) -> TimestampedIdHash {
     }
 }
 
-fn is_repeat(one: Record, other: Record) -> bool {
-    one / ID == other / ID && u64::from(one.abs_diff(other)) * TICK_MS < WINDOW_MS
+fn is_repeat(record: Record, other: Record) -> bool {
+    record / ID == other / ID && u64::from(record.abs_diff(other)) * TICK_MS < WINDOW_MS
 }
 
 /// The models, and the rules that they need.
@@ -186,7 +186,11 @@ impl Model {
     /// `None`: the table has to be read anew, after the appends in flight.
     fn admit(&mut self, call: &Call) -> Option<Result<(Slots, AdmittedBatch), AdmitError>> {
         let now = time(self.tick);
-        let mut ids: Vec<_> = call.records.iter().map(|one| Some(id_of(*one))).collect();
+        let mut ids: Vec<_> = call
+            .records
+            .iter()
+            .map(|record| Some(id_of(*record)))
+            .collect();
         if self.partition.is_off(Mutation::WindowEndsAtArrival) {
             ids.iter_mut().flatten().for_each(|id| id.accepted = now);
         }
@@ -262,8 +266,9 @@ impl Model {
         for (record, (offset, _)) in call.records.iter().zip(slots) {
             let there = self.partition.owner.copy.shown_from(offset.0).next();
             if there.is_none_or(|there| there / ID != record / ID) {
-                let what = format!("record {record} is answered with offset {offset}: {there:?}");
-                return broken(Check::J5, what);
+                let message =
+                    format!("record {record} is answered with offset {offset}: {there:?}");
+                return broken(Check::J5, message);
             }
         }
         self.answered.extend(&call.records);
@@ -290,7 +295,8 @@ impl Model {
         let records: Vec<_> = copy.shown_from(0).take(staged as usize).collect();
         self.hidden.extend(&records[told as usize..]);
         copy.segments = Segments(vec![(0, records)]);
-        (copy.hwm, copy.fence) = (told, (told < staged).then_some((told, staged)));
+        copy.hwm = told;
+        copy.fence = (told < staged).then_some((told, staged));
         self.undergo(Event::Promote);
     }
 }
@@ -321,7 +327,8 @@ impl Feature for Model {
 
     fn offer(&self, offers: &mut Offers<Action>) {
         use Action::*;
-        let (writes, is_frozen) = (self.writing.len(), self.partition.is_frozen);
+        let writes = self.writing.len();
+        let is_frozen = self.partition.is_frozen;
         offers.add(Produces, [Accept(1)]);
         offers.add(Mishaps, [RelayUnheard]);
         offers.free(RelayArrives, self.late_relay.is_some());
@@ -421,21 +428,28 @@ impl Feature for Model {
     fn audit(&self) -> Result<(), Violation> {
         let mut stored: Vec<_> = self.partition.owner.copy.shown_from(0).collect();
         stored.extend(&self.sibling);
-        if stored.iter().filter(|one| *one / ID == RELAYED).count() > 1 {
+        if stored
+            .iter()
+            .filter(|record| *record / ID == RELAYED)
+            .count()
+            > 1
+        {
             return broken(
                 Check::J5,
                 "a relayed record is stored more often than it was produced".into(),
             );
         }
         for (at, &first) in stored.iter().enumerate() {
-            let again = stored[at + 1..].iter().find(|one| is_repeat(first, **one));
+            let again = stored[at + 1..]
+                .iter()
+                .find(|later| is_repeat(first, **later));
             if let Some(again) = again.filter(|_| !self.hidden.contains(&first)) {
-                let what = format!("record {first} is stored twice, again as {again}");
-                return broken(Check::J5, what);
+                let message = format!("record {first} is stored twice, again as {again}");
+                return broken(Check::J5, message);
             }
         }
         stored.extend(self.wal.iter().chain(&self.partition.unsalvaged));
-        let is_kept = |record: Record| stored.iter().any(|one| is_repeat(record, *one));
+        let is_kept = |record: Record| stored.iter().any(|other| is_repeat(record, *other));
         match self.answered.iter().find(|record| !is_kept(**record)) {
             Some(lost) => broken(Check::J5, format!("record {lost} is stored zero times")),
             None => Ok(()),

@@ -45,7 +45,8 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     let firsts = [false, true].map(|feed_only| {
         let mut model = Model::default();
         model.partition.settings.rules.off = off;
-        (model.committed.delete_acked, model.committed.feed_only) = (true, feed_only);
+        model.committed.delete_acked = true;
+        model.committed.feed_only = feed_only;
         model.learn();
         model
     });
@@ -119,7 +120,8 @@ impl Model {
     }
 
     fn attach(&mut self, is_answered: bool) {
-        let (id, hwm) = (self.owed.len() as u64 + 1, self.hwm());
+        let id = self.owed.len() as u64 + 1;
+        let hwm = self.hwm();
         self.owed.push((hwm, hwm));
         self.committed.children.push(Arc::new(AttachedChildTopic {
             topic: TopicId(id),
@@ -131,14 +133,20 @@ impl Model {
 
     fn learn(&mut self) {
         self.applied = self.committed.clone();
-        let (children, hwm) = (&self.applied.children, Offset(self.hwm()));
+        let children = &self.applied.children;
+        let hwm = Offset(self.hwm());
         self.cursors = fanout::reconcile_cursors(&self.cursors, children, PartitionIndex(0), hwm);
     }
 
     /// A child without a cursor finds its beginning by the records' times.
     fn feed(&mut self, index: usize) {
-        let (child, (begin, lacks)) = (&self.applied.children[index], &mut self.owed[index]);
-        let Some(cursor) = self.cursors.iter_mut().find(|one| one.epoch == child.epoch) else {
+        let child = &self.applied.children[index];
+        let (begin, lacks) = &mut self.owed[index];
+        let Some(cursor) = self
+            .cursors
+            .iter_mut()
+            .find(|cursor| cursor.epoch == child.epoch)
+        else {
             let cursor = Cursor::new(child.topic, child.epoch, Offset(*begin));
             return self.cursors.push(cursor);
         };
@@ -209,7 +217,8 @@ impl Feature for Model {
 
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
-        (self.cursors, self.look) = (self.partition.owner.copy.cursors.clone(), None);
+        self.cursors = self.partition.owner.copy.cursors.clone();
+        self.look = None;
         self.learn();
     }
 
@@ -275,7 +284,7 @@ impl Feature for Model {
             let is_deleted =
                 offset < self.partition.owner.copy.start || self.compacted.contains(&offset);
             let is_done = self.partition.owner.is_done(offset);
-            let what = if is_deleted && self.owed.iter().any(|(_, lacks)| *lacks <= offset) {
+            let fault = if is_deleted && self.owed.iter().any(|(_, lacks)| *lacks <= offset) {
                 "is deleted, and a child lacks it"
             } else if is_deleted && offset >= self.under_delete_acked {
                 "is deleted, and the topic keeps its records"
@@ -284,11 +293,11 @@ impl Feature for Model {
             } else {
                 continue;
             };
-            return broken(Check::Deletion, format!("{offset} {what}"));
+            return broken(Check::Deletion, format!("{offset} {fault}"));
         }
         for (child, (_, lacks)) in self.applied.children.iter().zip(&self.owed) {
             if fanout::find_child_cursor(&self.cursors, child.epoch)
-                .is_some_and(|one| one.next.0 > *lacks)
+                .is_some_and(|cursor| cursor.next.0 > *lacks)
             {
                 return broken(Check::P10, format!("a cursor has passed {lacks}"));
             }

@@ -147,7 +147,8 @@ impl Table {
     #[must_use]
     pub fn open(
         copy: &mut Copy,
-        (handover, standby): (&LeaseHandoverSource, Option<Standby>),
+        handover: &LeaseHandoverSource,
+        standby: Option<Standby>,
         drawn: u64,
         clock: ClockSnapshot,
         rules: Rules,
@@ -227,7 +228,8 @@ impl Table {
         if self.is_off(Mutation::UnlistedIsDone)
             && let Some(JobStateChange::Job(first)) = update.changes.first().cloned()
         {
-            let (from, to) = (update.frontier, first.offset);
+            let from = update.frontier;
+            let to = first.offset;
             update
                 .changes
                 .push(JobStateChange::Done(OffsetRange { from, to }));
@@ -248,7 +250,8 @@ impl Table {
 
     /// Saves at most so many updates. Returns whether that was all.
     pub fn save(&mut self, copy: &mut Copy, updates: usize, clock: ClockSnapshot) -> bool {
-        let (now, time) = (clock.mono, clock.wall);
+        let now = clock.mono;
+        let time = clock.wall;
         self.set_clock(clock);
         (0..updates).any(|_| {
             let update = self.next_update(LeaseUpdateReceiver::Journal, now);

@@ -59,11 +59,15 @@ pub const SUITE: Suite = Suite {
 
 /// Explores from two records, with one lease and with the usual bound.
 fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
-    let sets_clock = (bounds.iter()).any(|(one, _)| matches!(one, Adjustments | Leaps | Setbacks));
+    let sets_clock = bounds
+        .iter()
+        .any(|(bound, _)| matches!(bound, Adjustments | Leaps | Setbacks));
     let firsts = [1, LEASES_MAX as u32].map(|max_leases| {
         let mut settings = Settings {
             rules: Rules::without(off),
-            due_times: (0..3).filter_map(|one| Some((one, due(one)?))).collect(),
+            due_times: (0..3)
+                .filter_map(|record| Some((record, due(record)?)))
+                .collect(),
             reboots: true,
             ..Settings::default()
         };
@@ -131,12 +135,12 @@ impl Model {
     fn check_delivery(&self, record: Record) -> Result<(), Violation> {
         let skew = self.partition.skews[0];
         let now = self.partition.now.0 + skew.ahead_ms;
-        let what = match due(record) {
+        let when = match due(record) {
             Some(_) if skew.wrong_ms.is_some() => "by a doubted clock".into(),
             Some(at) if at.0 > now => format!("{} ms early", at.0 - now),
             _ => return Ok(()),
         };
-        broken(Check::J4, format!("record {record} comes {what}"))
+        broken(Check::J4, format!("record {record} comes {when}"))
     }
 
     /// The records of the log that nobody has acked, with their offsets.
@@ -157,15 +161,19 @@ impl Model {
             return broken(Check::J3, format!("the ready record {record} is held back"));
         }
         self.partition.skews[0].wrong_ms = None;
-        let mut waiting: Vec<_> = self.unacked().map(|(_, one)| (due(one), one)).collect();
+        let mut waiting: Vec<_> = self
+            .unacked()
+            .map(|(_, record)| (due(record), record))
+            .collect();
         waiting.sort_unstable();
         for (at, record) in waiting {
             let latest = WallMs(at.unwrap_or_default().0 + late_max_ms);
             self.partition.now = self.partition.now.max(latest);
             self.work_off()?;
             if !self.acked.contains(&record) {
-                let what = format!("record {record} has not come {late_max_ms} ms after its time");
-                return broken(Check::J3, what);
+                let message =
+                    format!("record {record} has not come {late_max_ms} ms after its time");
+                return broken(Check::J3, message);
             }
         }
         Ok(())
@@ -234,7 +242,9 @@ impl Feature for Model {
     fn audit(&self) -> Result<(), Violation> {
         let owner = &self.partition.owner;
         match self.unacked().find(|(offset, _)| owner.is_done(*offset)) {
-            Some((_, one)) => broken(Check::J1, format!("record {one} is done without an ack")),
+            Some((_, record)) => {
+                broken(Check::J1, format!("record {record} is done without an ack"))
+            }
             None => self.clone().check_progress(),
         }
     }

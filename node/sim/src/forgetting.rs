@@ -136,7 +136,8 @@ impl Votes {
     }
 
     fn elected(&self, n: usize, by: usize, off: Option<Mutation>) -> Option<Self> {
-        let (candidate, voter) = (self.nodes[n], self.nodes[by]);
+        let candidate = self.nodes[n];
+        let voter = self.nodes[by];
         let term = candidate.term.max(voter.term) + 1;
         if n == by
             || term > TERMS
@@ -149,7 +150,8 @@ impl Votes {
         let mut next = self.clone();
         for at in [n, by] {
             let node = &mut next.nodes[at];
-            (node.term, node.voted_for) = (term, n);
+            node.term = term;
+            node.voted_for = n;
             // Raft takes the saved vote as proof of the entries before it.
             node.confirmed |= node.has && !node.durable;
             node.durable |= node.has && off != Some(Mutation::VoteOvertakesEntry);
@@ -204,7 +206,8 @@ impl Sequences {
         match self.copy.clone() {
             None => next.copy = Some((self.wals[0].clone(), self.dispatched[0])),
             Some(copy) if !self.restored => {
-                ((next.wals[0], next.dispatched[0]), next.restored) = (copy, true)
+                (next.wals[0], next.dispatched[0]) = copy;
+                next.restored = true;
             }
             Some(_) => {}
         }
@@ -230,10 +233,11 @@ pub(crate) fn explore<S: Clone + Ord + std::fmt::Debug>(
     next: impl Fn(&S) -> Vec<S>,
     broken: impl Fn(&S) -> Option<&'static str>,
 ) -> Result<usize, String> {
-    let (mut seen, mut open) = (BTreeSet::from([first.clone()]), vec![first]);
+    let mut seen = BTreeSet::from([first.clone()]);
+    let mut open = vec![first];
     while let Some(state) = open.pop() {
-        if let Some(what) = broken(&state) {
-            return Err(format!("{what}: {state:?}"));
+        if let Some(message) = broken(&state) {
+            return Err(format!("{message}: {state:?}"));
         }
         open.extend(
             next(&state)

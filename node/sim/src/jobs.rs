@@ -100,7 +100,8 @@ impl Model {
             former_serves: true,
             ..Settings::default()
         };
-        let (mut partition, mut ledger) = (Partition::new(settings, 0), Ledger::default());
+        let mut partition = Partition::new(settings, 0);
+        let mut ledger = Ledger::default();
         let Owner { epoch, table, .. } = &partition.owner;
         ledger.opened(*epoch, table, partition.mono(Side::Owner));
         partition.ledger = Some(ledger.into());
@@ -117,7 +118,8 @@ impl Model {
     }
 
     fn settle(&mut self, side: Side, held: usize, how: Settle) -> Result<(), Violation> {
-        let (now, lease) = (self.partition.mono(side), self.held[held]);
+        let now = self.partition.mono(side);
+        let lease = self.held[held];
         let owner = self.partition.at(side);
         // A frozen source leaves leases beyond its log to the next owner.
         if side == Side::Other && lease.offset.0 >= owner.copy.hwm {
@@ -130,7 +132,7 @@ impl Model {
             self.held.remove(held);
         }
         let epoch = owner.epoch;
-        self.ledger().settled(epoch, lease, (how, is_valid), now)
+        self.ledger().settled(epoch, lease, how, is_valid, now)
     }
 }
 
@@ -153,7 +155,8 @@ impl Feature for Model {
     fn offer(&self, offers: &mut Offers<Action>) {
         offers.add(Produces, [Action::Produce]);
         offers.add(Ticks, [Action::Tick]);
-        let (delay_ms, visibility_ms) = (DELAY_MS, DELAY_MS);
+        let delay_ms = DELAY_MS;
+        let visibility_ms = DELAY_MS;
         for (side, _) in self.partition.owners() {
             let has_work = self.partition.has_work(side);
             offers.add(Consumes, has_work.then_some(Action::Consume(side)));
@@ -175,7 +178,7 @@ impl Feature for Model {
             Action::Consume(side) => {
                 let (offset, record, grant) = self.partition.deliver(side, 1, VISIBILITY_MS)?[0];
                 let epoch = self.partition.at(side).epoch;
-                let lease = self.ledger().granted(epoch, (offset, record), grant);
+                let lease = self.ledger().granted(epoch, offset, record, grant);
                 self.held.push(lease);
             }
             Action::Settle(side, lease, how) => self.settle(side, lease, how)?,
@@ -187,7 +190,7 @@ impl Feature for Model {
     fn audit(&self) -> Result<(), Violation> {
         let ledger = self.partition.ledger.as_ref().expect("there is a ledger");
         for (side, Owner { epoch, copy, table }) in self.partition.owners() {
-            ledger.audit(*epoch, (table, copy), |_| false, self.partition.mono(side))?;
+            ledger.audit(*epoch, table, copy, |_| false, self.partition.mono(side))?;
         }
         Ok(())
     }

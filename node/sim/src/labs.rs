@@ -45,7 +45,9 @@ fn in_moves(mutation: Mutation) -> Option<Caught> {
 }
 
 fn in_scenarios(mutation: Mutation) -> Option<Caught> {
-    let mut about = (scenarios::ALL.iter()).filter(|one| one.about.contains(&mutation));
+    let mut about = scenarios::ALL
+        .iter()
+        .filter(|scenario| scenario.about.contains(&mutation));
     about.find_map(|scenario| {
         let (violation, actions) = scenarios::play(scenario, Some(mutation));
         Some((violation?, format!("scenario: {}", scenario.name), actions))
@@ -61,23 +63,25 @@ fn find(mutation: Mutation) -> Result<Caught, String> {
             let (_, bounds, explore) = model.expect("a rule names a model of its suite");
             let place = format!("{}, {name}", suite.name);
             match explore(bounds, Some(mutation)) {
-                Err((found, steps)) if found.check == *check && found.what.contains(words) => {
+                Err((found, steps)) if found.check == *check && found.message.contains(words) => {
                     caught = Some((found, place, steps.len()));
                 }
                 other => return Err(format!("as {check:?} '{words}' in {place}: {other:?}")),
             }
         }
     }
-    (caught.or_else(|| in_moves(mutation))).ok_or_else(|| "by any check".into())
+    caught
+        .or_else(|| in_moves(mutation))
+        .ok_or_else(|| "by any check".into())
 }
 
 /// Switches a rule off. Returns whether that was noticed, and its line of the table.
 pub fn catch(mutation: Mutation) -> (bool, String) {
     let rule = mutation.text();
     match find(mutation) {
-        Ok((Violation { check, what }, place, actions)) => {
+        Ok((Violation { check, message }, place, actions)) => {
             let check = format!("{check:?}");
-            let how = format!("{check:<9} {place:<60.60} {actions:>3} actions  {what:.90}");
+            let how = format!("{check:<9} {place:<60.60} {actions:>3} actions  {message:.90}");
             (true, format!("{rule:<66} {how}"))
         }
         Err(how) => (false, format!("{rule:<66} NOT CAUGHT {how}")),

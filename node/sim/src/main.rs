@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 #[command(version)]
 struct Cli {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     /// One walk of every kind, with its actions.
     Run {
         /// The seed.
@@ -72,14 +72,14 @@ enum What {
 }
 
 fn main() -> ExitCode {
-    let passed = match Cli::parse().what {
-        What::Run { seed, steps } => models::walks().iter().all(|setup| run(setup, seed, steps)),
-        What::Soak {
+    let passed = match Cli::parse().command {
+        Command::Run { seed, steps } => models::walks().iter().all(|setup| run(setup, seed, steps)),
+        Command::Soak {
             minutes,
             seed,
             steps,
         } => soak(Duration::from_secs(minutes * 60), seed, steps),
-        What::Twice { seed, steps } => {
+        Command::Twice { seed, steps } => {
             let same = |setup: &Setup| trace(setup, seed, steps) == trace(setup, seed, steps);
             let same = models::walks().iter().all(same);
             println!(
@@ -88,8 +88,8 @@ fn main() -> ExitCode {
             );
             same
         }
-        What::Model { name, wide } => explore_all(name.as_deref(), wide),
-        What::Mutations { name } => mutate(name.as_deref()),
+        Command::Model { name, wide } => explore_all(name.as_deref(), wide),
+        Command::Mutations { name } => mutate(name.as_deref()),
     };
     if passed {
         ExitCode::SUCCESS
@@ -134,7 +134,10 @@ fn soak(time: Duration, first: u64, steps: usize) -> bool {
     let setups = models::walks();
     let mut coverage = Coverage::new();
     let mut faults = Faults::new();
-    let (mut walks, mut actions, mut flips, mut promotions) = (0_u64, 0_u64, 0_u64, 0_u64);
+    let mut walks = 0_u64;
+    let mut actions = 0_u64;
+    let mut flips = 0_u64;
+    let mut promotions = 0_u64;
     let mut seed = first;
     while began.elapsed() < time {
         for setup in &setups {

@@ -92,13 +92,17 @@ fn explore(bounds: Bounds, off: Option<Mutation>, tries: u32, delayed: Option<Re
     let stored = KEYS.len() as Record - produces.map_or(0, |(_, times)| Record::from(*times));
     let first = |(max_leases, batch, runs)| {
         let mut rules = Rules::without(off);
-        (rules.policy.max_leases, rules.policy.max_deliveries) = (max_leases, Some(tries));
-        (rules.policy.ordered, rules.policy.runs) = (true, runs);
-        let delayed = delayed.into_iter().flat_map(|one| [one, one + SALVAGED]);
+        rules.policy.max_leases = max_leases;
+        rules.policy.max_deliveries = Some(tries);
+        rules.policy.ordered = true;
+        rules.policy.runs = runs;
+        let delayed = delayed
+            .into_iter()
+            .flat_map(|record| [record, record + SALVAGED]);
         let due = WallMs(START.0 + TICK_MS);
         let settings = Settings {
             rules,
-            due_times: delayed.map(|one| (one, due)).collect(),
+            due_times: delayed.map(|record| (record, due)).collect(),
             keys: &KEYS,
             ..Settings::default()
         };
@@ -194,11 +198,13 @@ impl Model {
 
     /// Leases ready records, and returns whether there were any.
     fn consume(&mut self, how: Option<Settle>) -> Result<bool, Violation> {
-        let delivered = (self.partition).deliver(Side::Owner, self.batch, VISIBILITY_MS)?;
+        let delivered = self
+            .partition
+            .deliver(Side::Owner, self.batch, VISIBILITY_MS)?;
         let is_split = self.partition.is_off(Mutation::RunIsSplit) || !self.runs;
         let held = self.leases.len();
-        for one @ (offset, record, grant) in delivered.iter().copied() {
-            self.check_delivery(one, if is_split { self.leases.len() } else { held })?;
+        for delivery @ (offset, record, grant) in delivered.iter().copied() {
+            self.check_delivery(delivery, if is_split { self.leases.len() } else { held })?;
             self.delivered.insert(record);
             self.leases.push(Lease {
                 record,
@@ -224,7 +230,8 @@ impl Model {
 
     fn move_spent(&mut self) {
         let keeps_key = self.partition.is_off(Mutation::DeadLetterKeepsKey);
-        let (now, owner) = (self.partition.mono(Side::Owner), &mut self.partition.owner);
+        let now = self.partition.mono(Side::Owner);
+        let owner = &mut self.partition.owner;
         for run in owner.table.leases.reserve_for_dead_letter(now, usize::MAX) {
             let records = (run.from.0..run.to.0).map(|at| owner.record(Offset(at)));
             self.finished.extend(records);
@@ -241,11 +248,11 @@ impl Model {
     /// J6 by what the producer and the consumers were told.
     fn check_order(&self, record: Record, run: &[Lease]) -> Result<(), Violation> {
         let earlier = self.answered.range(..record);
-        let mut earlier = earlier.filter(|one| run.iter().all(|lease| lease.record != **one));
-        match earlier.find(|one| key(**one) == key(record) && !self.finished.contains(one)) {
+        let mut earlier = earlier.filter(|other| run.iter().all(|lease| lease.record != **other));
+        match earlier.find(|other| key(**other) == key(record) && !self.finished.contains(other)) {
             Some(first) if record < SALVAGED => {
-                let what = format!("record {record} comes before {first} is done");
-                broken(Check::J6, what)
+                let message = format!("record {record} comes before {first} is done");
+                broken(Check::J6, message)
             }
             _ => Ok(()),
         }
@@ -256,9 +263,13 @@ impl Model {
         let (others, run) = self.leases.split_at(run);
         self.check_order(record, run)?;
         let is_in_run = |first: &Record| run.iter().any(|lease| lease.record == *first);
-        if let Some(first) = self.partition.ahead_of(offset).find(|one| !is_in_run(one)) {
-            let what = format!("record {record} comes before {first} has come again");
-            return broken(Check::J6, what);
+        if let Some(first) = self
+            .partition
+            .ahead_of(offset)
+            .find(|first| !is_in_run(first))
+        {
+            let message = format!("record {record} comes before {first} has come again");
+            return broken(Check::J6, message);
         }
         // A head comes again while the rest of its run is held, as in SQS.
         let counts = |lease: &&Lease| !self.runs || lease.offset <= offset;
@@ -268,8 +279,8 @@ impl Model {
             .filter(counts);
         let is_held = running.any(|lease| key(lease.record) == key(record));
         if self.is_exact && (is_held || self.finished.contains(&record)) {
-            let what = format!("record {record} is done, or its key is in flight");
-            return broken(Check::J2, what);
+            let message = format!("record {record} is done, or its key is in flight");
+            return broken(Check::J2, message);
         }
         match self.is_due(record) {
             true => Ok(()),
@@ -280,10 +291,11 @@ impl Model {
     /// A finished record that a promotion has left behind comes again if an earlier one of its key
     /// does.
     fn check_left_behind(&self) -> Result<(), Violation> {
-        let (owner, unsalvaged) = (&self.partition.owner, &self.partition.unsalvaged);
+        let owner = &self.partition.owner;
+        let unsalvaged = &self.partition.unsalvaged;
         let stored = || owner.copy.segments.iter();
         for record in self.finished.difference(&self.acked_ahead) {
-            let is_kept = stored().any(|(_, one)| one % SALVAGED == record % SALVAGED);
+            let is_kept = stored().any(|(_, other)| other % SALVAGED == record % SALVAGED);
             let comes_again = |(at, first): &(u64, Record)| {
                 first < record && key(*first) == key(*record) && !owner.is_done(*at)
             };
@@ -291,8 +303,8 @@ impl Model {
                 && !unsalvaged.contains(record)
                 && let Some((_, first)) = stored().find(comes_again)
             {
-                let what = format!("record {first} comes again, and {record} is not salvaged");
-                return broken(Check::J6, what);
+                let message = format!("record {first} comes again, and {record} is not salvaged");
+                return broken(Check::J6, message);
             }
         }
         Ok(())
@@ -394,8 +406,9 @@ impl Feature for Model {
             // Its consumers would be left with the older record's state.
             let counts = owner.table.asking.is_none() && !self.acked_ahead.contains(&record);
             if counts && let Some(first) = self.partition.ahead_of(Offset(at)).next() {
-                let what = format!("record {first} comes again, and {record} behind it does not");
-                return broken(Check::J6, what);
+                let message =
+                    format!("record {first} comes again, and {record} behind it does not");
+                return broken(Check::J6, message);
             }
         }
         self.check_left_behind()?;

@@ -205,7 +205,8 @@ impl Model {
         partition.restart(side, end);
         self.reserved[at] = None;
         if side == Side::Other {
-            (self.has_source_ended, self.is_source_gone) = (true, true);
+            self.has_source_ended = true;
+            self.is_source_gone = true;
         }
     }
 
@@ -221,7 +222,8 @@ impl Model {
 
     /// What a purge has done at the source is lost with it, as acks are.
     fn lose_source(&mut self) {
-        (self.has_source_ended, self.is_source_gone) = (true, true);
+        self.has_source_ended = true;
+        self.is_source_gone = true;
         self.reserved[SOURCE] = None;
         if self.purge != Phase::NotBegun {
             for record in self.owner(SOURCE).copy.clone().shown_from(0) {
@@ -271,7 +273,8 @@ impl Model {
         let off = self.partition().settings.rules.off;
         let is_off = |mutation| off == Some(mutation);
         for at in self.owners().filter(|at| *at.min(&SIBLING) == node) {
-            let (partition, hwm) = (at % HEIR, self.owner(at).copy.hwm);
+            let partition = at % HEIR;
+            let hwm = self.owner(at).copy.hwm;
             let is_meant = |(of, _): &_| *of == at || is_off(Mutation::PurgeInAnyEpoch);
             let Some((_, end)) = ends[partition].filter(is_meant).filter(|_| self.serves(at))
             else {

@@ -255,9 +255,12 @@ impl Partition {
             Event::Restart(end) => self.restart(Side::Owner, end),
             Event::Follow(way) => {
                 let call = self.session().0.stream.next_request(false);
-                self.send((self.owner.table.opening, call), way);
+                self.send(self.owner.table.opening, call, way);
             }
-            Event::Freeze => (self.session().1, self.is_frozen) = (self.capture(), true),
+            Event::Freeze => {
+                self.session().1 = self.capture();
+                self.is_frozen = true;
+            }
             Event::Flip | Event::Promote => self.flip(event == Event::Flip),
             Event::Move => {
                 self.undergo(Event::Freeze);
@@ -267,7 +270,7 @@ impl Partition {
                 let opening = self.at(Side::Other).table.opening;
                 let asking = self.owner.table.asking.as_mut().expect("the owner asks");
                 let call = asking.stream.next_request(true);
-                self.send((opening, call), way);
+                self.send(opening, call, way);
             }
             Event::GiveUp => {
                 let now = self.mono(Side::Owner);
@@ -275,8 +278,8 @@ impl Partition {
                 self.tell(Side::Owner, |ledger, at, now| ledger.lost(at.epoch, now));
             }
             Event::CallArrives => {
-                let call = self.late_call.take().expect("a call is late");
-                self.send(call, Way::Ok);
+                let (opening, call) = self.late_call.take().expect("a call is late");
+                self.send(opening, call, Way::Ok);
             }
             Event::AnswerArrives => {
                 let answer = self.late_answer.take().expect("an answer is late");
@@ -296,10 +299,12 @@ impl Partition {
             None if standby.is_some() => LeaseHandoverSource::Promoted,
             None => LeaseHandoverSource::Nothing,
         };
-        let (drawn, clock, rules) = (self.draw(), self.clock(side), self.settings.rules);
+        let drawn = self.draw();
+        let clock = self.clock(side);
+        let rules = self.settings.rules;
         let Owner { copy, table, .. } = self.at(side);
         copy.recover();
-        *table = Table::open(copy, (&handover, standby), drawn, clock, rules).into();
+        *table = Table::open(copy, &handover, standby, drawn, clock, rules).into();
         self.ignores_keys = copy.hwm > 0 && self.is_off(Mutation::RestoredJobGoesFirst);
         self.tell(side, |ledger, at, now| {
             ledger.opened(at.epoch, &at.table, now)
@@ -353,7 +358,8 @@ impl Partition {
         let target = match self.target.take() {
             Some(target) if target.0.session == self.owner.table.opening => target,
             old => {
-                let (old, drawn) = (old.map(|(old, _)| Standby::clone(&old)), self.draw());
+                let old = old.map(|(old, _)| Standby::clone(&old));
+                let drawn = self.draw();
                 let standby = Standby::of(&self.owner.table, old, drawn, self.settings.rules);
                 (standby.into(), self.capture())
             }
@@ -369,7 +375,8 @@ impl Partition {
         let salvaged = left_behind.filter(|(at, _)| !(skips_acked && former.is_done(*at)));
         self.unsalvaged.extend(salvaged.map(|(_, record)| record));
         self.captured_end = is_completed.then_some(Offset(copy.hwm));
-        (self.owner.epoch, self.owner.copy) = (former.epoch.next(), copy);
+        self.owner.epoch = former.epoch.next();
+        self.owner.copy = copy;
         if !self.settings.former_serves {
             former.copy = Shared::default();
         }
@@ -379,7 +386,7 @@ impl Partition {
         self.open(Side::Owner, Some(Standby::clone(&standby)));
     }
 
-    fn send(&mut self, (opening, call): (u64, LeaseSyncRequest), way: Way) {
+    fn send(&mut self, opening: u64, call: LeaseSyncRequest, way: Way) {
         if matches!(way, Way::LateCall | Way::Twice) {
             self.late_call = Some((opening, call));
         }
@@ -397,7 +404,8 @@ impl Partition {
     }
 
     fn receive(&mut self, (call, update, sent): &(LeaseSyncRequest, LeaseTableUpdate, WallMs)) {
-        let (here, there) = (self.mono(Side::Owner), self.mono(Side::Other));
+        let here = self.mono(Side::Owner);
+        let there = self.mono(Side::Other);
         let is_taken = match &mut self.target {
             _ if call.handover => self.owner.table.take_over(*call, update, here),
             Some((standby, _)) => standby.answered(*call, update, there),
@@ -422,7 +430,8 @@ impl Partition {
 
     /// Deletes the former owner's copy and table.
     pub(crate) fn reclaim(&mut self) {
-        (self.former, self.captured_end) = (None, None);
+        self.former = None;
+        self.captured_end = None;
     }
 
     /// Goes on with an empty partition on the other node, and returns the records of this one.

@@ -129,19 +129,21 @@ impl World {
     /// The world without its log indexes, which only grow.
     fn identity(&self) -> String {
         let members = self.state.members.values();
-        let members: Vec<_> = members.map(|one| (&one.id, one.draining)).collect();
+        let members: Vec<_> = members
+            .map(|member| (&member.id, member.draining))
+            .collect();
 
-        let places = self.state.assignments().map(|(key, one)| {
+        let places = self.state.assignments().map(|(key, assignment)| {
             let has_parent = self.state.topics[&key.topic].parent.is_some();
-            let target = one.target.as_ref().map(|to| (&to.node, to.manual));
-            (key.partition, has_parent, &one.owner, target)
+            let target = assignment.target.as_ref().map(|to| (&to.node, to.manual));
+            (key.partition, has_parent, &assignment.owner, target)
         });
         let places: Vec<_> = places.collect();
 
         let planned = match &self.planned {
             Some(Command::SetTarget { key, target, .. }) => {
                 let mut keys = self.state.assignments().map(|(key, _)| key);
-                Some((keys.position(|one| one == *key), target))
+                Some((keys.position(|other| other == *key), target))
             }
             _ => None,
         };
@@ -239,10 +241,15 @@ impl World {
 
     /// The moves that can end now.
     fn movable(&self) -> Vec<PartitionKey> {
-        let can_end = |one: &Assignment| {
-            one.target.is_some() && !self.hangs(&one.owner) && !self.hangs(home(one))
+        let can_end = |assignment: &Assignment| {
+            assignment.target.is_some()
+                && !self.hangs(&assignment.owner)
+                && !self.hangs(home(assignment))
         };
-        let moves = self.state.assignments().filter(|(_, one)| can_end(one));
+        let moves = self
+            .state
+            .assignments()
+            .filter(|(_, assignment)| can_end(assignment));
 
         moves.map(|(key, _)| key).collect()
     }
@@ -411,25 +418,30 @@ impl World {
     }
 
     fn check_at_rest(&self) -> Result<(), Broken> {
-        let assignments = || self.state.assignments().map(|(_, one)| one);
+        let assignments = || self.state.assignments().map(|(_, assignment)| assignment);
         let good = self
             .receivers()
             .filter(|id| self.disks[*id] == DiskCondition::Good);
-        let load = |id| assignments().filter(|one| home(one) == id).count();
+        let load = |id| {
+            assignments()
+                .filter(|assignment| home(assignment) == id)
+                .count()
+        };
         let loads: BTreeSet<usize> = good.map(load).collect();
 
-        for one in assignments().filter(|one| self.state.is_alive(&one.owner)) {
-            let is_planned = one.target.as_ref().is_some_and(|to| !to.manual);
-            if is_planned && self.hangs(home(one)) {
+        for assignment in assignments().filter(|assignment| self.state.is_alive(&assignment.owner))
+        {
+            let is_planned = assignment.target.as_ref().is_some_and(|to| !to.manual);
+            if is_planned && self.hangs(home(assignment)) {
                 return Err("a planned move waits for a disk that hangs");
             }
-            if self.state.members[home(one)].draining && !loads.is_empty() {
+            if self.state.members[home(assignment)].draining && !loads.is_empty() {
                 return Err("a drain waits beside a good disk");
             }
         }
 
         // A move that waits for a disk can be neither counted on nor undone.
-        let is_any_waiting = assignments().any(|one| one.target.is_some());
+        let is_any_waiting = assignments().any(|assignment| assignment.target.is_some());
         let spread = loads
             .last()
             .zip(loads.first())

@@ -106,7 +106,8 @@ impl Model {
     }
 
     fn publish(&mut self) {
-        let (now, hwm) = (self.now(), Offset(self.partition.owner.copy.hwm));
+        let now = self.now();
+        let hwm = Offset(self.partition.owner.copy.hwm);
         self.published = self.table().readiness(hwm, || now);
     }
 
@@ -120,7 +121,8 @@ impl Model {
     }
 
     fn redrive(&mut self) {
-        let (now, hwm) = (self.now(), Offset(self.partition.owner.copy.hwm));
+        let now = self.now();
+        let hwm = Offset(self.partition.owner.copy.hwm);
         let grant = match self.partition.is_off(Mutation::RedriveSpends) {
             true => LeaseTable::grant_to_holder,
             false => LeaseTable::grant_for_redrive,

@@ -28,7 +28,9 @@ pub const PHASES: [&str; 10] = [
 /// One line about an explored model.
 pub fn explored(setup: &Setup, found: &Explored) -> String {
     let c = &found.count;
-    let (nodes, partitions, faults) = (setup.nodes, setup.partitions, setup.faults);
+    let nodes = setup.nodes;
+    let partitions = setup.partitions;
+    let faults = setup.faults;
     let bounds = format!("{nodes} nodes, {partitions} p, {faults} faults");
     format!(
         "{:<14} {bounds:<24} {:>9} states {:>10} steps {:>6} continued  depth {:>3}  {}  flips {} promotions {} \

@@ -175,13 +175,14 @@ impl Feature for Model {
         for offset in 0..self.sizes.len() as u64 {
             let newer: u64 = self.sizes[offset as usize + 1..].iter().sum();
             if !held.contains(&offset) && !self.acked.contains(&offset) && newer < LIMIT.0 {
-                let what = format!("{offset} is deleted without a cause: {newer} bytes are newer");
-                return broken(Check::J12, what);
+                let message =
+                    format!("{offset} is deleted without a cause: {newer} bytes are newer");
+                return broken(Check::J12, message);
             }
         }
         if self.is_at_quota() && !self.is_first_segment_due() {
-            let what = "a quota above the limit refuses produce for ever";
-            return broken(Check::J12, what.into());
+            let message = "a quota above the limit refuses produce for ever";
+            return broken(Check::J12, message.into());
         }
         Ok(())
     }

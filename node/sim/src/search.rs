@@ -92,9 +92,13 @@ impl<Action> Offers<Action> {
 
 /// Explores breadth first.
 pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
-    let (mut left, steps) = (Left::default(), Vec::new());
+    let mut left = Left::default();
+    let steps = Vec::new();
     (0..bounds.len()).for_each(|at| left[at] = bounds[at].1);
-    let mut open: VecDeque<_> = firsts.iter().map(|one| (one.clone(), left, None)).collect();
+    let mut open: VecDeque<_> = firsts
+        .iter()
+        .map(|first| (first.clone(), left, None))
+        .collect();
     let mut offers = Offers {
         bounds,
         left,
@@ -106,7 +110,11 @@ pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
     while let Some((model, left, before)) = open.pop_front() {
         offers.left = left;
         model.offer(&mut offers);
-        for event in model.partition().events().filter(|one| model.allows(*one)) {
+        for event in model
+            .partition()
+            .events()
+            .filter(|event| model.allows(*event))
+        {
             offers.push(Step::Event(event), event.costs(), F::UNCOUNTED);
         }
         for (step, left) in offers.steps.drain(..) {

@@ -116,7 +116,8 @@ struct Model {
 impl Model {
     /// Returns whether the owner has stored or dropped the record.
     fn append(&mut self, record: Record) -> Result<bool, Violation> {
-        let (partition, owner) = (&self.partition, &self.partition.owner);
+        let partition = &self.partition;
+        let owner = &self.partition.owner;
         let Some(table) = self.table.as_mut().filter(|_| !partition.is_frozen) else {
             return Ok(false);
         };
@@ -127,14 +128,15 @@ impl Model {
         if partition.is_off(Mutation::ExhaustedJobKeepsId) {
             leases.set_policy(DeliveryPolicy::default());
         }
-        let (id, end) = (Some(fingerprint(record / ID)), owner.copy.end());
+        let id = Some(fingerprint(record / ID));
+        let end = owner.copy.end();
         let Ok((slots, ticket)) =
             table.deduplicate_against_unfinished(&[id], Offset(end), &leases, true)
         else {
             return Ok(false);
         };
         table.finish_append(ticket, true);
-        let runnable = unfinished(owner, record / ID).find(|one| !self.rejected.contains(one));
+        let runnable = unfinished(owner, record / ID).find(|other| !self.rejected.contains(other));
         if slots[0].is_duplicate {
             let first = owner.record(slots[0].offset);
             if first / ID != record / ID
@@ -190,7 +192,8 @@ impl Model {
     }
 
     fn cancel(&mut self, side: Side, id: u32) -> Result<(), Violation> {
-        let (now, owner) = (self.partition.mono(side), self.partition.at(side));
+        let now = self.partition.mono(side);
+        let owner = self.partition.at(side);
         let table = match (side, &mut self.table) {
             (Side::Owner, Some(table)) => table,
             (Side::Owner, None) => &mut DedupTable::new(WallMs(0)),
@@ -245,7 +248,8 @@ impl Feature for Model {
 
     fn offer(&self, offers: &mut Offers<Action>) {
         use Action::*;
-        let (partition, has_ids) = (&self.partition, self.table.is_some());
+        let partition = &self.partition;
+        let has_ids = self.table.is_some();
         offers.add(Produces, [1, 2].map(Produce));
         offers.add(FailedWrites, [RelayUnheard]);
         offers.free(Dispatch, !self.wal.is_empty());
@@ -289,9 +293,11 @@ impl Feature for Model {
             Action::Cancel(side, id) => self.cancel(side, id)?,
             Action::PromoteFenced => {
                 let records: Vec<_> = self.partition.owner.copy.shown_from(0).collect();
-                let (end, (_, copy)) = (records.len() as u64, self.partition.session());
+                let end = records.len() as u64;
+                let (_, copy) = self.partition.session();
                 copy.segments = Segments(vec![(0, records)]);
-                (copy.hwm, copy.fence) = (end - 1, Some((end - 1, end)));
+                copy.hwm = end - 1;
+                copy.fence = Some((end - 1, end));
                 self.undergo(Event::Promote);
             }
         }
@@ -305,7 +311,7 @@ impl Feature for Model {
             .owner
             .copy
             .shown_from(0)
-            .find(|one| !seen.insert(*one))
+            .find(|record| !seen.insert(*record))
         {
             Some(record) => broken(
                 Check::J10,

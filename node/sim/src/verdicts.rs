@@ -81,10 +81,8 @@ impl Model {
     }
 
     fn say(&mut self, index: usize, how: Settle) {
-        let (last, is_postpone) = (
-            self.leases.len() - 1,
-            matches!(how, Settle::Postpone { .. }),
-        );
+        let last = self.leases.len() - 1;
+        let is_postpone = matches!(how, Settle::Postpone { .. });
         let is_blind = is_postpone && self.partition.is_off(Mutation::PostponeWithAnyNonce);
         let nonce = self.leases[if is_blind { last } else { index }];
         if how == Settle::Reject && !self.has_dead_letter() {
@@ -107,8 +105,9 @@ impl Model {
         if is_valid && index == last && self.is_open {
             self.reason = reason;
             self.counted -= u32::from(is_postpone);
-            (self.is_open, self.is_postponed, self.is_rejected) =
-                (false, is_postpone, how == Settle::Reject);
+            self.is_open = false;
+            self.is_postponed = is_postpone;
+            self.is_rejected = how == Settle::Reject;
         }
     }
 }
@@ -155,8 +154,9 @@ impl Feature for Model {
                     }
                     self.leases.push(grant.nonce);
                     self.reason = None;
-                    (self.counted, self.is_open, self.is_rejected) =
-                        (self.counted + 1, true, false);
+                    self.counted += 1;
+                    self.is_open = true;
+                    self.is_rejected = false;
                 }
             }
             Action::Say(index, how) => self.say(index, how),
@@ -170,10 +170,8 @@ impl Feature for Model {
     }
 
     fn audit(&self) -> Result<(), Violation> {
-        let (leases, now) = (
-            &self.partition.owner.table.leases,
-            self.partition.mono(Side::Owner),
-        );
+        let leases = &self.partition.owner.table.leases;
+        let now = self.partition.mono(Side::Owner);
         let is_ours =
             |found: &_| matches!(found, FailureReason::Text(text) if !text.starts_with(REASON));
         let given = leases
@@ -185,7 +183,7 @@ impl Feature for Model {
         let is_dead_letter = leases.last_failure(RECORD).is_some();
         let must_be_dead =
             self.has_dead_letter() && (self.is_rejected || self.counted >= MAX_DELIVERIES);
-        let what = match leases
+        let message = match leases
             .list_unfinished_jobs(
                 narad_core::leases::OffsetRange::single_offset(RECORD),
                 true,
@@ -206,6 +204,6 @@ impl Feature for Model {
             }
             _ => return Ok(()),
         };
-        broken(Check::J9, what)
+        broken(Check::J9, message)
     }
 }

@@ -64,8 +64,8 @@ trait Model: Clone + Hash {
 fn search<M: Model>(firsts: &[M], bounds: Bounds) -> Found {
     let budget = Budget(bounds.iter().map(|(_, count)| *count).collect());
     let start = |first: &M| (first.clone(), budget.clone(), Vec::new());
-    let (mut open, mut known): (VecDeque<_>, _) =
-        (firsts.iter().map(start).collect(), HashSet::new());
+    let mut open: VecDeque<_> = firsts.iter().map(start).collect();
+    let mut known = HashSet::new();
     while let Some((model, budget, way)) = open.pop_front() {
         for (cost, action) in model.actions() {
             let mut budget = budget.clone();
@@ -75,11 +75,12 @@ fn search<M: Model>(firsts: &[M], bounds: Bounds) -> Found {
                     _ => continue,
                 }
             }
-            let (mut next, way) = (model.clone(), [&way[..], &[action]].concat());
+            let mut next = model.clone();
+            let way = [&way[..], &[action]].concat();
             if let Err(violation) = next.act(action).and_then(|()| next.audit()) {
                 return Err((
                     violation,
-                    way.iter().map(|one| format!("{one:?}")).collect(),
+                    way.iter().map(|action| format!("{action:?}")).collect(),
                 ));
             }
             if known.insert(Hash128::of(&(&next, &budget))) {
@@ -176,10 +177,13 @@ impl Node {
 
     fn publish(&mut self, at: usize) {
         let has_timer = !self.is_off(Mutation::NoTimerForDueTime);
-        let one = &mut self.partitions[at];
-        let (readiness, next_due) = one.table.readiness(one.hwm, || self.now);
-        let times = [one.table.next_expiry(), next_due.filter(|_| has_timer)];
-        one.timer = times.into_iter().flatten().min();
+        let partition = &mut self.partitions[at];
+        let (readiness, next_due) = partition.table.readiness(partition.hwm, || self.now);
+        let times = [
+            partition.table.next_expiry(),
+            next_due.filter(|_| has_timer),
+        ];
+        partition.timer = times.into_iter().flatten().min();
         self.set_published(at, readiness);
     }
 
@@ -216,11 +220,16 @@ impl Node {
 
     /// Returns whether there was a record.
     fn lease(&mut self, at: usize) -> bool {
-        let (one, now) = (&mut self.partitions[at], self.now);
-        let reserved = one.table.reserve_for_delivery(now, one.hwm, 1, true).pop();
+        let partition = &mut self.partitions[at];
+        let now = self.now;
+        let reserved = partition
+            .table
+            .reserve_for_delivery(now, partition.hwm, 1, true)
+            .pop();
         if let Some(offset) = reserved.map(|run| run.from) {
-            let grant = one.table.grant(offset, now, 2 * TICK_MS);
-            one.leases
+            let grant = partition.table.grant(offset, now, 2 * TICK_MS);
+            partition
+                .leases
                 .push((offset, grant.expect("it is reserved").nonce));
         }
         self.publish(at);
@@ -255,7 +264,8 @@ impl Node {
                 }
             },
             Consumer::Woken(turn) => {
-                let (at, mut left) = (turn.partition.0 as usize, self.read_flags(consumer));
+                let at = turn.partition.0 as usize;
+                let mut left = self.read_flags(consumer);
                 if !can_take(consumer, at) {
                     broken(
                         Check::WakeUp,
@@ -310,17 +320,19 @@ impl Model for Node {
             Action::Arrive(at) => self.consumers[at] = Consumer::Asking(self.read_flags(at)),
             Action::Step(at) => self.consumers[at] = self.step(at)?,
             Action::Leave(at) => match std::mem::replace(&mut self.consumers[at], Consumer::Away) {
-                Consumer::Parked(ticket) => drop(self.waiters.remove(ticket)),
+                Consumer::Parked(ticket) => {
+                    self.waiters.remove(ticket);
+                }
                 Consumer::Woken(turn) if !self.is_off(Mutation::LeaverKeepsTurn) => {
                     self.pass_on(turn)
                 }
                 _ => {}
             },
             Action::Settle(at, how) => {
-                let one = &mut self.partitions[at];
-                let (offset, nonce) = one.leases.remove(0);
+                let partition = &mut self.partitions[at];
+                let (offset, nonce) = partition.leases.remove(0);
                 // The lease may have expired.
-                let _ = one.table.settle(offset, nonce, how, self.now);
+                let _ = partition.table.settle(offset, nonce, how, self.now);
                 if !self.is_off(Mutation::SettleIsNotPublished) {
                     self.publish(at);
                 }
@@ -342,12 +354,14 @@ impl Model for Node {
     }
 
     fn audit(&self) -> Result<(), Violation> {
-        for (at, one) in self.partitions.iter().enumerate() {
-            let has_record = one.table.has_deliverable_record(self.now, one.hwm);
+        for (at, partition) in self.partitions.iter().enumerate() {
+            let has_record = partition
+                .table
+                .has_deliverable_record(self.now, partition.hwm);
             let idles = |(consumer, state): (usize, &Consumer)| {
                 matches!(state, Consumer::Parked(_)) && can_take(consumer, at)
             };
-            if has_record && one.published == Readiness::Empty {
+            if has_record && partition.published == Readiness::Empty {
                 return broken(
                     Check::J11,
                     format!("partition {at} has a record, and its flag is clear"),
@@ -356,10 +370,10 @@ impl Model for Node {
                 && self.consumers.iter().enumerate().any(idles)
                 && !self.consumers.contains(&Consumer::Woken(turn_at(at)))
             {
-                let what = format!(
+                let message = format!(
                     "a consumer waits beside a record of partition {at}, and nobody has a turn"
                 );
-                return broken(Check::WakeUp, what);
+                return broken(Check::WakeUp, message);
             }
         }
         Ok(())

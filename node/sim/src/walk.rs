@@ -97,8 +97,20 @@ fn is_any_flip(world: &World) -> bool {
     (0..world.nodes.len()).any(|n| (0..world.keys.len()).any(|p| is_flip(world, n, p)))
 }
 
+/// What holds in the world at one step, as far as the weights depend on it.
+#[derive(Clone, Copy)]
+struct Situation {
+    /// There is a leader, and an owner is outside its quorum.
+    away: bool,
+    /// There is a leader, and an owner is marked dead.
+    dead: bool,
+    /// See [`is_rare`].
+    rare: bool,
+}
+
 /// A death takes long: when an owner is away, time passes more readily than the network heals.
-fn weight_in(world: &World, (away, dead, rare): (bool, bool, bool), action: Action) -> usize {
+fn weight_in(world: &World, situation: Situation, action: Action) -> usize {
+    let Situation { away, dead, rare } = situation;
     match action {
         Action::Crash(..) | Action::Cut(_) | Action::Mute(_) if rare => 1,
         Action::DeleteTopic | Action::SyncFails(..) if rare => 60,
@@ -144,7 +156,8 @@ fn pick(rng: &mut Rng, world: &World, actions: &[Action]) -> Action {
     let away = owners().any(|n| !world.in_quorum(n)) && world.has_leader();
     let dead = owners().any(|n| world.marked_dead(n)) && world.has_leader();
     let rare = is_rare(world);
-    let weigh = |action: &Action| weight_in(world, (away, dead, rare), *action);
+    let situation = Situation { away, dead, rare };
+    let weigh = |action: &Action| weight_in(world, situation, *action);
     let weights: Vec<_> = actions.iter().map(weigh).collect();
     let all: usize = weights.iter().sum();
     let mut at = rng.below(all.max(1));

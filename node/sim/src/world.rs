@@ -369,7 +369,8 @@ impl World {
 
     /// Whether two nodes' peers reach each other.
     pub fn reach(&self, from: usize, to: usize) -> bool {
-        let (a, b) = (&self.nodes[from], &self.nodes[to]);
+        let a = &self.nodes[from];
+        let b = &self.nodes[to];
         a.up && b.up && (from == to || (!a.cut && !b.cut))
     }
 

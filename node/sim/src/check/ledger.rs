@@ -61,9 +61,10 @@ pub struct Ledger {
     first_bound: Epoch,
 }
 
-fn broken<T>(check: Check, (offset, record): (Offset, Record), what: &str) -> Result<T, Violation> {
-    let what = format!("record {record} at {offset} {what}");
-    Err(Violation { check, what })
+fn broken<T>(check: Check, key: (Offset, Record), fault: &str) -> Result<T, Violation> {
+    let (offset, record) = key;
+    let message = format!("record {record} at {offset} {fault}");
+    Err(Violation { check, message })
 }
 
 impl Exact {
@@ -91,7 +92,7 @@ impl History {
                 false => Ok(()),
             };
         };
-        let what = if exact.is_acked {
+        let fault = if exact.is_acked {
             "comes again after its ack"
         } else if now < exact.not_before && exact.lease.is_some() {
             "goes to a second consumer while its lease runs"
@@ -102,7 +103,7 @@ impl History {
         } else {
             return Ok(());
         };
-        broken(exact.promise(epoch), key, what)
+        broken(exact.promise(epoch), key, fault)
     }
 
     fn check_verdict(&self, lease: Lease, epoch: Epoch, is_valid: bool) -> Result<(), Violation> {
@@ -134,13 +135,15 @@ impl Ledger {
     pub fn granted(
         &mut self,
         epoch: Epoch,
-        (offset, record): (Offset, Record),
+        offset: Offset,
+        record: Record,
         grant: GrantedLease,
     ) -> Lease {
         let history = self.records.entry((offset, record)).or_default();
         history.grants += 1;
         history.latest = history.latest.max(grant.until);
-        let (nonce, number) = (grant.nonce, history.grants);
+        let nonce = grant.nonce;
+        let number = history.grants;
         let lease = Lease {
             offset,
             record,
@@ -170,7 +173,8 @@ impl Ledger {
         &mut self,
         epoch: Epoch,
         lease: Lease,
-        (how, is_valid): (Settle, bool),
+        how: Settle,
+        is_valid: bool,
         now: MonoMs,
     ) -> Result<(), Violation> {
         let history = self
@@ -199,9 +203,12 @@ impl Ledger {
         history.was_acked |= how == Settle::Ack;
         history.latest = history.latest.max(due);
         if let Some(exact) = history.exact.as_mut().filter(|_| is_bound) {
-            (exact.by, exact.unsaved) = (epoch, Some(epoch));
-            (exact.is_acked, exact.lease) = (how == Settle::Ack, lease);
-            (exact.not_before, exact.not_after) = (due, due);
+            exact.by = epoch;
+            exact.unsaved = Some(epoch);
+            exact.is_acked = how == Settle::Ack;
+            exact.lease = lease;
+            exact.not_before = due;
+            exact.not_after = due;
         }
         Ok(())
     }
@@ -258,7 +265,8 @@ impl Ledger {
     pub fn handed_over(&mut self, epoch: Epoch) {
         self.in_charge = self.in_charge.max(epoch);
         for exact in self.exacts().filter(|exact| exact.by < epoch) {
-            (exact.unsaved, exact.is_owed_grace) = (Some(epoch), false);
+            exact.unsaved = Some(epoch);
+            exact.is_owed_grace = false;
         }
     }
 
@@ -284,21 +292,23 @@ impl Ledger {
     pub fn audit(
         &self,
         epoch: Epoch,
-        (table, copy): (&Table, &Copy),
+        table: &Table,
+        copy: &Copy,
         is_deleted: impl Fn(Record) -> bool,
         now: MonoMs,
     ) -> Result<(), Violation> {
-        let (from, to) = (Offset(0), table.leases.ack_frontier());
+        let from = Offset(0);
+        let to = table.leases.ack_frontier();
         let done: Vec<OffsetRange> = table
             .leases
             .done_ranges()
             .chain([OffsetRange { from, to }])
             .collect();
         if done.iter().any(|run| run.to.0 > copy.hwm) {
-            let what = format!("offsets beyond the high-watermark {} are done", copy.hwm);
+            let message = format!("offsets beyond the high-watermark {} are done", copy.hwm);
             return Err(Violation {
                 check: Check::J1,
-                what,
+                message,
             });
         }
         let mut open = Vec::new();
@@ -313,7 +323,7 @@ impl Ledger {
         if epoch < self.first_bound {
             return Ok(());
         }
-        self.audit_deliveries(epoch, (table, Offset(copy.hwm)), open.clone(), now)?;
+        self.audit_deliveries(epoch, table, Offset(copy.hwm), open.clone(), now)?;
         for (key, history) in open.iter().map(|key| (*key, self.history(*key))) {
             if let Some(lease) = history.exact.and_then(|exact| exact.lease)
                 && let Some(is_valid) = table.clone().settle(key.0, lease.nonce, Settle::Ack, now)
@@ -328,7 +338,8 @@ impl Ledger {
     fn audit_deliveries(
         &self,
         epoch: Epoch,
-        (table, hwm): (&Table, Offset),
+        table: &Table,
+        hwm: Offset,
         mut open: Vec<(Offset, Record)>,
         mut now: MonoMs,
     ) -> Result<(), Violation> {

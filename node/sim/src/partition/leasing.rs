@@ -52,7 +52,8 @@ impl Partition {
     }
 
     fn schedule_from(&mut self, side: Side, first: Offset) {
-        let (clock, copy) = (self.clock(side), self.at(side).copy.clone());
+        let clock = self.clock(side);
+        let copy = self.at(side).copy.clone();
         for (offset, record) in copy.segments.iter().filter(|(at, _)| *at >= first.0) {
             if let Some(at) = self.due_time(record) {
                 let leases = &mut self.at(side).table.leases;
@@ -63,7 +64,9 @@ impl Partition {
 
     pub(crate) fn has_work(&self, side: Side) -> bool {
         let has_work = |at: &Owner| {
-            let (leases, now, hwm) = (&at.table.leases, self.mono(side), Offset(at.copy.hwm));
+            let leases = &at.table.leases;
+            let now = self.mono(side);
+            let hwm = Offset(at.copy.hwm);
             let has_work = leases.has_deliverable_record(now, hwm);
             assert!(
                 !has_work || !leases.has_nothing_to_deliver(now, hwm),
@@ -82,17 +85,19 @@ impl Partition {
         max: usize,
         visibility_ms: u64,
     ) -> Result<Vec<Delivered>, Violation> {
-        let (hwm, mut delivered) = (Offset(self.at(side).copy.hwm), Vec::new());
+        let hwm = Offset(self.at(side).copy.hwm);
+        let mut delivered = Vec::new();
         // A round indexes or defers a record, and neither happens twice.
         for _ in 0..=2 * hwm.0 {
-            let (has_indexed, mut has_deferred) = (self.index_keys(side, max), false);
+            let has_indexed = self.index_keys(side, max);
+            let mut has_deferred = false;
             for offset in self.reserve(side, max) {
                 if offset >= hwm {
                     broken(Check::J1, format!("offset {offset} is beyond the log"))?;
                 } else if self.defer(side, offset) {
                     has_deferred = true;
-                } else if let Some(one) = self.grant(side, offset, visibility_ms) {
-                    delivered.push(one);
+                } else if let Some(delivery) = self.grant(side, offset, visibility_ms) {
+                    delivered.push(delivery);
                 } else {
                     assert!(self.settings.rules.policy.runs, "the record is reserved");
                 }
@@ -110,7 +115,8 @@ impl Partition {
 
     fn index_keys(&mut self, side: Side, max: usize) -> bool {
         let Owner { copy, table, .. } = self.at(side);
-        let (hwm, policy) = (copy.hwm, table.leases.policy());
+        let hwm = copy.hwm;
+        let policy = table.leases.policy();
         let Some(first) = table.leases.next_key_index_offset(Offset(hwm), max) else {
             return false;
         };
@@ -120,7 +126,8 @@ impl Partition {
         let runs = policy.runs && !self.is_off(Mutation::FollowersStartAnew);
         for offset in (first.0..hwm).take(max).map(Offset) {
             let record = self.at(side).record(offset);
-            let (key, leases) = (self.key(record), &mut self.at(side).table.leases);
+            let key = self.key(record);
+            let leases = &mut self.at(side).table.leases;
             leases.set_policy(DeliveryPolicy { runs, ..policy });
             leases.index_key(offset, Some(key));
             leases.set_policy(policy);
@@ -130,17 +137,20 @@ impl Partition {
 
     /// The first half of a delivery: takes the records that are then read.
     pub(crate) fn reserve(&mut self, side: Side, max: usize) -> Vec<Offset> {
-        let (clock, off) = (self.clock(side), self.settings.rules.off);
+        let clock = self.clock(side);
+        let off = self.settings.rules.off;
         let ignores_keys = std::mem::take(&mut self.ignores_keys);
         let Owner { copy, table, .. } = self.at(side);
         if off != Some(Mutation::TableIgnoresClock) {
             table.set_clock(clock);
         }
         let is_hasty = off == Some(Mutation::FreshBeforeHandover) && table.asking.is_some();
-        let (policy, leases) = (table.leases.policy(), &mut table.leases);
+        let policy = table.leases.policy();
+        let leases = &mut table.leases;
         if ignores_keys || is_hasty {
             let mut unordered = policy;
-            (unordered.ordered, unordered.runs) = (false, false);
+            unordered.ordered = false;
+            unordered.runs = false;
             leases.set_policy(unordered);
         }
         let fresh_end = Offset(if ignores_keys { 0 } else { copy.hwm });
@@ -155,7 +165,8 @@ impl Partition {
         let Some(at) = self.due_time(record) else {
             return false;
         };
-        let (clock, off) = (self.clock(side), self.settings.rules.off);
+        let clock = self.clock(side);
+        let off = self.settings.rules.off;
         let leases = &mut self.at(side).table.leases;
         if off == Some(Mutation::NotDueWaitsAsRetry) && at > clock.wall {
             leases.release_reservation(offset, clock.mono.plus_ms(at.0 - clock.wall.0));
@@ -166,7 +177,8 @@ impl Partition {
 
     /// The second half of a delivery: leases a record for so many ms, if it is still reserved.
     pub(crate) fn grant(&mut self, side: Side, offset: Offset, for_ms: u64) -> Option<Delivered> {
-        let (now, owner) = (self.mono(side), self.at(side));
+        let now = self.mono(side);
+        let owner = self.at(side);
         let grant = owner.table.leases.grant(offset, now, for_ms)?;
         Some((offset, owner.record(offset), grant))
     }

@@ -134,8 +134,12 @@ impl Model for Link {
 
     fn actions(&self) -> Vec<(Option<Bound>, Action)> {
         let mut actions: Vec<_> = self.steps().into_iter().map(|step| (None, step)).collect();
-        actions.extend([Action::Timeout, Action::Disconnect].map(|one| (Some(Mishaps), one)));
-        actions.extend((self.held.last()).map(|call| (Some(Ticks), Action::AnswerEmpty(*call))));
+        actions.extend([Action::Timeout, Action::Disconnect].map(|action| (Some(Mishaps), action)));
+        actions.extend(
+            self.held
+                .last()
+                .map(|call| (Some(Ticks), Action::AnswerEmpty(*call))),
+        );
 
         for topic in 0..TOPICS {
             if !self.has_record[topic] {

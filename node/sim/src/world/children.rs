@@ -145,7 +145,8 @@ impl World {
         let Some((old, copy)) = self.serving(n, p) else {
             return;
         };
-        let (key, hwm) = (self.keys[p], Offset(copy.hwm));
+        let key = self.keys[p];
+        let hwm = Offset(copy.hwm);
         let children = self.state_of(n).state.child_topics(key.topic);
         let mut cursors = fanout::reconcile_cursors(old, children, key.partition, hwm);
         for child in children {
@@ -238,10 +239,8 @@ impl World {
                 _ => spread.dedup_sender_id(&cursor, home),
             };
             let sink = self.ghost().sinks.get_mut(&cursor.epoch).expect("attached");
-            let (mark, seq) = (
-                sink.marks.entry((to, origin)).or_default(),
-                fanout::dedup_sequence_for_offset(Offset(at)),
-            );
+            let mark = sink.marks.entry((to, origin)).or_default();
+            let seq = fanout::dedup_sequence_for_offset(Offset(at));
             if is_new_wal_sequence(seq, *mark) {
                 *mark = seq;
                 let again = !sink.received.insert(record);

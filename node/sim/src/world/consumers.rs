@@ -58,7 +58,7 @@ impl World {
         };
         let record = copy.segments.iter().find(|(at, _)| *at == offset.0);
         let grant = source.table.leases.grant(offset, now, VISIBILITY_MS);
-        let (Some((_, record)), Some(grant)) = (record, grant) else {
+        let Some(((_, record), grant)) = record.zip(grant) else {
             self.violate(Check::P4, format!("offset {offset} of p{p} is not there"));
             return;
         };
@@ -68,7 +68,7 @@ impl World {
                 format!("a lease's proof repeats at {offset} of p{p}"),
             );
         }
-        let lease = self.ledger(p).granted(epoch, (offset, record), grant);
+        let lease = self.ledger(p).granted(epoch, offset, record, grant);
         self.held.push(ConsumerLease { p, lease });
         self.audit(p);
     }
@@ -76,7 +76,8 @@ impl World {
     /// The consumer that holds the lease acks it or gives it back at `n`, which may have never
     /// heard of it. It keeps a lease that `n` cannot judge now.
     pub(crate) fn settle_lease(&mut self, n: usize, at: usize, acks: bool) {
-        let (now, ConsumerLease { p, lease }) = (self.now, self.held[at]);
+        let now = self.now;
+        let ConsumerLease { p, lease } = self.held[at];
         let delay_ms = u64::from(lease.record % 2) * DELAY_MS;
         let how = if acks {
             Settle::Ack
@@ -104,8 +105,8 @@ impl World {
         if !is_valid && self.ghost.retained.contains(&lease.record) {
             return;
         }
-        if let Err(violation) = self.ledger(p).settled(epoch, lease, (how, is_valid), now) {
-            self.violate(violation.check, violation.what);
+        if let Err(violation) = self.ledger(p).settled(epoch, lease, how, is_valid, now) {
+            self.violate(violation.check, violation.message);
         }
         self.audit(p);
     }

@@ -119,7 +119,8 @@ impl World {
             .iter()
             .map(|part| part.copies.len())
             .sum::<usize>();
-        let (wal, held) = (node.wal.len() as u64, held as u64);
+        let wal = node.wal.len() as u64;
+        let held = held as u64;
         let told = RemainingDataReport {
             undispatched: wal,
             held_copies: held,

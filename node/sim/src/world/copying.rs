@@ -106,15 +106,16 @@ impl World {
         steer: narad_core::moves::Steer,
         how: How,
     ) -> InboundMoveInput {
-        let (answer, now) = (self.ask_source(n, p, false, how), self.now);
-        let (
-            InboundMoveInput::Refreshed {
-                manifest,
-                write_bytes_per_s,
-            },
-            Some(from),
-        ) = (answer.clone(), self.source_of(n, p, how))
+        let answer = self.ask_source(n, p, false, how);
+        let now = self.now;
+        let InboundMoveInput::Refreshed {
+            manifest,
+            write_bytes_per_s,
+        } = answer.clone()
         else {
+            return answer;
+        };
+        let Some(from) = self.source_of(n, p, how) else {
             return answer;
         };
         let source = self.part(from, p).source.as_mut().expect("it has answered");
@@ -240,7 +241,8 @@ impl World {
         let Some(copy) = source.and_then(|source| self.served_to(source, n, p)) else {
             return unreachable();
         };
-        let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
+        let unit = self.setup.record_bytes;
+        let blind = self.off(Mutation::R4);
         InboundMoveInput::PrefixesChecked {
             matching: staged
                 .iter()
@@ -376,7 +378,8 @@ impl World {
         n: usize,
         p: usize,
         mut capture: Manifest,
-        (mark, epoch): (InstallMark, Epoch),
+        mark: InstallMark,
+        epoch: Epoch,
         how: How,
     ) -> InboundMoveInput {
         if mark.handoff_id.is_none() {
@@ -387,11 +390,10 @@ impl World {
         }
 
         let forgets_followed = self.off(Mutation::FollowedNotSynced);
-        let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
-        let (is_trusting, is_early) = (
-            self.off(Mutation::TailNotVerified),
-            self.off(Mutation::FlipBeforeSync),
-        );
+        let unit = self.setup.record_bytes;
+        let blind = self.off(Mutation::R4);
+        let is_trusting = self.off(Mutation::TailNotVerified);
+        let is_early = self.off(Mutation::FlipBeforeSync);
         let Some(staging) = &mut self.part(n, p).staging else {
             return failed("no staging");
         };
@@ -416,10 +418,8 @@ impl World {
             true => staging.durable.clone(),
             false => staging.segments.clone(),
         };
-        let (copy, unproven) = (
-            self.end_state(segments, capture, mark),
-            self.off(Mutation::R16),
-        );
+        let copy = self.end_state(segments, capture, mark);
+        let unproven = self.off(Mutation::R16);
         let part = self.part(n, p);
         part.staging = None;
         let Some(installed) = part.copies.get_mut(&epoch) else {
@@ -463,13 +463,14 @@ impl World {
             mark.handoff_id = self.view(p).and_then(|a| a.target.as_ref()?.handoff);
         }
         let part = self.part(n, p);
-        let (Some(staging), Some(told)) = (&mut part.staging, &part.told) else {
+        let Some((staging, told)) = part.staging.as_mut().zip(part.told.as_ref()) else {
             return failed("not prepared");
         };
         staging.installed = true;
         // Records that were followed since the preparation are renamed too, but a power cut may
         // take them.
-        let (segments, mut told) = (staging.durable.clone(), told.manifest.clone());
+        let segments = staging.durable.clone();
+        let mut told = told.manifest.clone();
         told.hwm.0 = told.hwm.0.min(segments.end(told.start.0));
         // A rule switched off (R1): it takes the place of whatever is there.
         self.part(n, p).copies = [(epoch, self.end_state(segments, told, mark))].into();

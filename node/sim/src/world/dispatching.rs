@@ -193,7 +193,9 @@ impl World {
                 .cloned()
                 .collect()
         };
-        let (owner, wal, most) = (self.index_of(to), WalId(n as u64 + 1), self.setup.segment);
+        let owner = self.index_of(to);
+        let wal = WalId(n as u64 + 1);
+        let most = self.setup.segment;
         let Some(copy) = self.part(owner, p).copies.get_mut(&epoch) else {
             return AGAIN;
         };
@@ -212,8 +214,8 @@ impl World {
             self.check_appender(owner, p, epoch, entry.record);
             let home = self.ghost.home.get(&entry.record).copied();
             if entry.pinned && home != Some(p) {
-                let what = format!("record {} was meant for {home:?}, not p{p}", entry.record);
-                self.violate(Check::P8, what);
+                let message = format!("record {} was meant for {home:?}, not p{p}", entry.record);
+                self.violate(Check::P8, message);
             }
         }
         if how == How::Ok {

@@ -51,7 +51,8 @@ impl World {
     }
 
     fn node_actions(&self, n: usize, out: &mut Vec<Action>) {
-        let (node, allow) = (&self.nodes[n], &self.setup.allow);
+        let node = &self.nodes[n];
+        let allow = &self.setup.allow;
         let faulty = self.faults > 0;
         if !node.up {
             out.push(Action::Restart(n));
@@ -128,7 +129,8 @@ impl World {
     }
 
     fn client_actions(&self, n: usize, p: usize, out: &mut Vec<Action>) {
-        let (node, allow) = (&self.nodes[n], &self.setup.allow);
+        let node = &self.nodes[n];
+        let allow = &self.setup.allow;
         let sent = u64::from(self.ghost.next_record - 1);
         let first = u64::from(self.setup.preload * self.setup.partitions);
         let stands = self.view(p).is_some();

@@ -19,7 +19,11 @@ impl World {
         if !worker.machine.is_following() && !is_late {
             return None;
         }
-        let staged = &part.staging.as_ref().filter(|one| !one.failed)?.segments;
+        let staged = &part
+            .staging
+            .as_ref()
+            .filter(|staging| !staging.failed)?
+            .segments;
         let (base, records) = staged.0.last()?;
         let end = base + len(records);
         let source = self.source_of(n, p, How::Ok)?;
@@ -41,7 +45,8 @@ impl World {
         self.count.followed += 1;
         // The standby is then newer than the report.
         self.follow_leases(n, p, source, How::Ok);
-        let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
+        let unit = self.setup.record_bytes;
+        let blind = self.off(Mutation::R4);
         let staging = self
             .part(n, p)
             .staging

@@ -37,18 +37,20 @@ impl World {
         let found = self.nodes.iter().find_map(|node| {
             let source = node.parts[p].source.as_ref()?;
             let epoch = source.side.partition_copy_id().epoch;
-            let open = (&*source.table, node.parts[p].copies.get(&epoch)?);
+            let copy = node.parts[p].copies.get(&epoch)?;
             self.ledgers[p]
-                .audit(epoch, open, is_deleted, self.now)
+                .audit(epoch, &source.table, copy, is_deleted, self.now)
                 .err()
         });
         if let Some(violation) = found {
-            self.violate(violation.check, format!("p{p}: {}", violation.what));
+            self.violate(violation.check, format!("p{p}: {}", violation.message));
         }
     }
 
     pub(super) fn open_table(&mut self, n: usize, p: usize, view: &Assignment) -> Shared<Table> {
-        let (drawn, now, rules) = (self.draw(), self.now, Rules::without(self.setup.mutation));
+        let drawn = self.draw();
+        let now = self.now;
+        let rules = Rules::without(self.setup.mutation);
         let handover = match self.setup.allow.consume {
             true => LeaseHandoverSource::from_assignment(view),
             false => LeaseHandoverSource::Nothing,
@@ -63,14 +65,15 @@ impl World {
             .copies
             .get_mut(&view.epoch)
             .expect("it is being opened");
-        let table = Table::open(copy, (&handover, standby), drawn, both_clocks(now), rules);
+        let table = Table::open(copy, &handover, standby, drawn, both_clocks(now), rules);
         self.ledger(p).opened(view.epoch, &table, now);
         table.into()
     }
 
     /// Saves at most so many updates of an open table.
     pub(super) fn save(&mut self, n: usize, p: usize, updates: usize) {
-        let (now, open) = (self.now, self.nodes[n].parts[p].source.as_ref());
+        let now = self.now;
+        let open = self.nodes[n].parts[p].source.as_ref();
         if !self.setup.allow.consume || open.is_none_or(|open| open.failed) {
             return;
         }
@@ -89,7 +92,8 @@ impl World {
         let Some(mut source) = self.part(n, p).source.take() else {
             return;
         };
-        let (epoch, now) = (source.side.partition_copy_id().epoch, self.now);
+        let epoch = source.side.partition_copy_id().epoch;
+        let now = self.now;
         let has_ended = self.view_of(n, p).is_some_and(|view| view.epoch > epoch);
         if has_ended && self.setup.allow.consume {
             source.table.leases.close();
@@ -109,7 +113,9 @@ impl World {
         else {
             return;
         };
-        let (old, drawn, now) = (self.part(n, p).standby.take(), self.draw(), self.now);
+        let old = self.part(n, p).standby.take();
+        let drawn = self.draw();
+        let now = self.now;
         let rules = Rules::without(self.setup.mutation);
         let source = self.table(from, p, epoch).expect("it is open");
         let mut standby = Standby::of(source, old.map(|(_, old)| *old), drawn, rules);
@@ -143,7 +149,8 @@ impl World {
         let Some(epoch) = self.asking(n, p) else {
             return false;
         };
-        let (now, before) = (self.now, Epoch(epoch.0 - 1));
+        let now = self.now;
+        let before = Epoch(epoch.0 - 1);
         let holds = |from: &usize| self.nodes[*from].parts[p].copies.contains_key(&before);
         let from = (0..self.nodes.len()).find(holds);
         let is_silent = from.is_some_and(|from| !self.reach(n, from));
@@ -151,7 +158,8 @@ impl World {
             .table(n, p, epoch)
             .and_then(|table| table.asking.as_mut());
         let asking = asking.expect("looked at above");
-        let (call, answered_at) = (asking.stream.next_request(true), asking.answered_at);
+        let call = asking.stream.next_request(true);
+        let answered_at = asking.answered_at;
         let source = from
             .filter(|_| !is_silent)
             .and_then(|from| self.table(from, p, before));

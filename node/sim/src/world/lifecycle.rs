@@ -123,7 +123,9 @@ impl World {
             let copy = self.part(n, p).copies.entry(Epoch(1)).or_default();
             copy.append(record, most);
         }
-        let (key, owner, epoch) = (self.keys[p], view.owner, view.epoch);
+        let key = self.keys[p];
+        let owner = view.owner;
+        let epoch = view.epoch;
         self.commit(&Command::MarkOpened { key, owner, epoch });
     }
 
@@ -198,7 +200,8 @@ impl World {
         let most = self.setup.segment;
         let keep = left == Left::All;
         for p in 0..self.keys.len() {
-            let (key, now) = (self.keys[p], self.now);
+            let key = self.keys[p];
+            let now = self.now;
             match left {
                 Left::Nothing => {}
                 Left::Torn(_) => self.save(n, p, 1),

@@ -18,9 +18,9 @@ use crate::check::{Check, Violation};
 use narad_core::meta::MetaState;
 
 impl World {
-    pub(crate) fn violate(&mut self, check: Check, what: String) {
+    pub(crate) fn violate(&mut self, check: Check, message: String) {
         if self.violation.is_none() {
-            self.violation = Some(Violation { check, what });
+            self.violation = Some(Violation { check, message });
         }
     }
 
@@ -52,10 +52,10 @@ impl World {
             .check_invariants()
             .and_then(|()| before.check_transition_invariants(self.last()));
         // With a rule switched off it is the promises that are to notice.
-        if let Err(what) = checked
+        if let Err(message) = checked
             && self.setup.mutation.is_none()
         {
-            self.violate(Check::Metadata, what);
+            self.violate(Check::Metadata, message);
         }
         self.check_plan(before);
     }

@@ -139,7 +139,7 @@ impl World {
         let owed = self.nodes[n].parts[p].owed;
         let hwm = capture.hwm.0;
 
-        let what = if hwm < owed.heard {
+        let message = if hwm < owed.heard {
             format!(
                 "p{p} is promoted at {hwm}, its target has heard of {}",
                 owed.heard
@@ -152,6 +152,6 @@ impl World {
         } else {
             return;
         };
-        self.violate(Check::P3, what);
+        self.violate(Check::P3, message);
     }
 }

@@ -51,7 +51,8 @@ impl World {
             return;
         }
         let marked = partition_log_was_created(&view);
-        let (me, index) = (self.nodes[n].id.clone(), self.nodes[n].applied);
+        let me = self.nodes[n].id.clone();
+        let index = self.nodes[n].applied;
         let shown = self.opened_under(&view);
         let copy = self.copy_id(p, epoch);
         let side = MoveSourceMachine::open(me, copy, index, Some(&shown), self.now);

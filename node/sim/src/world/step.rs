@@ -148,7 +148,8 @@ impl World {
             Action::Mute(n) => self.node(n).mute = true,
             Action::Heal(n) => {
                 let node = self.node(n);
-                (node.cut, node.mute) = (false, false);
+                node.cut = false;
+                node.mute = false;
             }
             Action::Elect(n) => self.elect(n),
             Action::StepDown(n) => self.step_down(n),

@@ -17,7 +17,8 @@ use narad_core::moves::{DeadOwnerTimer, InstalledCopyAtStartup, MoveOutcome};
 impl World {
     /// Tells the worker what is applied, or starts the one that is wanted.
     pub(crate) fn follow_worker(&mut self, n: usize, p: usize) {
-        let (index, assignment) = (self.nodes[n].applied, self.view_of(n, p).cloned());
+        let index = self.nodes[n].applied;
+        let assignment = self.view_of(n, p).cloned();
         self.feed_worker(
             n,
             p,
@@ -73,7 +74,8 @@ impl World {
 
     /// What this node's clock says of the owner's death.
     pub(crate) fn watch_owner(&mut self, n: usize, p: usize) {
-        let (key, now) = (self.keys[p], self.now);
+        let key = self.keys[p];
+        let now = self.now;
         let version = self.state_of(n).clone();
         let Some(worker) = &mut self.part(n, p).worker else {
             return;
@@ -202,7 +204,7 @@ impl World {
                 capture,
                 mark,
                 next,
-            } => Some(self.finish_staging(n, p, capture, (mark, next.epoch), how)),
+            } => Some(self.finish_staging(n, p, capture, mark, next.epoch, how)),
             InboundMoveEffect::Install { next } => Some(self.install(n, p, next.epoch, how)),
             InboundMoveEffect::QueryBarrier => Some(self.barrier(n, p, how)),
             InboundMoveEffect::RollBack { copy } => Some(self.roll_back(n, p, copy.epoch)),

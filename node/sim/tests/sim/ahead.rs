@@ -152,7 +152,7 @@ fn fetching_ahead_costs_a_record_one_delivery_at_most_and_each_rule_is_needed() 
         assert!(found.is_empty(), "{max_deliveries}: {found:?}");
     }
 
-    for (max_deliveries, off, what) in [
+    for (max_deliveries, off, expected) in [
         (5, Mutation::RetriesComeAhead, "loses two deliveries"),
         (
             2,
@@ -160,6 +160,9 @@ fn fetching_ahead_costs_a_record_one_delivery_at_most_and_each_rule_is_needed() 
             "could be exhausted with fewer than two starts",
         ),
     ] {
-        assert!(explore(max_deliveries, Some(off)).contains(what), "{off:?}");
+        assert!(
+            explore(max_deliveries, Some(off)).contains(expected),
+            "{off:?}"
+        );
     }
 }

@@ -48,9 +48,9 @@ fn holds_only_with_each_rule<M: Copy + std::fmt::Debug>(
     mutations: &[(M, &str)],
 ) {
     report::say(&format!("{name}: {} states", check(None).unwrap()));
-    for (off, what) in mutations {
+    for (off, expected) in mutations {
         let found = check(Some(*off));
-        let is_caught = found.as_ref().is_err_and(|found| found.contains(what));
+        let is_caught = found.as_ref().is_err_and(|found| found.contains(expected));
         assert!(is_caught, "{off:?}: {found:?}");
     }
 }

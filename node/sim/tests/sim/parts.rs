@@ -63,7 +63,8 @@ fn small_differences_give_other_numbers() {
 #[test]
 fn a_change_of_a_shared_value_changes_its_hash_and_no_other_copy() {
     let first = Shared::from(1_u8);
-    let (hash, mut second) = (Hash128::of(&first), first.clone());
+    let hash = Hash128::of(&first);
+    let mut second = first.clone();
     *second = 2;
     assert_ne!(Hash128::of(&second), hash);
     assert_eq!((*first, Hash128::of(&first)), (1, hash));

@@ -88,15 +88,15 @@ fn disturb(play: &mut Play, actions: &[Action]) {
 fn disturbed(
     setup: &Setup,
     at: At,
-    one: &[Action],
+    first: &[Action],
     steps: usize,
-    two: &[Action],
+    second: &[Action],
 ) -> Option<String> {
     let mut play = Play::new(setup.clone());
     play.until(1, at);
-    disturb(&mut play, one);
+    disturb(&mut play, first);
     play.go_on(1, steps);
-    disturb(&mut play, two);
+    disturb(&mut play, second);
     let (violation, _, actions) = play.end();
     violation.map(|violation| format!("{violation} after {actions:?}"))
 }
@@ -185,9 +185,9 @@ fn every_disturbance_at_every_phase() {
     for (preload, segment) in [(1, 1_000), (4, 2)] {
         let setup = setup(preload, segment);
         for at in PHASES {
-            for one in disturbances() {
-                if let Some(why) = disturbed(&setup, at, &one, 0, &[]) {
-                    panic!("{at:?}, {one:?}: {why}");
+            for disturbance in disturbances() {
+                if let Some(why) = disturbed(&setup, at, &disturbance, 0, &[]) {
+                    panic!("{at:?}, {disturbance:?}: {why}");
                 }
                 played += 1;
             }
@@ -457,11 +457,11 @@ mod long {
         let mut played = 0;
         let setup = setup(1, 1_000);
         for at in PHASES {
-            for one in disturbances() {
-                for two in disturbances() {
+            for first in disturbances() {
+                for second in disturbances() {
                     for steps in [0, 2, 5] {
-                        if let Some(why) = disturbed(&setup, at, &one, steps, &two) {
-                            panic!("{at:?}, {one:?}, {steps} steps, {two:?}: {why}");
+                        if let Some(why) = disturbed(&setup, at, &first, steps, &second) {
+                            panic!("{at:?}, {first:?}, {steps} steps, {second:?}: {why}");
                         }
                         played += 1;
                     }

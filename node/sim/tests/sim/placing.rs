@@ -8,7 +8,7 @@ use narad_sim::report;
 fn partitions_avoid_full_and_hung_disks_and_each_rule_for_that_is_needed() {
     report::say(&format!("placement: {} states", check(None).unwrap()));
 
-    for (off, what) in [
+    for (off, expected) in [
         (Mutation::PlannerIgnoresDisks, "never comes to rest"),
         (Mutation::OldPlanIsTrusted, "moves to a full disk"),
         (Mutation::ManualMoveIsTrusted, "moves to a full disk"),
@@ -20,7 +20,7 @@ fn partitions_avoid_full_and_hung_disks_and_each_rule_for_that_is_needed() {
     ] {
         let found = check(Some(off));
         assert!(
-            found.as_ref().is_err_and(|found| found.contains(what)),
+            found.as_ref().is_err_and(|found| found.contains(expected)),
             "{off:?}: {found:?}"
         );
     }

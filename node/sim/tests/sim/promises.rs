@@ -26,9 +26,16 @@ const SEEDS: u64 = 800;
 fn walks_keep_the_promises() {
     let mut coverage = Coverage::new();
     let mut faults = Faults::new();
-    let (mut walks, mut flips, mut promotions, mut removals) = (0, 0, 0, 0);
-    let (mut given_up, mut handovers, mut unanswered, mut followed) = (0, 0, 0, 0);
-    let (mut cancels, mut rollbacks) = (0, 0);
+    let mut walks = 0;
+    let mut flips = 0;
+    let mut promotions = 0;
+    let mut removals = 0;
+    let mut given_up = 0;
+    let mut handovers = 0;
+    let mut unanswered = 0;
+    let mut followed = 0;
+    let mut cancels = 0;
+    let mut rollbacks = 0;
     for setup in models::walks() {
         // Where flips go wrong is where moves seldom are: more of them, for every fault there.
         let more = if setup.unknown { 3 } else { 1 };
@@ -84,9 +91,10 @@ fn walks_keep_the_promises() {
 fn the_same_seed_gives_the_same_walk() {
     for setup in models::walks() {
         for seed in 1..=5 {
-            let (one, two) = (walk(&setup, seed, 300), walk(&setup, seed, 300));
-            assert_eq!(one.actions, two.actions);
-            assert_eq!(one.fingerprint, two.fingerprint);
+            let first = walk(&setup, seed, 300);
+            let second = walk(&setup, seed, 300);
+            assert_eq!(first.actions, second.actions);
+            assert_eq!(first.fingerprint, second.fingerprint);
         }
     }
 }

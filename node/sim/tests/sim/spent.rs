@@ -117,7 +117,11 @@ impl World {
             return Err("lost");
         }
         if let Some((offset, nonce)) = self.lapsed
-            && (self.table.clone().settle(offset, nonce, Settle::Ack, NOW)).is_err()
+            && self
+                .table
+                .clone()
+                .settle(offset, nonce, Settle::Ack, NOW)
+                .is_err()
         {
             return Err("a late ack is refused");
         }
@@ -166,7 +170,9 @@ fn explore(is_queue: bool, off: Option<Mutation>) -> (usize, BTreeSet<&'static s
         safe: BTreeSet::new(),
     };
     first.set_policy();
-    let (mut known, mut found, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![first]);
+    let mut known = BTreeSet::new();
+    let mut found = BTreeSet::new();
+    let mut open = vec![first];
     while let Some(world) = open.pop() {
         if world.deliveries > DELIVERIES_MAX - 2 * u8::from(is_queue)
             || !known.insert(Hash128::of(&world))
@@ -189,13 +195,13 @@ fn spent_records_are_kept_block_nothing_and_heal_and_each_rule_is_needed() {
     let (states, found) = explore(false, None);
     narad_sim::report::say(&format!("spent records: {states} states"));
     assert!(found.is_empty(), "{found:?}");
-    for (off, what) in [
+    for (off, expected) in [
         (Mutation::SkippedWithoutTopic, "lost"),
         (Mutation::SkippedBeforeDurable, "lost"),
         (Mutation::SpentOnlyWithTopic, "delivered too often"),
         (Mutation::SpentStay, "blocked"),
     ] {
-        assert!(explore(false, Some(off)).1.contains(what), "{off:?}");
+        assert!(explore(false, Some(off)).1.contains(expected), "{off:?}");
     }
 }
 

@@ -79,8 +79,8 @@ impl World {
             .find(|record| !readable.contains(record))
             .copied();
         if let Some(record) = lost {
-            let what = format!("acked record {record} cannot be read at rest");
-            self.violate(Check::P1, what);
+            let message = format!("acked record {record} cannot be read at rest");
+            self.violate(Check::P1, message);
         }
     }
 }

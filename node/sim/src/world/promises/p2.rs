@@ -16,14 +16,14 @@ impl World {
             .view(p)
             .is_some_and(|view| view.owner == me && view.epoch == epoch);
         if self.view(p).is_some() && !owns {
-            let what = format!("{me} acks record {record} under epoch {epoch}, which has ended");
-            self.violate(Check::P2, what);
+            let message = format!("{me} acks record {record} under epoch {epoch}, which has ended");
+            self.violate(Check::P2, message);
             return;
         }
         let first = *self.ghost().appenders.entry((p, epoch)).or_insert(n);
         if first != n {
-            let what = format!("nodes {first} and {n} both ack under epoch {epoch} of p{p}");
-            self.violate(Check::P2, what);
+            let message = format!("nodes {first} and {n} both ack under epoch {epoch} of p{p}");
+            self.violate(Check::P2, message);
         }
     }
 }

@@ -22,11 +22,13 @@ impl World {
             .copies
             .get(&view.epoch);
         let Some(new) = new else {
-            let what = format!("p{p} flips to {}, which has no copy of it", view.owner);
-            self.violate(Check::P9, what);
+            let message = format!("p{p} flips to {}, which has no copy of it", view.owner);
+            self.violate(Check::P9, message);
             return;
         };
-        let (hwm, end, records) = (new.hwm, new.end(), new.segments.clone());
+        let hwm = new.hwm;
+        let end = new.end();
+        let records = new.segments.clone();
         let acks = crate::disk::acks(new.frontier, &new.acked);
         let old = self.nodes[self.index_of(&ended.owner)].parts[p]
             .copies
@@ -36,29 +38,29 @@ impl World {
                 at < old.start || old.segments.iter().any(|known| known == (at, record))
             });
             if !same {
-                let what = format!("the new copy of p{p} holds what its source does not");
-                self.violate(Check::P3, what);
+                let message = format!("the new copy of p{p} holds what its source does not");
+                self.violate(Check::P3, message);
                 return;
             }
             if handoff.is_none() && hwm > old.hwm {
-                let what = format!(
+                let message = format!(
                     "the promoted copy of p{p} has HWM {hwm}, its source {}",
                     old.hwm
                 );
-                self.violate(Check::P3, what);
+                self.violate(Check::P3, message);
                 return;
             }
         }
         if hwm > end {
-            let what = format!("the new copy of p{p} has HWM {hwm} beyond its end {end}");
-            self.violate(Check::P3, what);
+            let message = format!("the new copy of p{p} has HWM {hwm} beyond its end {end}");
+            self.violate(Check::P3, message);
             return;
         }
         if let EpochEndCause::Promoted { told_hwm } = ended.end
             && told_hwm.0 != hwm
         {
-            let what = format!("the promoted copy of p{p} has HWM {hwm}, its report {told_hwm}");
-            self.violate(Check::P3, what);
+            let message = format!("the promoted copy of p{p} has HWM {hwm}, its report {told_hwm}");
+            self.violate(Check::P3, message);
             return;
         }
         let told = handoff.and_then(|id| self.ghost.captured_frontiers.get(&id));
@@ -68,12 +70,12 @@ impl World {
         let capture = handoff.and_then(|id| self.ghost.captures.get(&id));
         let wrong = capture.filter(|capture| capture.hwm.0 != hwm || capture.end().0 != end);
         if let Some(capture) = wrong {
-            let what = format!(
+            let message = format!(
                 "the new copy of p{p} has HWM {hwm} and end {end}, its source {} and {}",
                 capture.hwm,
                 capture.end()
             );
-            self.violate(Check::P3, what);
+            self.violate(Check::P3, message);
         }
     }
 
@@ -93,8 +95,8 @@ impl World {
             .iter()
             .find(|(at, record)| completed && *at >= copy.hwm && records.contains(record));
         if let Some((at, record)) = hidden {
-            let what = format!("record {record} at {at} is hidden in the copy and salvaged");
-            self.violate(Check::P3, what);
+            let message = format!("record {record} at {at} is hidden in the copy and salvaged");
+            self.violate(Check::P3, message);
         }
     }
 }

@@ -18,8 +18,9 @@ impl World {
         installed: &[u64],
     ) {
         if !captured.contains(installed) {
-            let what = format!("p{p} moves with acks {captured:?} and arrives with {installed:?}");
-            self.violate(Check::P4, what);
+            let message =
+                format!("p{p} moves with acks {captured:?} and arrives with {installed:?}");
+            self.violate(Check::P4, message);
         }
     }
 
@@ -29,8 +30,8 @@ impl World {
             let Some(view) = self.view(p) else { continue };
             let n = self.index_of(&view.owner);
             if let Some(record) = self.undeliverable(n, p) {
-                let what = format!("record {record} of p{p} is never delivered again");
-                self.violate(Check::P4, what);
+                let message = format!("record {record} of p{p} is never delivered again");
+                self.violate(Check::P4, message);
                 return;
             }
         }
@@ -66,10 +67,10 @@ impl World {
                     && !self.ghost.retained.contains(record)
             });
             if let Some((at, record)) = passed {
-                let what = format!(
+                let message = format!(
                     "p{p}, with frontier {frontier}, passes record {record} at {at}, unacked"
                 );
-                self.violate(Check::P4, what);
+                self.violate(Check::P4, message);
                 return;
             }
         }

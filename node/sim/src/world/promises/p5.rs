@@ -33,8 +33,8 @@ impl World {
                 }
                 entry.1 += 1;
                 if entry.1 > FREEZE_ROUNDS {
-                    let what = format!("the freeze of p{p} at node {n} outlasts its time");
-                    self.violate(Check::P5, what);
+                    let message = format!("the freeze of p{p} at node {n} outlasts its time");
+                    self.violate(Check::P5, message);
                     return;
                 }
             }

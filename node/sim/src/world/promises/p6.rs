@@ -39,8 +39,8 @@ impl World {
         if !self.setup.allow.plan || same {
             return;
         }
-        if let Some(what) = undone(self.last()) {
-            self.violate(Check::P6, what);
+        if let Some(message) = undone(self.last()) {
+            self.violate(Check::P6, message);
         }
     }
 
@@ -61,8 +61,8 @@ impl World {
         let most = owned.values().max().copied().unwrap_or(0);
         let least = owned.values().min().copied().unwrap_or(0);
         if most > least + 1 {
-            let what = format!("balanced, they say, with {owned:?}");
-            self.violate(Check::P6, what);
+            let message = format!("balanced, they say, with {owned:?}");
+            self.violate(Check::P6, message);
         }
     }
 }

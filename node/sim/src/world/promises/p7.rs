@@ -18,12 +18,12 @@ impl World {
         });
         let leads = self.setup.deaths && self.leader == n;
         if copies > 0 || !node.wal.is_empty() || named || leads {
-            let what = format!(
+            let message = format!(
                 "{} leaves with {copies} copies, {} records, named: {named}, leads: {leads}",
                 node.id,
                 node.wal.len()
             );
-            self.violate(Check::P7, what);
+            self.violate(Check::P7, message);
         }
     }
 }

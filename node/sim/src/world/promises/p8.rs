@@ -60,10 +60,10 @@ impl World {
                         RecordDestination::UnknownPartition { .. } => true,
                     };
                     if stuck {
-                        let what = format!("{} has no way for {affinity:?}", node.id);
+                        let message = format!("{} has no way for {affinity:?}", node.id);
                         // Other worlds share the node, and have to find this too.
                         node.checked.set(None);
-                        self.violate(Check::P8, what);
+                        self.violate(Check::P8, message);
                         return;
                     }
                 }

@@ -15,8 +15,8 @@ impl World {
         let copy = self.nodes[n].parts[p].copies.get(&epoch);
         let was_served = copy.is_some_and(|copy| copy.mark.is_none());
         if was_served && self.view(p).is_some_and(|view| view.born < epoch) {
-            let what = format!("the served copy of p{p} is to be rolled back at node {n}");
-            self.violate(Check::P9, what);
+            let message = format!("the served copy of p{p} is to be rolled back at node {n}");
+            self.violate(Check::P9, message);
         }
     }
 
@@ -33,8 +33,8 @@ impl World {
         let never_served =
             view.born == epoch && mark.is_some_and(|mark| !mark.is_captured() || !has_learnt);
         if view.owner == self.nodes[n].id && view.epoch == epoch && !never_served {
-            let what = format!("the owner's own copy of p{p} is deleted at node {n}");
-            self.violate(Check::P9, what);
+            let message = format!("the owner's own copy of p{p} is deleted at node {n}");
+            self.violate(Check::P9, message);
         }
     }
 }
