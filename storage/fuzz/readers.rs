@@ -170,7 +170,8 @@ fn check_scan(bytes: &[u8]) {
     let Some((events, totals)) = whole else {
         return;
     };
-    let (mut pos, mut next) = (0, Offset(0));
+    let mut pos = 0;
+    let mut next = Offset(0);
     for event in events {
         if let ScanEvent::Frame {
             pos: at, header, ..
@@ -338,7 +339,8 @@ pub(crate) fn journal_file(bytes: &[u8]) {
     let content = Content::decode(bytes, |_| true);
     assert!(content.frames.len() + content.damage.len() <= bytes.len().div_ceil(512));
     let framed = content.frames.iter().map(|(_, frame)| &frame.update[..]);
-    let (mut table, now) = (LeaseTable::new(Offset(0), Nonce(0)), MonoMs(500));
+    let mut table = LeaseTable::new(Offset(0), Nonce(0));
+    let now = MonoMs(500);
     for update in framed
         .chain(bytes.get(64..))
         .filter_map(|bytes| decode_update(bytes).ok())

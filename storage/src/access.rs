@@ -36,7 +36,8 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
     let Some((at, found)) = refused.find_map(|at| Some((at, at.metadata().ok()?))) else {
         return String::new();
     };
-    let (owner, me) = (Uid::from_raw(found.uid()), geteuid());
+    let owner = Uid::from_raw(found.uid());
+    let me = geteuid();
     let remedy = if owner == me {
         "its owner needs to read and write it: chmod u+rwX".to_owned()
     } else {

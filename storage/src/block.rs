@@ -87,7 +87,8 @@ fn usable(reported: Option<u64>) -> io::Result<u64> {
 
 fn stat(fd: RawFd) -> Option<libc::statx> {
     let mut stat = std::mem::MaybeUninit::<libc::statx>::zeroed();
-    let (flags, mask) = (libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN);
+    let flags = libc::AT_EMPTY_PATH;
+    let mask = libc::STATX_DIOALIGN;
     // SAFETY: the path is a C string, and the kernel writes one `statx`, for which zeros are valid
     // too.
     unsafe {

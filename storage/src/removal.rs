@@ -133,14 +133,12 @@ async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
 fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64, Duration)> {
     // Appends may wait for the space of single segments.
     let low_priority = whole_copy && LOW_PRIORITY.load(Ordering::Relaxed);
-    let (pace, steps) = (
-        Pace::of(low_priority),
-        if low_priority {
-            REMOVE_LOW_PRIORITY_STEPS
-        } else {
-            1
-        },
-    );
+    let pace = Pace::of(low_priority);
+    let steps = if low_priority {
+        REMOVE_LOW_PRIORITY_STEPS
+    } else {
+        1
+    };
     let mut pause = Duration::ZERO;
     for _ in 0..steps {
         std::thread::sleep(pause);
@@ -176,7 +174,8 @@ pub(crate) struct Tombstone(PathBuf);
 pub(crate) async fn rename_to_tombstone(path: &Path) -> Result<Option<Tombstone>> {
     let op = Op::Remove { path };
     fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
-    let (from, tombstone) = (path.to_path_buf(), path.with_extension("gone.tmp"));
+    let from = path.to_path_buf();
+    let tombstone = path.with_extension("gone.tmp");
     let to = tombstone.clone();
     let found = blocking("remove", path, move || match fs::rename(&from, &to) {
         Ok(()) => Ok(true),

@@ -41,7 +41,9 @@ pub(crate) fn replace_file(path: &Path, bytes: Vec<u8>) -> LocalBoxFuture<'_, Re
                 .and_then(|()| file.sync_all())
                 .and_then(|()| fs::rename(&temporary, &target))
                 // Each attempt has its own name, so failed attempts would pile up.
-                .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+                .inspect_err(|_| {
+                    let _ = fs::remove_file(&temporary);
+                })?;
             sync_parent(&target)
         })
         .await?;
@@ -139,7 +141,8 @@ pub(crate) async fn rename_if<T: Send + 'static>(
 ) -> Result<Option<T>> {
     let op = Op::Rename { from, to };
     fault::before(&op).map_err(|e| StorageError::io("rename", from, e))?;
-    let (source, target) = (from.to_path_buf(), to.to_path_buf());
+    let source = from.to_path_buf();
+    let target = to.to_path_buf();
     let found = change_names(move |dirs| {
         if let Some(found) = find_conflict()? {
             return Ok(Some(found));

@@ -84,7 +84,8 @@ impl DiskFile {
         settings: LowPriority,
     ) -> Result<()> {
         // The flush concerns the disk, not this file, so the fault layer sees the directory.
-        let (write, flush) = (self.write_op(buffer, pos), Op::Sync { path: self.dir() });
+        let write = self.write_op(buffer, pos);
+        let flush = Op::Sync { path: self.dir() };
         for op in [&write, &flush] {
             fault::before(op).map_err(|e| StorageError::io("write", &self.path, e))?;
         }
@@ -93,7 +94,8 @@ impl DiskFile {
             bytes: std::ptr::from_ref(buffer.as_bytes()),
         };
         let loan = Loan(Arc::new(Mutex::new(Some(source))));
-        let (used, len) = (loan.0.clone(), buffer.len());
+        let used = loan.0.clone();
+        let len = buffer.len();
         let flushes = blocking("write", &self.path, move || {
             with_flush_lock(|| write_pieces(&used, pos, len, &settings)).map_err(io::Error::from)
         });
@@ -112,7 +114,8 @@ fn write_pieces(
     len: usize,
     settings: &LowPriority,
 ) -> nix::Result<u32> {
-    let (mut done, mut flushes) = (0, 0);
+    let mut done = 0;
+    let mut flushes = 0;
     let _guard = lock(&settings.copy_lock);
     while done < len {
         let written = with_low_priority(|| write_piece(source, pos, done, settings.piece_bytes))?;

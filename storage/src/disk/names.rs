@@ -34,7 +34,9 @@ pub async fn change_names<T: Send + 'static>(
     let (answer, answered) = oneshot::channel();
     let change: Change = Box::new(|dirs| {
         let changed = change(dirs);
-        Box::new(|synced| drop(answer.send(synced.and(changed))))
+        Box::new(|synced| {
+            let _ = answer.send(synced.and(changed));
+        })
     });
     let executor = glommio::executor().id();
     let has_task = WAITING.with_borrow(|all| all.contains_key(&executor));
@@ -51,7 +53,8 @@ async fn run(executor: usize) {
         glommio::executor().yield_now().await;
         let group = WAITING.with_borrow_mut(|all| all.insert(executor, Vec::new()));
         let Some(group) = group.filter(|group| !group.is_empty()) else {
-            return WAITING.with_borrow_mut(|all| drop(all.remove(&executor)));
+            WAITING.with_borrow_mut(|all| all.remove(&executor));
+            return;
         };
         let committed = wakers::blocking(|| commit(group, |dir| File::open(dir)?.sync_all()));
         for (answer, synced) in committed.await {

@@ -41,7 +41,8 @@ mod tests {
         let opener = {
             let here = here.clone();
             LocalExecutorBuilder::default().spawn(|| async move {
-                let (mut opened, mut missed) = (0, 0);
+                let mut opened = 0;
+                let mut missed = 0;
                 while opened < 300 || missed < 300 {
                     match open_direct(&here, false, false).await {
                         Ok(_) => opened += 1,

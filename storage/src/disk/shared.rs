@@ -165,8 +165,10 @@ impl Member {
 
     /// Whether any member has a priority write in flight.
     pub(super) fn is_busy(&self) -> bool {
-        let of = &self.shared.in_flight;
-        of.iter().any(|one| one.load(Ordering::SeqCst) != 0)
+        let in_flight = &self.shared.in_flight;
+        in_flight
+            .iter()
+            .any(|writes| writes.load(Ordering::SeqCst) != 0)
     }
 
     /// Blocks until no priority write is in flight. Returns `false` on timeout.
@@ -327,34 +329,36 @@ mod tests {
     #[test]
     fn copies_of_one_node_wait_for_writes_of_another() {
         let file = shared_file();
-        let (one, other) = (join(&file), join(&file));
-        assert_ne!(one.index, other.index);
+        let first = join(&file);
+        let other = join(&file);
+        assert_ne!(first.index, other.index);
         assert!(other.wait(SHORT), "nothing is under way");
-        one.begin_write();
-        one.begin_write();
+        first.begin_write();
+        first.begin_write();
         assert!(other.is_busy() && !other.wait(SHORT));
-        one.wake_copies();
+        first.wake_copies();
         let copy = std::thread::spawn(move || other.wait(LONG));
         // The copy sets the flag just before it sleeps.
-        while one.shared.has_waiters.load(Ordering::SeqCst) == 0 {
+        while first.shared.has_waiters.load(Ordering::SeqCst) == 0 {
             std::thread::yield_now();
         }
-        assert!(!one.end_write(), "another one is under way");
-        assert!(one.end_write());
-        one.wake_copies();
+        assert!(!first.end_write(), "another one is under way");
+        assert!(first.end_write());
+        first.wake_copies();
         assert!(copy.join().unwrap());
     }
 
     #[test]
     fn the_writes_of_a_dead_node_are_cleared() {
         let file = shared_file();
-        let (one, other) = (join(&file), join(&file));
-        one.begin_write();
+        let first = join(&file);
+        let other = join(&file);
+        first.begin_write();
         other.clear_dead_members();
         assert!(other.is_busy(), "it lives");
-        let index = one.index;
+        let index = first.index;
         // Closes the file, as the death of a process does.
-        drop(one);
+        drop(first);
         assert!(!other.wait(SHORT));
         other.clear_dead_members();
         assert!(other.wait(SHORT));
@@ -369,7 +373,8 @@ mod tests {
     fn copies_of_nodes_on_one_disk_exclude_each_other() {
         const ROUNDS: u64 = 2_000;
         let file = shared_file();
-        let (holders, overlaps) = (AtomicU64::new(0), AtomicU64::new(0));
+        let holders = AtomicU64::new(0);
+        let overlaps = AtomicU64::new(0);
         std::thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
@@ -395,10 +400,11 @@ mod tests {
     #[test]
     fn a_lock_is_stolen_after_its_timeout() {
         let file = shared_file();
-        let (one, other) = (join(&file), join(&file));
-        let holder = || one.shared.request_lock.load(Ordering::SeqCst) & !super::CONTENDED;
-        let kept = one.lock_request();
-        assert_eq!(holder(), one.number());
+        let first = join(&file);
+        let other = join(&file);
+        let holder = || first.shared.request_lock.load(Ordering::SeqCst) & !super::CONTENDED;
+        let kept = first.lock_request();
+        assert_eq!(holder(), first.number());
         let next = other.lock_request();
         assert_eq!(holder(), other.number());
         drop(kept);
@@ -410,21 +416,22 @@ mod tests {
     #[test]
     fn a_node_reads_while_another_writes_and_two_do_not_write_at_once() {
         let file = shared_file();
-        let (one, other) = (join(&file), join(&file));
-        let flush_lock = one.lock_flush();
+        let first = join(&file);
+        let other = join(&file);
+        let flush_lock = first.lock_flush();
         let holder = |word: &AtomicU32| word.load(Ordering::SeqCst) & !super::CONTENDED;
         drop(other.lock_request());
-        assert_eq!(holder(&one.shared.flush_lock), one.number());
+        assert_eq!(holder(&first.shared.flush_lock), first.number());
         let next = std::thread::spawn(move || {
             drop(other.lock_flush());
             other.number()
         });
-        while one.shared.flush_lock.load(Ordering::SeqCst) == one.number() {
+        while first.shared.flush_lock.load(Ordering::SeqCst) == first.number() {
             std::thread::yield_now();
         }
         drop(flush_lock);
-        assert_ne!(next.join().unwrap(), one.number());
-        assert_eq!(holder(&one.shared.flush_lock), 0);
+        assert_ne!(next.join().unwrap(), first.number());
+        assert_eq!(holder(&first.shared.flush_lock), 0);
     }
 
     #[test]

@@ -123,7 +123,8 @@ impl Batch {
         if self.count == 0 {
             self.encoding.first_time = record.time;
         }
-        let (start, encoding) = (self.payload_len, self.encoding);
+        let start = self.payload_len;
+        let encoding = self.encoding;
         let head_len = encoding.head_len(record);
         self.reserve(head_len + record.bytes());
         encoding.put_head(record, self.extend(head_len));
@@ -139,7 +140,8 @@ impl Batch {
             // Checksum the bytes while they are still in the CPU cache.
             let next = self.crc_at + CRC_STEP_BYTES;
             let step = &self.payload()[self.crc_at..next];
-            (self.crc, self.crc_at) = (crc32c::crc32c_append(self.crc, step), next);
+            self.crc = crc32c::crc32c_append(self.crc, step);
+            self.crc_at = next;
         }
     }
 
@@ -505,7 +507,8 @@ pub(crate) fn compact_sparse_batches<K>(records: &mut [(K, StoredRecord)]) {
                 ..run.iter().map(|(_, record)| record.get()).collect()
             });
             for (index, (_, record)) in (0..).zip(run.iter_mut()) {
-                (record.batch, record.index) = (own.clone(), index);
+                record.batch = own.clone();
+                record.index = index;
             }
         }
         rest = after;

@@ -29,8 +29,8 @@ const POWERS: [u32; usize::BITS as usize + BYTE_SHIFT] = {
 };
 
 /// Product of two polynomials of degree 31 at most, modulo the polynomial.
-const fn product(a: u32, b: u32) -> u32 {
-    let (mut a, mut b, mut sum) = (a, b, 0);
+const fn product(mut a: u32, mut b: u32) -> u32 {
+    let mut sum = 0;
     while a != 0 {
         // A mask of ones if the term is present.
         sum ^= b & ((a >> 31) as i32).wrapping_neg() as u32;

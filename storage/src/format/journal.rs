@@ -88,7 +88,8 @@ pub struct Content {
 impl Content {
     /// Reads a file of any length. A frame that is not `wanted` counts as damage.
     pub fn decode(file: &[u8], wanted: impl Fn(&Frame) -> bool) -> Self {
-        let (mut content, mut at) = (Self::default(), 0);
+        let mut content = Self::default();
+        let mut at = 0;
         while let Some(rest) = file.get(at..).filter(|rest| !rest.is_empty()) {
             let Some((frame, whole)) = Frame::decode(rest).filter(|(frame, _)| wanted(frame))
             else {

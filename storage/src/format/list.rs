@@ -190,7 +190,8 @@ impl SegmentList {
         if bytes.len() < HEAD + 4 || bytes.len() > MAX_LIST_BYTES || &bytes[..8] != LIST_MAGIC {
             return Err(FormatError::Damaged("no segment list"));
         }
-        let (count, marks) = (u32_at(bytes, 12) as usize, u32_at(bytes, 40) as usize);
+        let count = u32_at(bytes, 12) as usize;
+        let marks = u32_at(bytes, 40) as usize;
         let known = count <= MAX_SEGMENTS && marks <= MAX_MARKS;
         // A list that was written in whole blocks is followed by zeros.
         let crc_at = if known {

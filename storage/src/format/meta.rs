@@ -96,7 +96,8 @@ impl Meta {
 
     /// A whole file with only this slot in use.
     pub(crate) fn encode_file(&self) -> Vec<u8> {
-        let (mut file, slot) = (vec![0; 2 * META_SLOT_BYTES], self.encode());
+        let mut file = vec![0; 2 * META_SLOT_BYTES];
+        let slot = self.encode();
         put(&mut file, FORMAT.position(&slot) as usize, &slot);
         file
     }
@@ -182,7 +183,8 @@ mod tests {
 
     #[test]
     fn the_newest_intact_slot_counts_whichever_is_torn() {
-        let (old, new) = (meta(8), meta(9));
+        let old = meta(8);
+        let new = meta(9);
         let mut file = old.encode();
         file.extend(new.encode());
         assert_eq!(decode_file(&file).unwrap().newest, Some(new.clone()));

@@ -97,7 +97,7 @@ impl Progress {
             version: crate::format::version(
                 segments
                     .iter()
-                    .map(|one| (one.id(), one.last_due_ms.is_some())),
+                    .map(|segment| (segment.id(), segment.last_due_ms.is_some())),
             ),
             segments,
             marks: marks.iter().map(|(w, (s, e))| (w.0, s.0, e.0)).collect(),

@@ -87,7 +87,7 @@ impl<'a> Records<'a> {
         Some(head)
     }
 
-    fn one(&mut self) -> Option<RecordRef<'a>> {
+    fn decode_next(&mut self) -> Option<RecordRef<'a>> {
         let later_ms = unzigzag(varint(&mut self.rest)?);
         let key_len = varint(&mut self.rest)?;
         let value_len = varint(&mut self.rest)?;
@@ -112,7 +112,7 @@ impl<'a> Iterator for Records<'a> {
 
     fn next(&mut self) -> Option<RecordRef<'a>> {
         self.left = self.left.checked_sub(1)?;
-        let record = self.one();
+        let record = self.decode_next();
         if record.is_none() {
             self.left = 0;
         }

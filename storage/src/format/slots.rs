@@ -111,12 +111,14 @@ impl SlotFormat {
         let end = self.body_at + u32_at(bytes, self.count_at) as usize * self.item_bytes;
         let (crc_at, len) = self.crc_at_and_len(end);
         let intact = |slot: &&[u8]| checksum(slot, crc_at) == u32_at(slot, crc_at);
-        let (slot, version) = (bytes.get(..len).filter(intact), u32_at(bytes, 8));
+        let slot = bytes.get(..len).filter(intact);
+        let version = u32_at(bytes, 8);
         if version > self.version && (slot.is_some() || self.newer == OnNewer::RefuseUnchecked) {
             return Err(FormatError::Newer(version));
         }
         let slot = slot.ok_or(wrong_crc)?;
-        let (header, body) = (&slot[..self.body_at], slot.get(self.body_at..end));
+        let header = &slot[..self.body_at];
+        let body = slot.get(self.body_at..end);
         let generation = u64_at(header, self.generation_at);
         Ok((generation, header, body.ok_or(too_long)?))
     }
@@ -130,11 +132,16 @@ impl SlotFormat {
         file: &'a [u8],
         parse: impl Fn(Slot<'a>) -> Result<T, FormatError>,
     ) -> Result<Slots<T>, u32> {
-        let (mut newest, mut highest, mut damaged) = (None, None, Vec::new());
+        let mut newest = None;
+        let mut highest = None;
+        let mut damaged = Vec::new();
         for (number, bytes) in file.chunks(self.slot_bytes).take(2).enumerate() {
             let rank = |generation| Some((generation, number as u64 == self.even_slot));
             match self.decode(bytes).and_then(|s| Ok((rank(s.0), parse(s)?))) {
-                Ok((rank, value)) if rank > highest => (highest, newest) = (rank, Some(value)),
+                Ok((rank, value)) if rank > highest => {
+                    highest = rank;
+                    newest = Some(value);
+                }
                 Err(FormatError::Newer(found)) if self.newer != OnNewer::Skip => return Err(found),
                 Err(FormatError::Damaged(message)) if bytes.iter().any(|byte| *byte != 0) => {
                     damaged.push((number, message));
@@ -167,7 +174,8 @@ mod tests {
             let slots = FORMAT.decode_file(file, |(_, _, body)| Ok(body.to_vec()));
             slots.map(|slots| slots.newest)
         };
-        let (mut file, mut previous) = (vec![0; 8192], None);
+        let mut file = vec![0; 8192];
+        let mut previous = None;
         for (generation, len) in [(1, 4068), (2, 0), (3, 7), (4, 900)] {
             let body = vec![generation as u8; len];
             let slot = FORMAT.encode(generation, &[], &body);

@@ -38,12 +38,14 @@ impl SparseFrame {
 
     pub(crate) fn push(&mut self, offset: Offset, record: &StoredRecord) {
         assert!(offset >= self.next, "records are compacted in offset order");
-        let (stored, mut entry) = (record.stored().unwrap_or_default(), [0; 20]);
+        let stored = record.stored().unwrap_or_default();
+        let mut entry = [0; 20];
         let at = put_varint(&mut entry, 0, offset.0 - self.next.0);
         let len = put_varint(&mut entry, at, zigzag(stored.0.wrapping_sub(self.stored.0)));
         self.table.extend_from_slice(&entry[..len]);
         self.records.push(record.get());
-        (self.next, self.stored) = (offset.plus(1), stored);
+        self.next = offset.plus(1);
+        self.stored = stored;
     }
 
     /// Appends the frame, which covers the offsets up to `end`, to `out`, and begins the next one
@@ -90,7 +92,9 @@ impl SparseFrame {
 /// header.
 pub fn decode(header: &FrameHeader, payload: &[u8]) -> Option<Vec<(Offset, StoredRecord)>> {
     let mut rest = &payload[..payload.len().checked_sub(STAMP_BYTES)?];
-    let (mut next, mut stored, mut table) = (header.base.0, 0u64, Vec::new());
+    let mut next = header.base.0;
+    let mut stored = 0u64;
+    let mut table = Vec::new();
     for _ in 0..header.record_count {
         let offset = next
             .checked_add(varint(&mut rest)?)

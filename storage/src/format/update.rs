@@ -113,7 +113,8 @@ mod tests {
 
     /// The first update of a table whose records wait for a retry, each with one of these reasons.
     fn retries<'a>(reasons: impl Iterator<Item = &'a str>) -> LeaseTableUpdate {
-        let (mut table, now) = (LeaseTable::new(Offset(0), Nonce(1)), MonoMs(0));
+        let mut table = LeaseTable::new(Offset(0), Nonce(1));
+        let now = MonoMs(0);
         table.track_changes_for(LeaseUpdateReceiver::Journal);
         for (offset, reason) in (0..).map(Offset).zip(reasons) {
             table.reserve_for_delivery(now, offset.plus(1), 1, true);
@@ -128,10 +129,8 @@ mod tests {
 
     #[test]
     fn the_reasons_of_retries_follow_the_bytes_that_older_releases_read() {
-        let (plain, update) = (
-            retries([""; 4].into_iter()),
-            retries(["no", "", "a", "no"].into_iter()),
-        );
+        let plain = retries([""; 4].into_iter());
+        let update = retries(["no", "", "a", "no"].into_iter());
         let trailer = [1, 2, 2, b'n', b'o', 1, b'a', 4, 2, 0, 3, 2];
         let bytes = [&encode_update(&plain)[..], &trailer].concat();
         assert_eq!(encode_update(&update), bytes);
@@ -149,10 +148,8 @@ mod tests {
 
     #[test]
     fn retries_with_one_reason_take_less_than_two_bytes_more_each() {
-        let (long, jobs) = (
-            "x".repeat(512),
-            narad_core::defaults::LEASE_UPDATE_CHANGES_MAX,
-        );
+        let long = "x".repeat(512);
+        let jobs = narad_core::defaults::LEASE_UPDATE_CHANGES_MAX;
         let [without, with] = ["", &long]
             .map(|reason| encode_update(&retries(std::iter::repeat_n(reason, jobs))).len());
         assert!((jobs..2 * jobs).contains(&(with - without)));

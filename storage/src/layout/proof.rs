@@ -55,7 +55,7 @@ fn tails<'a>(
     entries.iter().filter_map(|entry| {
         let at = saved
             .segments
-            .binary_search_by_key(&entry.id, |one| one.id());
+            .binary_search_by_key(&entry.id, |segment| segment.id());
         let totals = at.ok().map(|at| saved.segments[at].totals());
         let (len, digest) = totals.map_or((0, 0), |totals| (totals.len, totals.digest));
         (len < entry.totals.len).then_some((entry, len, digest))

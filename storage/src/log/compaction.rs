@@ -14,16 +14,19 @@ impl Log {
         let segments = state
             .segments
             .iter()
-            .filter(|one| one.totals.end > state.meta.start());
-        let usage = segments.map(|one| {
-            let records = one.totals.records.saturating_add(one.totals.missing);
+            .filter(|segment| segment.totals.end > state.meta.start());
+        let usage = segments.map(|segment| {
+            let records = segment
+                .totals
+                .records
+                .saturating_add(segment.totals.missing);
             SegmentUsage {
-                id: one.id,
-                end: one.totals.end,
-                bytes: one.totals.len,
+                id: segment.id,
+                end: segment.totals.end,
+                bytes: segment.totals.len,
                 records,
                 unfinished: records,
-                stored: state.stored_at(one),
+                stored: state.stored_at(segment),
             }
         });
         usage.collect()
@@ -35,8 +38,10 @@ impl Log {
         let within = state
             .segments
             .iter()
-            .filter(|one| one.id.base < range.to && range.from < one.totals.end);
-        within.map(|one| one.removed(state.meta.start())).sum()
+            .filter(|segment| segment.id.base < range.to && range.from < segment.totals.end);
+        within
+            .map(|segment| segment.removed(state.meta.start()))
+            .sum()
     }
 
     /// The number of visible records from an offset on. Inside a compacted segment it assumes that
@@ -47,16 +52,16 @@ impl Log {
             .segments
             .iter()
             .rev()
-            .take_while(|one| one.totals.end > from);
-        let removed = later.map(|one| {
-            let all = one
+            .take_while(|segment| segment.totals.end > from);
+        let removed = later.map(|segment| {
+            let all = segment
                 .totals
                 .end
                 .0
-                .saturating_sub(one.id.base.max(state.meta.start()).0)
+                .saturating_sub(segment.id.base.max(state.meta.start()).0)
                 .max(1);
-            (u128::from(one.removed(state.meta.start()))
-                * u128::from(all.min(one.totals.end.0 - from.0))
+            (u128::from(segment.removed(state.meta.start()))
+                * u128::from(all.min(segment.totals.end.0 - from.0))
                 / u128::from(all)) as u64
         });
         state

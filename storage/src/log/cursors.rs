@@ -39,7 +39,8 @@ impl Log {
 
     /// The first offset that may have been stored at `time` or later.
     pub async fn stored_since(&self, time: WallMs) -> Result<Offset, StorageError> {
-        let (mut low, mut high) = (self.start(), self.hwm());
+        let mut low = self.start();
+        let mut high = self.hwm();
         while low < high {
             let middle = Offset(low.0.midpoint(high.0));
             match self.read(middle, 1, 1).await?.records.first() {

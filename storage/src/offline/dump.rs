@@ -92,7 +92,9 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                     job.due_in_ms,
                     job.deliveries,
                     job.silences,
-                    (job.reason.index().and_then(|at| update.reasons.get(at)))
+                    job.reason
+                        .index()
+                        .and_then(|at| update.reasons.get(at))
                         .map_or_else(String::new, |reason| format!(", reason {reason:?}"))
                 )?,
                 JobStateChange::Reason(offset, reason) => {

@@ -127,8 +127,8 @@ fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageE
         None => Ok(Vec::new()),
         Some(Ok(list)) => Ok(list.entries),
         Some(Err(FormatError::Newer(version))) => Err(newer(&path, version)),
-        Some(Err(FormatError::Damaged(what))) => {
-            out.problems.push(format!("{LIST_FILE}: {what}"));
+        Some(Err(FormatError::Damaged(problem))) => {
+            out.problems.push(format!("{LIST_FILE}: {problem}"));
             Ok(Vec::new())
         }
     }

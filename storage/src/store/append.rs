@@ -111,7 +111,8 @@ impl Store {
             return Err(error.into());
         }
         let before = self.digest_before(&place);
-        let (_priority, flight) = (PriorityWrite::begin(), place.file.begin_flight());
+        let _priority = PriorityWrite::begin();
+        let flight = place.file.begin_flight();
         let is_zeroed = self.state.borrow().fill.is_zeroed(place.pos..end);
         let shares = is_zeroed && flight.has_company();
         let written = self

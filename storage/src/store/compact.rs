@@ -84,7 +84,8 @@ impl SegmentWriter {
 
     /// Writes the finished frames. They end with a sector, where a move can resume.
     async fn write(&mut self) -> Result<(), StorageError> {
-        let (mut bytes, sector) = (std::mem::take(&mut self.unwritten), self.file.sector());
+        let mut bytes = std::mem::take(&mut self.unwritten);
+        let sector = self.file.sector();
         bytes.resize(bytes.len().next_multiple_of(sector as usize), 0);
         // Compaction may use the disk's reserve, but leaves half of the free space to Raft and the
         // journals.
@@ -145,8 +146,8 @@ impl State {
     /// and not pinned.
     fn replaceable(&self, offsets: OffsetRange) -> Option<Range<usize>> {
         let sealed = self.sealed();
-        let [from, to] =
-            [offsets.from, offsets.to].map(|at| sealed.partition_point(|one| one.id.base < at));
+        let [from, to] = [offsets.from, offsets.to]
+            .map(|at| sealed.partition_point(|segment| segment.id.base < at));
         let found = sealed.get(from..to)?;
         let is_exact =
             found.first()?.id.base == offsets.from && found.last()?.totals.end == offsets.to;
@@ -157,13 +158,13 @@ impl State {
     /// The latest store time of those segments that hold a kept record. A segment without records
     /// may expire at once.
     fn stored_of(&self, old: &[Segment], kept: &[OffsetRange]) -> WallMs {
-        let holds_kept = |one: &&Segment| {
-            let next = kept.get(kept.partition_point(|run| run.to <= one.id.base));
-            next.is_some_and(|run| run.from < one.totals.end)
+        let holds_kept = |segment: &&Segment| {
+            let next = kept.get(kept.partition_point(|run| run.to <= segment.id.base));
+            next.is_some_and(|run| run.from < segment.totals.end)
         };
         old.iter()
             .filter(holds_kept)
-            .map(|one| self.stored_at(one))
+            .map(|segment| self.stored_at(segment))
             .fold(WallMs(1), WallMs::max)
     }
 }
@@ -186,8 +187,9 @@ impl Store {
                     to: batch.next.min(to),
                 };
                 if read.to <= from || batch.not_removed(read) != wanted.len() as u64 {
-                    let what = format!("an unfinished record from offset {from} on cannot be read");
-                    return Err(StorageError::damaged(&self.dir, what));
+                    let problem =
+                        format!("an unfinished record from offset {from} on cannot be read");
+                    return Err(StorageError::damaged(&self.dir, problem));
                 }
                 for (offset, record) in wanted {
                     visit(*offset, record).await?;
@@ -221,7 +223,10 @@ impl Store {
         let retention_permit = self.lock_retention().await;
         let (offsets, start, first_bytes) = {
             let state = self.state.borrow();
-            let first = state.segments.first().map(|one| (one.id.base, one.totals));
+            let first = state
+                .segments
+                .first()
+                .map(|segment| (segment.id.base, segment.totals));
             let Some((from, totals)) = first else {
                 return Ok(None);
             };
@@ -269,7 +274,9 @@ impl Store {
             let record = record.get();
             (record.content_bytes() + record.extras.0.len() + COMPACTED_HEAD_MIN_BYTES) as u64
         };
-        let (range, mut log_bytes, mut first) = ([range], later_bytes, None);
+        let range = [range];
+        let mut log_bytes = later_bytes;
+        let mut first = None;
         let summed = self.visit(&range, async |_, record| {
             log_bytes += least_bytes(record);
             Ok(())
@@ -344,7 +351,8 @@ impl Store {
         segment: Segment,
         kept: &[OffsetRange],
     ) -> Result<Option<(Vec<super::maintenance::DetachedSegment>, Compacted)>, StorageError> {
-        let (path, end) = (self.path_of(segment.id), segment.totals.end);
+        let path = self.path_of(segment.id);
+        let end = segment.totals.end;
         disk::rename(temporary, &path).await?;
         let old = self.state.borrow().replaceable(OffsetRange {
             from: segment.id.base,
@@ -356,8 +364,8 @@ impl Store {
         };
         let mut state = self.state.borrow_mut();
         let replaced = &state.segments[old.clone()];
-        let ids: Vec<SegmentId> = replaced.iter().map(|one| one.id).collect();
-        let old_bytes: u64 = replaced.iter().map(|one| one.totals.len).sum();
+        let ids: Vec<SegmentId> = replaced.iter().map(|old| old.id).collect();
+        let old_bytes: u64 = replaced.iter().map(|old| old.totals.len).sum();
         let written_bytes = segment.totals.len;
         let stored = state.stored_of(replaced, kept);
         state.stored.insert(segment.id, (end, stored));

@@ -74,7 +74,9 @@ impl ZeroFill {
 
     /// Notes that the file has no written space from `len` on.
     pub(super) fn restart(&mut self, len: u64) {
-        (self.written_end, self.zeroed, self.groups) = (self.written_end.min(len), 0..0, 0);
+        self.written_end = self.written_end.min(len);
+        self.zeroed = 0..0;
+        self.groups = 0;
     }
 
     /// Notes when a group began and how long it took, whether or not it became durable.
@@ -133,7 +135,7 @@ impl ZeroFill {
     }
 
     /// Ends the fill of a claimed range.
-    fn finish(&mut self, (from, to): (u64, u64), result: Result<(), StorageError>) {
+    fn finish(&mut self, from: u64, to: u64, result: Result<(), StorageError>) {
         self.in_flight = None;
         if let Err(error) = result {
             self.error = Some(error);
@@ -161,7 +163,8 @@ impl Store {
         let Some((from, to)) = self.state.borrow_mut().next_fill() else {
             return;
         };
-        let (store, file) = (self.clone(), file.clone());
+        let store = self.clone();
+        let file = file.clone();
         cold::spawn(async move {
             let zeros = match to - from {
                 FILL_BYTES => WHOLE_FILL.with(Rc::clone),
@@ -181,7 +184,7 @@ impl Store {
                         state.closed.get_or_insert(error.to_string());
                     }
                 }
-                state.fill.finish((from, to), result);
+                state.fill.finish(from, to, result);
             }
             store.waiters.wake_all();
         })
@@ -232,7 +235,7 @@ mod tests {
                 self.fill.add_group(PAGE_BYTES, self.len);
 
                 if let Some((from, to)) = self.fill.claim_next(self.len, u64::MAX) {
-                    self.fill.finish((from, to), Ok(()));
+                    self.fill.finish(from, to, Ok(()));
                     fills.push(to - from);
                 }
             }

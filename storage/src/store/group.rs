@@ -229,12 +229,10 @@ impl Store {
             match run {
                 Run::Copied { at, len, frames } => {
                     let head = place.fresh.is_some() && *at == 0;
-                    writer
-                        .copied((*at, *len), &group[frames.clone()], head)
-                        .await;
+                    writer.copied(*at, *len, &group[frames.clone()], head).await;
                 }
                 Run::Direct { at, len, frame } => {
-                    writer.direct((*at, *len), (*frame, &mut group[*frame]));
+                    writer.direct(*at, *len, *frame, &mut group[*frame]);
                 }
             }
         }
@@ -281,8 +279,8 @@ async fn write(
 ) -> Result<ReclaimedBuffers, StorageError> {
     let buffers: Vec<_> = pieces.iter().map(Piece::buffer).collect();
     let written = match <[_; 1]>::try_from(buffers) {
-        Ok([one]) if durably => file.write_durably(one, pos).await,
-        Ok([one]) => file.write(one, pos).await,
+        Ok([buffer]) if durably => file.write_durably(buffer, pos).await,
+        Ok([buffer]) => file.write(buffer, pos).await,
         Err(several) => file.write_vectored(&several, pos, durably).await,
     };
     written?;
@@ -366,13 +364,14 @@ impl GroupWriter {
             if !before.is_empty() {
                 self.send(before, self.queued_at);
             }
-            (self.queued_at, self.queued_len) = (pos, 0);
+            self.queued_at = pos;
+            self.queued_len = 0;
         }
         self.queued_len += piece.buffer().len() as u64;
         self.queued.push(piece);
     }
 
-    fn direct(&mut self, (at, len): (usize, usize), (frame, pending): (usize, &mut QueuedAppend)) {
+    fn direct(&mut self, at: usize, len: usize, frame: usize, pending: &mut QueuedAppend) {
         let pos = self.pos + at as u64;
         self.positions.push(pos);
         let payload_crc = pending.batch.crc(self.ident.seed());
@@ -389,7 +388,7 @@ impl GroupWriter {
     }
 
     /// Copies frames into chunks. Full chunks are written while the rest is copied.
-    async fn copied(&mut self, (at, len): (usize, usize), group: &[QueuedAppend], head: bool) {
+    async fn copied(&mut self, at: usize, len: usize, group: &[QueuedAppend], head: bool) {
         let mut out = Chunks::new(len, self.chunk_bytes);
         let pos = self.pos + at as u64;
         if head {

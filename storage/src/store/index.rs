@@ -148,7 +148,8 @@ impl Store {
     pub(crate) fn estimate_position(&self, id: SegmentId, offset: Offset) -> Option<u64> {
         let state = self.state.borrow();
         let segment = &state.segments[state.position_of(id)?];
-        let (index, totals) = (&segment.index, segment.totals);
+        let index = &segment.index;
+        let totals = segment.totals;
         let after = index.partition_point(|p| p.base <= offset);
         let before = index[..after].last().filter(|_| segment.unindexed == 0)?;
         let (end, len) = index

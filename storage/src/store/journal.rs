@@ -87,7 +87,8 @@ impl Store {
         present: [bool; 2],
         report: &mut RecoveryReport,
     ) -> Result<(), StorageError> {
-        let (mut files, noted) = (Vec::new(), report.notes.len());
+        let mut files = Vec::new();
+        let noted = report.notes.len();
         for parity in (0..2).filter(|parity| present[*parity as usize]) {
             match self.recover_file(parity, named, report).await? {
                 Some(file) => files.push(file),
@@ -129,12 +130,15 @@ impl Store {
         named: bool,
         report: &mut RecoveryReport,
     ) -> Result<Option<(Journal, Content)>, StorageError> {
-        let (path, name) = (self.journal_path(parity), FILES[parity as usize]);
+        let path = self.journal_path(parity);
+        let name = FILES[parity as usize];
         if !named {
             report.note(format!("{name}: not named by meta; removed"));
             return Ok(None);
         }
-        let (owner, epoch, hwm) = (self.owner, self.epoch, self.state.borrow().hwm());
+        let owner = self.owner;
+        let epoch = self.epoch;
+        let hwm = self.state.borrow().hwm();
         let file = path.clone();
         let read = disk::blocking("read", &path, move || {
             crate::access::check(&file)?;

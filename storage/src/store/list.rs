@@ -35,7 +35,8 @@ impl ListWriter {
 
     /// Asks for a write. Returns whether the caller has to start the task.
     const fn request(&mut self, len: u64) -> bool {
-        (self.listed_len, self.is_owed) = (len, true);
+        self.listed_len = len;
+        self.is_owed = true;
         !replace(&mut self.is_running, true)
     }
 

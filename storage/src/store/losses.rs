@@ -25,10 +25,8 @@ pub(crate) struct Loss {
 impl Loss {
     /// The number of offsets that this loss shares with a range.
     pub(super) fn overlap(&self, range: OffsetRange) -> u64 {
-        let (from, to) = (
-            self.offsets.from.max(range.from),
-            self.offsets.to.min(range.to),
-        );
+        let from = self.offsets.from.max(range.from);
+        let to = self.offsets.to.min(range.to);
         to.0.saturating_sub(from.0)
     }
 
@@ -67,13 +65,12 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
             .filter(|loss| counts_offsets(loss) == of_offsets);
         chosen.map(|loss| loss.records).sum()
     };
-    let (mut offsets, mut records) = (
-        sum(true),
-        known.lost_records(found).saturating_sub(sum(false)),
-    );
+    let mut offsets = sum(true);
+    let mut records = known.lost_records(found).saturating_sub(sum(false));
     for loss in losses.iter_mut().filter(|loss| counts_offsets(loss)) {
         let share = (u128::from(records) * u128::from(loss.records) / u128::from(offsets)) as u64;
-        (offsets, records) = (offsets - loss.records, records - share);
+        offsets -= loss.records;
+        records -= share;
         loss.records = share;
     }
     losses
@@ -103,7 +100,8 @@ impl Store {
     }
 
     async fn scan_losses(&self, id: SegmentId, totals: Totals) -> Option<Vec<Loss>> {
-        let (file, mut holes) = (self.segment_file(id).await.ok()??, Vec::new());
+        let file = self.segment_file(id).await.ok()??;
+        let mut holes = Vec::new();
         let mut sink = |event| match event {
             ScanEvent::Hole(hole) if holes.len() < MAX_HOLES => holes.push(hole),
             _ => {}

@@ -35,7 +35,8 @@ impl Store {
         };
         let Some((id, len)) = last else { return Ok(()) };
         // A small copy ends with its footer already.
-        let (path, whole) = (self.path_of(id), footer_at(len) + PAGE_BYTES);
+        let path = self.path_of(id);
+        let whole = footer_at(len) + PAGE_BYTES;
         let is_trimmed = move || Ok(path.metadata().is_ok_and(|file| file.len() == whole));
         if disk::blocking("look at", &self.dir, is_trimmed).await? {
             return Ok(());
@@ -222,7 +223,7 @@ impl Store {
                 .fold(state.meta.start(), |start, s| start.max(s.totals.end));
             let removed: u64 = expired
                 .clone()
-                .map(|one| one.removed(state.meta.start()))
+                .map(|segment| segment.removed(state.meta.start()))
                 .sum();
             let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
             let records = (start.0 - state.meta.start().0).saturating_sub(removed);

@@ -66,7 +66,7 @@ impl MetaState {
             cursors: saved
                 .cursors
                 .iter()
-                .map(|one| one.truncated_to(hwm))
+                .map(|cursor| cursor.truncated_to(hwm))
                 .collect(),
             generation: saved.generation,
             ..Self::default()
@@ -142,14 +142,16 @@ impl MetaState {
         assert!(end >= self.durable, "the durable end went back");
         self.durable = end;
         if self.fence.is_some_and(|(_, to)| end > to) {
-            (self.fence, self.is_dirty) = (None, true);
+            self.fence = None;
+            self.is_dirty = true;
         }
     }
 
     /// Ignores an earlier frontier.
     pub(crate) fn raise_frontier(&mut self, frontier: Offset) {
         if frontier > self.frontier {
-            (self.frontier, self.is_dirty) = (frontier, true);
+            self.frontier = frontier;
+            self.is_dirty = true;
         }
     }
 

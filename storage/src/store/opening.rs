@@ -105,9 +105,9 @@ impl Recovery<'_> {
             Ok(list) if list.owner == self.owner => Ok(Some(list)),
             Ok(list) => Err(self.foreign(LIST_FILE, list.owner)),
             Err(FormatError::Newer(found)) => Err(self.newer(LIST_FILE, found)),
-            Err(FormatError::Damaged(what)) => {
+            Err(FormatError::Damaged(problem)) => {
                 self.report
-                    .note(format!("{LIST_FILE}: {what}; all segments are read"));
+                    .note(format!("{LIST_FILE}: {problem}; all segments are read"));
                 Ok(None)
             }
         }
@@ -170,10 +170,13 @@ impl Recovery<'_> {
 
     /// Whether a compacted segment that was recovered has taken this one's place.
     fn is_replaced(&self, id: SegmentId) -> bool {
-        let before = &self.segments[..self.segments.partition_point(|one| one.id.base <= id.base)];
+        let count = self
+            .segments
+            .partition_point(|segment| segment.id.base <= id.base);
+        let before = &self.segments[..count];
         before
             .last()
-            .is_some_and(|one| one.id.replaces(one.totals.end, id))
+            .is_some_and(|segment| segment.id.replaces(segment.totals.end, id))
     }
 
     const fn owner_is_partition(&self) -> bool {

@@ -40,12 +40,15 @@ impl Piece {
         stored: Option<WallMs>,
     ) -> Vec<Self> {
         let mut records = Records::new(payload, header.encoding(), header.record_count);
-        let (mut pieces, mut offset, mut start) = (Vec::<Self>::new(), header.base, 0);
+        let mut pieces = Vec::<Self>::new();
+        let mut offset = header.base;
+        let mut start = 0;
         while records.next().is_some() {
             let end = (payload.len() - records.rest_len()) as u32;
             match pieces.last_mut() {
                 Some(last) if (end - last.start) as usize <= PIECE_BYTES => {
-                    (last.offsets.to, last.len) = (offset.plus(1), end - last.start);
+                    last.offsets.to = offset.plus(1);
+                    last.len = end - last.start;
                 }
                 _ => pieces.push(Self {
                     offsets: OffsetRange::single_offset(offset),
@@ -57,7 +60,8 @@ impl Piece {
                     stored,
                 }),
             }
-            (offset, start) = (offset.plus(1), end);
+            offset = offset.plus(1);
+            start = end;
         }
         for piece in &mut pieces {
             piece.crc = crc32c::crc32c(&payload[piece.start as usize..][..piece.len as usize]);
@@ -72,7 +76,8 @@ impl Piece {
         file: &DiskFile,
     ) -> Option<(Vec<(Offset, StoredRecord)>, usize)> {
         let pos = self.frame_pos + FRAME_HEADER_BYTES as u64 + u64::from(self.start);
-        let (skip, len) = ((pos % PAGE_BYTES) as usize, self.len as usize);
+        let skip = (pos % PAGE_BYTES) as usize;
+        let len = self.len as usize;
         let pages = (skip + len).next_multiple_of(PAGE_BYTES as usize);
         let read = file.read(pos - skip as u64, pages).await.ok()?;
         let bytes = read.get(skip..skip + len)?;
@@ -115,9 +120,10 @@ impl Pieces {
         // little.
         let small = pieces
             .into_iter()
-            .filter(|one| one.len as usize <= PIECE_BYTES);
+            .filter(|piece| piece.len as usize <= PIECE_BYTES);
         if self.by_end.len() < PIECES_MAX && REQUESTED_BYTES.get() < limit_bytes() as u64 / 2 {
-            self.by_end.extend(small.map(|one| (one.offsets.to, one)));
+            self.by_end
+                .extend(small.map(|piece| (piece.offsets.to, piece)));
         }
         // The nodes of a tree are at least half full.
         let bytes = self.by_end.len() * 2 * size_of::<(Offset, Piece)>();

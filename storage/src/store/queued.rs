@@ -51,7 +51,9 @@ impl QueuedAppend {
 
 /// Whether a group needs a segment of version 2.
 pub(crate) fn has_extras(group: &[QueuedAppend]) -> bool {
-    group.iter().any(|one| one.batch.encoding().has_extras)
+    group
+        .iter()
+        .any(|append| append.batch.encoding().has_extras)
 }
 
 /// The appends that wait for the writer. Their offsets are consecutive, and at most one writer
@@ -97,7 +99,8 @@ impl AppendQueue {
             let queued = self.bytes;
             return Err(AppendError::Busy { queued, limit });
         }
-        let (base, end) = (self.next, self.next.plus(batch.len() as u64));
+        let base = self.next;
+        let end = self.next.plus(batch.len() as u64);
         let (done, receiver) = oneshot::channel();
         self.next = end;
         self.bytes += batch.payload_len();
@@ -121,7 +124,8 @@ impl AppendQueue {
     /// Takes the first append, and further ones up to `max_bytes`. If there is none, the writer has
     /// to end.
     pub(super) fn next_group(&mut self, max_bytes: usize) -> Vec<QueuedAppend> {
-        let (mut group, mut bytes) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = self.appends.front() {
             if bytes > 0 && bytes + next.batch.payload_len() > max_bytes {
                 break;
@@ -141,7 +145,8 @@ impl AppendQueue {
 
     pub(super) fn restart(&mut self, next: Offset, marks: Marks) {
         assert!(self.appends.is_empty(), "queued appends have their offsets");
-        (self.next, self.marks) = (next, marks);
+        self.next = next;
+        self.marks = marks;
     }
 }
 

@@ -70,7 +70,8 @@ impl ReadBatch {
     /// for them.
     fn pass_removed(&mut self, compacted: &[OffsetRange], until: Offset) {
         for frames in compacted {
-            let (from, to) = (frames.from.max(self.next), frames.to.min(until));
+            let from = frames.from.max(self.next);
+            let to = frames.to.min(until);
             if from < to {
                 skip_to(self, from);
                 self.removed.push(OffsetRange { from, to });
@@ -219,7 +220,7 @@ impl Store {
                 return Ok(());
             };
             let largest = self.options.io_chunk_bytes as u64;
-            let advance = reader.advance(&file, (len, end), largest, skip_bad_blocks);
+            let advance = reader.advance(&file, len, end, largest, skip_bad_blocks);
             let read = advance.await;
             if self.is_gone(id) {
                 return Ok(());
@@ -248,13 +249,15 @@ impl Store {
         };
         let compacted: Vec<_> = {
             let state = self.state.borrow();
-            let first = state.segments.partition_point(|one| one.totals.end <= from);
+            let first = state
+                .segments
+                .partition_point(|segment| segment.totals.end <= from);
             let within = state.segments[first..]
                 .iter()
-                .take_while(|one| one.id.base < read.to);
-            let compacted = within.filter(|one| one.id.is_compacted());
+                .take_while(|segment| segment.id.base < read.to);
+            let compacted = within.filter(|segment| segment.id.is_compacted());
             compacted
-                .map(|one| (one.id, one.totals, state.meta.start()))
+                .map(|segment| (segment.id, segment.totals, state.meta.start()))
                 .collect()
         };
         for (id, totals, start) in compacted {
@@ -289,7 +292,8 @@ impl Store {
         batch: &ReadBatch,
         limits: &ReadLimits,
     ) -> Result<ReadAhead, StorageError> {
-        let (next, on_error) = (batch.next, limits.on_error);
+        let next = batch.next;
+        let on_error = limits.on_error;
         if let Some(mut reader) = self.take_read_ahead(id, next, on_error, u64::MAX) {
             reader.expect_end(None);
             return Ok(reader);

@@ -112,7 +112,8 @@ impl ReadAhead {
     pub(crate) async fn advance(
         &mut self,
         file: &Rc<DiskFile>,
-        (len, end): (u64, Offset),
+        len: u64,
+        end: Offset,
         largest: u64,
         skip_bad_blocks: bool,
     ) -> Result<usize, StorageError> {
@@ -172,7 +173,8 @@ impl ReadAhead {
         if self.chunks.is_empty() {
             self.requested = at - at % PAGE_BYTES;
         }
-        let (end, before) = (len.next_multiple_of(PAGE_BYTES), self.requested);
+        let end = len.next_multiple_of(PAGE_BYTES);
+        let before = self.requested;
         if let Some((until, least)) = self.narrow {
             let frame_end = self.pos
                 + if self.partial.is_empty() {
@@ -206,7 +208,8 @@ impl ReadAhead {
     }
 
     fn request_chunk(&mut self, file: &Rc<DiskFile>, bytes: u64, len: u64) {
-        let (pos, file) = (self.requested, file.clone());
+        let pos = self.requested;
+        let file = file.clone();
         self.chunks.push_back(Chunk {
             at: pos,
             len,
@@ -294,7 +297,8 @@ impl ReadAhead {
         let Some(mut records) = sparse::decode(header, payload) else {
             return;
         };
-        let (from, to) = (header.base.max(self.next), header.end().min(end));
+        let from = header.base.max(self.next);
+        let to = header.end().min(end);
         records.retain(|(offset, _)| (from..to).contains(offset));
         self.bytes += records
             .iter()

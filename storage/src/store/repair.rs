@@ -18,7 +18,8 @@ pub(crate) async fn clear_from(
 ) -> Result<u64, StorageError> {
     let sector = file.sector();
     let end = at.next_multiple_of(PAGE_BYTES);
-    let (mut begin, mut bytes) = (at.next_multiple_of(sector), Vec::new());
+    let mut begin = at.next_multiple_of(sector);
+    let mut bytes = Vec::new();
     let keep = (at % sector) as usize;
     if keep > 0 {
         let old = file.read(begin - sector, sector as usize).await?;

@@ -161,10 +161,8 @@ impl Store {
                 }
                 Err(error) => return Err(error),
             };
-            let (skip, upto) = (
-                (at - begin) as usize,
-                want.min((known.len - begin) as usize),
-            );
+            let skip = (at - begin) as usize;
+            let upto = want.min((known.len - begin) as usize);
             if bytes.len() < upto {
                 bytes.to_mut().resize(upto, 0);
             }

@@ -33,7 +33,9 @@ impl Preallocation {
 
     /// Begins with small extents again, in a file of this length.
     pub(super) const fn restart(&mut self, len: u64) {
-        (self.end, self.grown_from, self.failed_at) = (len, len, 0);
+        self.end = len;
+        self.grown_from = len;
+        self.failed_at = 0;
     }
 
     /// The end of the next extent. Extents double up to the maximum.
@@ -53,7 +55,8 @@ impl Preallocation {
         segment_bytes: u64,
         options: &Options,
     ) -> Option<(u64, u64)> {
-        let (have, grown) = (self.end, self.end - self.grown_from);
+        let have = self.end;
+        let grown = self.end - self.grown_from;
         let wanted = self
             .next_extent(options)
             .min(segment_bytes)
@@ -71,10 +74,13 @@ impl Preallocation {
     }
 
     /// Ends the background preallocation of a claimed range.
-    const fn finish(&mut self, (have, wanted): (u64, u64), is_done: bool) {
+    const fn finish(&mut self, have: u64, wanted: u64, is_done: bool) {
         self.is_in_flight = false;
         match is_done {
-            true => (self.end, self.failed_at) = (wanted, 0),
+            true => {
+                self.end = wanted;
+                self.failed_at = 0;
+            }
             false => self.failed_at = have,
         }
     }
@@ -149,7 +155,8 @@ impl Store {
         let Some((have, wanted)) = self.state.borrow_mut().next_reservation(&self.options) else {
             return;
         };
-        let (store, file) = (self.clone(), file.clone());
+        let store = self.clone();
+        let file = file.clone();
         cold::spawn(async move {
             let plenty = store
                 .usable_bytes()
@@ -159,7 +166,7 @@ impl Store {
             let done = plenty && file.allocate(wanted).await.is_ok();
             {
                 let mut state = store.state.borrow_mut();
-                state.preallocation.finish((have, wanted), done);
+                state.preallocation.finish(have, wanted, done);
                 state.work.extents += u64::from(done);
             }
             store.waiters.wake_all();
@@ -192,7 +199,8 @@ impl State {
 
     fn next_reservation(&mut self, options: &Options) -> Option<(u64, u64)> {
         let active = self.active_segment().filter(|_| self.closed.is_none())?;
-        let (len, segment_bytes) = (active.totals.len, self.segment_bytes(options));
+        let len = active.totals.len;
+        let segment_bytes = self.segment_bytes(options);
         self.preallocation.claim_next(len, segment_bytes, options)
     }
 }

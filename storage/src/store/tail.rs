@@ -13,7 +13,8 @@ pub(crate) struct KeptTail {
 impl KeptTail {
     /// Starts or stops keeping groups, and forgets those that were kept.
     pub(crate) fn set_wanted(&mut self, is_wanted: bool) {
-        (self.is_wanted, self.groups) = (is_wanted, None);
+        self.is_wanted = is_wanted;
+        self.groups = None;
     }
 
     pub(super) fn wants_group(&self, len: usize) -> bool {

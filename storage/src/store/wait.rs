@@ -54,19 +54,19 @@ impl<F: Fn(&Store) -> bool + Unpin> Future for WaitUntil<F> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = &mut *self;
-        if (this.ready)(&this.store) {
+        let wait = &mut *self;
+        if (wait.ready)(&wait.store) {
             return Poll::Ready(());
         }
-        let mut inner = this.store.waiters.inner.borrow_mut();
-        let key = match this.key {
+        let mut inner = wait.store.waiters.inner.borrow_mut();
+        let key = match wait.key {
             Some(key) => key,
             None => {
                 inner.last += 1;
                 inner.last
             }
         };
-        this.key = Some(key);
+        wait.key = Some(key);
         inner.waiting.insert(key, cx.waker().clone());
         Poll::Pending
     }

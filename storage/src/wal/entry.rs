@@ -120,7 +120,8 @@ pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>
 
 /// The identity of the WAL in a directory; draws a new one if there is none.
 pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
-    let (path, file) = (dir.to_path_buf(), dir.join(IDENTITY_FILE));
+    let path = dir.to_path_buf();
+    let file = dir.join(IDENTITY_FILE);
     let known = disk::blocking("read", &file, move || known_identity(&path)).await?;
     match known {
         Ok(Some(id)) => Ok(id),
@@ -176,8 +177,8 @@ mod tests {
                         ..Record::new("v").header("h", "1").at(WallMs(8))
                     },
                 };
-                let one = batch(std::slice::from_ref(&entry), 0);
-                let back = one.get(0).and_then(WalEntry::from_record);
+                let single = batch(std::slice::from_ref(&entry), 0);
+                let back = single.get(0).and_then(WalEntry::from_record);
                 assert_eq!(back, Some(entry));
             }
         }

@@ -53,7 +53,8 @@ impl Inner {
             let first = state.segments.partition_point(|s| s.totals.end.0 <= from);
             let in_range = |s: &&mut Segment| s.id.base.0 < until;
             for s in state.segments[first..].iter_mut().take_while(in_range) {
-                let (begin, end) = (from.max(s.id.base.0), until.min(s.totals.end.0));
+                let begin = from.max(s.id.base.0);
+                let end = until.min(s.totals.end.0);
                 let lost = done.above.add(begin, end);
                 if lost > 0 {
                     done.lost += lost;

@@ -16,7 +16,8 @@ impl RangeSet {
             return 0;
         }
         let new = until - from - self.count(from, until);
-        let (mut begin, mut end) = (from, until);
+        let mut begin = from;
+        let mut end = until;
         if let Some((before, its_end)) = self.at_or_before(from)
             && its_end >= from
         {
@@ -79,7 +80,8 @@ mod tests {
     proptest! {
         #[test]
         fn ranges_behave_as_a_set_of_offsets(adds in prop::collection::vec((0_u64..60, 0_u64..9), 0..40)) {
-            let (mut ranges, mut set) = (RangeSet::default(), BTreeSet::new());
+            let mut ranges = RangeSet::default();
+            let mut set = BTreeSet::new();
             for (from, len) in adds {
                 let before = set.len();
                 set.extend(from..from + len);

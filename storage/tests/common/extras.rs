@@ -50,15 +50,15 @@ pub async fn expect_mixed(log: &Log, numbers: Range<u64>, len: usize) {
 
 /// Asserts that retention by age would spare each record up to its due time, and none beyond the
 /// latest.
-pub fn expect_spared(log: &Log, all: &[(u64, Record)], what: &str) {
+pub fn expect_spared(log: &Log, all: &[(u64, Record)], case: &str) {
     log.stamp(STORED);
     let first_kept = |before| log.start().0 + log.expiring(Some(before), None).records;
     let mut latest = STORED;
     for (offset, record) in all {
         if let Some(at) = record.extras.at() {
-            assert!(first_kept(at) <= *offset, "{what}: {offset} is not spared");
+            assert!(first_kept(at) <= *offset, "{case}: {offset} is not spared");
             latest = latest.max(at);
         }
     }
-    assert_eq!(first_kept(WallMs(latest.0 + 1)), log.hwm().0, "{what}");
+    assert_eq!(first_kept(WallMs(latest.0 + 1)), log.hwm().0, "{case}");
 }

@@ -97,7 +97,9 @@ pub fn records(from: u64, count: u64, len: usize) -> Vec<Record> {
 
 /// Everything visible, with the number of skipped offsets.
 pub async fn read_all(log: &Log) -> (Vec<(u64, Record)>, u64) {
-    let (mut out, mut skipped, mut next) = (Vec::new(), 0, Offset(0));
+    let mut out = Vec::new();
+    let mut skipped = 0;
+    let mut next = Offset(0);
     loop {
         let batch = log.read(next, 100, 50_000).await.unwrap();
         skipped += batch.skipped;
@@ -129,7 +131,9 @@ pub fn copy_tree(from: &Path, to: &Path) {
             match fs::copy(entry.path(), target) {
                 // A temporary file was renamed during the copy.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-                other => drop(other.unwrap()),
+                other => {
+                    other.unwrap();
+                }
             }
         }
     }

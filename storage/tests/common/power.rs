@@ -314,7 +314,9 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
                         Event::Create(path) | Event::Remove(path) if path.parent() != Some(dir) => {
                             return true;
                         }
-                        Event::Create(path) => drop(named.insert(path.clone())),
+                        Event::Create(path) => {
+                            named.insert(path.clone());
+                        }
                         Event::Remove(path) => {
                             named.remove(path);
                             apply(&mut files, e);
@@ -356,8 +358,12 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
                 }
             }
             _ if rng.random() => {}
-            Event::Create(path) => drop(named.insert(path.clone())),
-            Event::Remove(path) => drop(named.remove(path)),
+            Event::Create(path) => {
+                named.insert(path.clone());
+            }
+            Event::Remove(path) => {
+                named.remove(path);
+            }
             Event::Rename(from, to) => {
                 apply(&mut files, event);
                 named = named.iter().map(|p| renamed(p, from, to)).collect();

@@ -110,7 +110,8 @@ fn every_image_after_a_power_cut_has_the_kept_records() {
         let live = root.join("live");
         let log = filled(&live).await;
         let mut events = files_of(log.dir());
-        let (before, recorder) = (events.len(), Recorder::start(&live));
+        let before = events.len();
+        let recorder = Recorder::start(&live);
         for (spared, every) in [(1, 2), (0, 6), (0, 12)] {
             compact(&log, spared, every).await.unwrap().unwrap();
         }
@@ -150,11 +151,9 @@ fn a_failure_or_a_pin_at_any_step_loses_nothing() {
         for (step, fails) in (0..).flat_map(|step| [(step, true), (step, false)]) {
             let at = root.join(format!("{step}-{fails}"));
             copy_tree(&root.join("first"), &at);
-            let (log, steps, pinned) = (
-                open(&at).await,
-                Rc::new(Cell::new(0)),
-                Rc::new(RefCell::new(None)),
-            );
+            let log = open(&at).await;
+            let steps = Rc::new(Cell::new(0));
+            let pinned = Rc::new(RefCell::new(None));
             let probe = (log.clone(), steps.clone(), pinned.clone());
             fault::set(Box::new(Before(move |_: &Op<'_>| {
                 let (log, steps, pinned) = &probe;
@@ -178,7 +177,8 @@ fn a_failure_or_a_pin_at_any_step_loses_nothing() {
             log.abandon().await;
             expect_kept(&open(&at).await, 6).await;
             if steps.get() <= step {
-                return assert!(step > 20);
+                assert!(step > 20);
+                return;
             }
         }
     });
@@ -187,7 +187,8 @@ fn a_failure_or_a_pin_at_any_step_loses_nothing() {
 #[test]
 fn readers_miss_no_kept_record_while_their_segments_are_replaced() {
     run("compaction-readers", |root| async move {
-        let (log, is_over) = (filled(&root).await, Cell::new(false));
+        let log = filled(&root).await;
+        let is_over = Cell::new(false);
         let read = async || {
             while !is_over.get() {
                 log.close_files();
@@ -364,7 +365,8 @@ fn version_3_is_readable() {
         }
         copy_tree(&saved, &root);
         expect_clean(&root);
-        let (log, mut text) = (open(&root).await, Vec::new());
+        let log = open(&root).await;
+        let mut text = Vec::new();
         assert_eq!(expect_kept(&log, 7).await, 17);
         assert_eq!(fs::read(log.dir().join("segments.list")).unwrap()[8], 3);
         offline::dump(&segment_files(log.dir())[0], &mut text).unwrap();

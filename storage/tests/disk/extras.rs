@@ -49,7 +49,8 @@ fn due(n: u64) -> WallMs {
 
 /// The position and the bytes of each frame.
 fn frames(file: &Path) -> Vec<(u64, Vec<u8>)> {
-    let (bytes, mut found) = (fs::read(file).unwrap(), Vec::new());
+    let bytes = fs::read(file).unwrap();
+    let mut found = Vec::new();
     let mut sink = |event| {
         if let ScanEvent::Frame { pos, header, .. } = event {
             let frame = &bytes[pos as usize..][..header.total_len() as usize];
@@ -178,7 +179,8 @@ fn age_counts_from_the_latest_due_time_and_bytes_spare_nothing() {
     run("extras-retain", |root| async move {
         // The two records fill a segment, whatever the disk's block.
         let large = |at: WallMs| Batch::from(vec![record(0, 40_000).at(at), record(1, 0)]);
-        let (late, early) = (due(24), due(12));
+        let late = due(24);
+        let early = due(12);
         for by_age in [true, false] {
             let log = filled(&root.join(by_age.to_string()), 12).await;
             for at in [late, early] {
@@ -294,7 +296,8 @@ fn a_plain_staging_is_of_version_1_and_one_of_version_3_is_refused() {
         let log = filled(&root.join("source"), 12).await;
         let mut staging = open_staging(&root).await.unwrap();
         stage(&log, &mut staging, 4096, u64::MAX).await;
-        let (json, file) = (staged_json(&staging), staging.dir().join("staged.json"));
+        let json = staged_json(&staging);
+        let file = staging.dir().join("staged.json");
         assert!(json.contains("\"version\":1") && !json.contains("last_due_ms"));
         drop(staging);
         fs::write(file, json.replace("\"version\":1", "\"version\":4")).unwrap();
@@ -393,7 +396,8 @@ fn the_largest_record_with_the_fullest_headers_goes_through_a_wal_and_a_log() {
             pinned: true,
             record: fullest(bytes),
         };
-        let (largest, beyond) = (entry(MAX_RECORD_BYTES), entry(MAX_RECORD_BYTES + 1));
+        let largest = entry(MAX_RECORD_BYTES);
+        let beyond = entry(MAX_RECORD_BYTES + 1);
         let wal_options = WalOptions {
             cap_bytes: 16 << 20,
             reroute_bytes: 0,

@@ -129,8 +129,8 @@ fn bad_blocks_are_skipped_and_an_unreachable_disk_loses_nothing() {
         assert!((1..=12).contains(&lost), "{found:?}");
         assert_eq!((read.skipped, read.next), (lost, Offset(60)));
         assert_eq!((found[0], found[found.len() - 1]), (0, 59));
-        for (at, one) in &read.records {
-            assert_eq!(one.to_record(), record(at.0, 700));
+        for (at, stored) in &read.records {
+            assert_eq!(stored.to_record(), record(at.0, 700));
         }
         // If every read fails, no single block counts as bad.
         let armed = fail_when(|op| match op {
@@ -338,7 +338,8 @@ impl<F: FnMut(u64, usize) -> bool> Probe for WriteCounter<F> {
 
 /// Watches writes; returns the counts of writes issued and in flight.
 fn watch_writes(hit: impl FnMut(u64, usize) -> bool + 'static) -> (Rc<Cell<u32>>, Rc<Cell<u32>>) {
-    let (issued, in_flight) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+    let issued = Rc::new(Cell::new(0));
+    let in_flight = Rc::new(Cell::new(0));
     fault::set(Box::new(WriteCounter {
         issued: issued.clone(),
         in_flight: in_flight.clone(),

@@ -227,7 +227,8 @@ fn a_dump_shows_versions_extras_and_reasons() {
         String::from_utf8(text).unwrap()
     };
     let files = segment_files(&dir);
-    let (plain, full) = (dump(&files[0]), dump(&files[1]));
+    let plain = dump(&files[0]);
+    let full = dump(&files[1]);
     assert!(
         plain.contains("format 1") && !plain.contains("due at"),
         "{plain}"

@@ -103,7 +103,8 @@ fn cached_pages(path: &Path) -> (usize, usize) {
     // SAFETY: a read-only private mapping of a whole file, unmapped before the file is closed;
     // mincore writes one byte a page into a buffer of that many.
     unsafe {
-        let (none, fd) = (std::ptr::null_mut(), file.as_raw_fd());
+        let none = std::ptr::null_mut();
+        let fd = file.as_raw_fd();
         let at = libc::mmap(none, len, libc::PROT_READ, libc::MAP_PRIVATE, fd, 0);
         assert_ne!(at, libc::MAP_FAILED);
         assert_eq!(libc::mincore(at, len, seen.as_mut_ptr()), 0);
@@ -123,7 +124,8 @@ struct MoveCost {
 /// Moves a log of `batches` batches with `tail` more after everything is prepared.
 fn measure_move(name: &str, options: Options, batches: u64, tail: u64) -> MoveCost {
     run(name, move |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = Log::create(&a, copy(1), &options).await.unwrap();
         for batch in 0..batches {
             log.append(records(batch * 100, 100, 2_000), None)
@@ -158,7 +160,7 @@ fn measure_move(name: &str, options: Options, batches: u64, tail: u64) -> MoveCo
             cached = (cached.0 + there, cached.1 + pages);
         }
         assert_eq!(layout::scan(&b).await.unwrap().copies.len(), 1);
-        same_without_the_disk(&b, installed, &options, (&new, &report)).await;
+        same_without_the_disk(&b, installed, &options, &new, &report).await;
         MoveCost {
             finish,
             open,
@@ -174,7 +176,8 @@ async fn same_without_the_disk(
     root: &Path,
     installed: InstalledCopy,
     options: &Options,
-    (found, report): (&Log, &RecoveryReport),
+    found: &Log,
+    report: &RecoveryReport,
 ) {
     let (known, cost) = cost_of(Log::open_installed(root, installed, options)).await;
     let (known, known_report) = known.unwrap();
@@ -209,7 +212,7 @@ fn without_a_tail_a_freeze_writes_one_slot() {
     let small = measure_move("freeze-small", small_segments(), 10, 0);
     let large = measure_move("freeze-large", small_segments(), 160, 0);
     assert!(large.segments >= 6 && large.segments >= 4 * small.segments);
-    for one in [&small, &large] {
+    for measured in [&small, &large] {
         let Cost {
             file_syncs,
             dir_syncs,
@@ -217,15 +220,15 @@ fn without_a_tail_a_freeze_writes_one_slot() {
             read,
             reserved,
             ..
-        } = one.finish;
+        } = measured.finish;
         assert_eq!(
             (file_syncs, dir_syncs, renames),
             (1, 0, 0),
             "{:?}",
-            one.finish
+            measured.finish
         );
-        assert_eq!((read, reserved), (0, 0), "{:?}", one.finish);
-        assert_eq!(one.open, Cost::default(), "opening asks for nothing");
+        assert_eq!((read, reserved), (0, 0), "{:?}", measured.finish);
+        assert_eq!(measured.open, Cost::default(), "opening asks for nothing");
     }
     assert_eq!(large.finish.written, small.finish.written);
     assert!(small.finish.written <= 8 << 10, "{:?}", small.finish);
@@ -253,24 +256,28 @@ fn a_short_tail_shares_its_round_of_syncs_with_the_mark() {
         3
     };
     for options in [small_segments(), one_segment()] {
-        let one = measure_move("freeze-tail", options, 11, 1);
+        let measured = measure_move("freeze-tail", options, 11, 1);
         let Cost {
             file_syncs,
             dir_syncs,
             read,
             ..
-        } = one.finish;
-        assert!(file_syncs == syncs && dir_syncs == 0, "{:?}", one.finish);
+        } = measured.finish;
+        assert!(
+            file_syncs == syncs && dir_syncs == 0,
+            "{:?}",
+            measured.finish
+        );
         assert_eq!(read, 0, "nothing is read back");
-        assert_eq!(one.finish.syncs_before_mark, 0);
-        assert_eq!(one.open, Cost::default());
+        assert_eq!(measured.finish.syncs_before_mark, 0);
+        assert_eq!(measured.open, Cost::default());
     }
 }
 
 #[test]
 fn a_copy_leaves_the_page_cache_alone() {
-    let one = measure_move("freeze-cache", one_segment(), 100, 2);
-    let (cached, pages) = one.cached;
+    let measured = measure_move("freeze-cache", one_segment(), 100, 2);
+    let (cached, pages) = measured.cached;
     assert!(pages > 4_000, "{pages} pages");
     assert_eq!(cached, 0, "of {pages} pages");
 }
@@ -278,7 +285,9 @@ fn a_copy_leaves_the_page_cache_alone() {
 #[test]
 fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
     run("freeze-memory", |root| async move {
-        let (a, b, options) = (root.join(SOURCE_DIR), root.join("b"), one_segment());
+        let a = root.join(SOURCE_DIR);
+        let b = root.join("b");
+        let options = one_segment();
         let log = Log::create(&a, copy(1), &options).await.unwrap();
         log.append(records(0, 1, 10), None).await.unwrap();
         log.keep_tail(true);
@@ -300,8 +309,8 @@ fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
                 .map(|count| log.submit(records(0, *count, 1_000), None).unwrap())
                 .collect();
             assert!(log.tail_after(staged) == known, "only durable bytes");
-            for one in group {
-                one.durable().await.unwrap();
+            for append in group {
+                append.durable().await.unwrap();
             }
         }
         let mark = InstallMark {

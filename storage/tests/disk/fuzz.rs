@@ -95,7 +95,8 @@ fn frame_bytes(base: u64, durable: u64, count: u64, len: usize, origin: Option<O
 /// The frame of a batch, which is stamped if it has extras.
 fn frame_of(batch: &Batch, base: u64, durable: u64, origin: Option<Origin>) -> Vec<u8> {
     let seed = readers::ident().seed();
-    let (payload, encoding) = (batch.payload(), batch.encoding());
+    let payload = batch.payload();
+    let encoding = batch.encoding();
     let header = FrameHeader {
         sparse_end: None,
         payload_len: payload.len() as u32,
@@ -193,7 +194,9 @@ fn metas_of(generation: u64, full: bool) -> Vec<u8> {
 fn journal_of(frames: usize, records: usize) -> Vec<u8> {
     use narad_core::ids::{MonoMs, Nonce};
     use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, Settle};
-    let (mut table, now, hwm) = (LeaseTable::new(Offset(2), Nonce(9)), MonoMs(5), Offset(100));
+    let mut table = LeaseTable::new(Offset(2), Nonce(9));
+    let now = MonoMs(5);
+    let hwm = Offset(100);
     table.track_changes_for(LeaseUpdateReceiver::Journal);
     let mut file = Vec::new();
     for _ in 0..frames {
@@ -256,7 +259,7 @@ fn entry_of(key: Option<Vec<u8>>) -> Vec<u8> {
 }
 
 fn staged_of(segments: u64) -> Vec<u8> {
-    let one = |n: u64| {
+    let segment = |n: u64| {
         format!(
             "{{\"base\":{},\"epoch\":1,\"len\":4096,\"digest\":7,\"end\":{},\"records\":9,\"missing\":1,\
              \"first_time_ms\":5,\"last_time_ms\":6}}",
@@ -264,7 +267,7 @@ fn staged_of(segments: u64) -> Vec<u8> {
             n * 10 + 10
         )
     };
-    let segments: Vec<String> = (0..segments).map(one).collect();
+    let segments: Vec<String> = (0..segments).map(segment).collect();
     let segments = segments.join(",");
     format!("{{\"version\":1,\"segments\":[{segments}],\"marks\":[[3,4,5],[6,7,8]],\"told\":null}}")
         .into_bytes()
@@ -281,7 +284,8 @@ fn seeds_with_extras() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let segment = [&header.encode()[..], &frames].concat();
     let mut list = SegmentList::decode(&lists_of(3, 1)).unwrap();
     let totals = &mut list.entries[1].totals;
-    (totals.has_extras, totals.last_due) = (true, WallMs(1_800_000_000_000));
+    totals.has_extras = true;
+    totals.last_due = WallMs(1_800_000_000_000);
     let staged = String::from_utf8(staged_of(2)).unwrap();
     let staged = staged.replace("\"version\":1", "\"version\":2");
     let staged = staged.replacen(":6}", ":6,\"last_due_ms\":9}", 1);

@@ -61,7 +61,9 @@ fn damage(tree: &mut Tree, rng: &mut StdRng) -> bool {
     let near = [bytes.len(), bytes.len().min(256)][at(2)];
     let place = at(near);
     match at(9) {
-        0 => drop(tree.remove(name)),
+        0 => {
+            tree.remove(name);
+        }
         1 => *bytes = other,
         2 => bytes.truncate(place),
         3 => bytes.resize(bytes.len() + at(10_000), [0, 0xa5][at(2)]),
@@ -99,7 +101,8 @@ fn repair_checksum(name: &Path, bytes: &mut [u8]) -> bool {
 
 /// A few batches from the start on.
 async fn read_some(log: &Log) -> Vec<(u64, Record)> {
-    let (mut out, mut next) = (Vec::new(), log.start());
+    let mut out = Vec::new();
+    let mut next = log.start();
     for _ in 0..20 {
         let Ok(batch) = log.read(next, 100, 50_000).await else {
             break;
@@ -181,7 +184,8 @@ where
         let good = tree(below);
         assert!(good.len() >= 4, "{:?}", good.keys());
         let mut rng = StdRng::seed_from_u64(0x5eed_0003 + name.len() as u64);
-        let (mut opened, mut refused) = (0, 0);
+        let mut opened = 0;
+        let mut refused = 0;
         for round in 0..count {
             let mut bad = Tree::new();
             for (path, bytes) in &good {
@@ -207,7 +211,7 @@ where
             let used = AssertUnwindSafe(attempt(at.clone(), forged))
                 .catch_unwind()
                 .await;
-            let (Ok(()), Ok(one)) = (&looked, &used) else {
+            let (Ok(()), Ok(has_opened)) = (&looked, &used) else {
                 // The attempt has changed the directory, so write the original input again.
                 let kept = root.join("kept");
                 store(&bad, &kept);
@@ -216,7 +220,7 @@ where
                     kept.display()
                 );
             };
-            match one {
+            match has_opened {
                 true => opened += 1,
                 false => refused += 1,
             }
@@ -240,7 +244,8 @@ fn a_damaged_log_is_opened_or_refused_and_invents_nothing() {
 
 #[test]
 fn a_damaged_log_with_extras_is_opened_or_refused_and_invents_nothing() {
-    let (from, to) = ("v2-extras/partitions/t7-p3-e1", "partitions/t7-p3-e1");
+    let from = "v2-extras/partitions/t7-p3-e1";
+    let to = "partitions/t7-p3-e1";
     let attempt = async |root: PathBuf, forged| use_log(root, forged, mixed).await;
     fuzz("fuzz-extras", from, rounds(150), to, attempt);
 }
@@ -256,7 +261,8 @@ fn a_damaged_wal_is_opened_or_refused() {
 
 #[test]
 fn a_damaged_staging_is_resumed_or_refused() {
-    let (from, to) = ("v1/other/partitions/t7-p3-e2", "staging/t7-p3-m9");
+    let from = "v1/other/partitions/t7-p3-e2";
+    let to = "staging/t7-p3-m9";
     fuzz(
         "fuzz-staging",
         from,

@@ -86,7 +86,8 @@ impl Probe for Reads {
 /// Moves a log of `count` records and copies a tail of ten in the freeze. Returns the bytes read
 /// from the freeze until the new owner's first append, the bytes of the tail, and the total bytes.
 async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
-    let (a, b) = (root.join("a"), root.join("b"));
+    let a = root.join("a");
+    let b = root.join("b");
     let log = source(&a, count).await;
     let mut staging = open_staging(&b).await;
     pass(&log, &mut staging, &log.manifest()).await;
@@ -187,7 +188,8 @@ async fn corrupt_and_reopen(root: &Path, log: Log, at: u64) -> Log {
 #[test]
 fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
     run("source-changed", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 200).await;
         let mut staging = open_staging(&b).await;
         pass(&log, &mut staging, &log.manifest()).await;
@@ -239,7 +241,8 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
 /// Promotes a copy of a log with a damaged frame at `at`, and compares the new owner with the
 /// source.
 async fn promoted_with_damage(root: &Path, at: u64) {
-    let (a, b) = (root.join("a"), root.join("b"));
+    let a = root.join("a");
+    let b = root.join("b");
     let log = corrupt_and_reopen(&a, source(&a, 120).await, at).await;
     let (want, skipped) = read_all(&log).await;
     assert!(skipped > 0 && (want.len() as u64) + skipped == 120);

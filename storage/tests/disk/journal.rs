@@ -231,7 +231,8 @@ fn a_journal_does_not_count_after_a_release_that_does_not_know_it() {
         let meta = written(&root).await.with_file_name("meta");
         let slots = narad_storage::format::meta::decode_file(&fs::read(&meta).unwrap());
         let mut slot = slots.unwrap().newest.unwrap();
-        (slot.generation, slot.has_journal) = (slot.generation + 1, false);
+        slot.generation += 1;
+        slot.has_journal = false;
         patch(&meta, slot.generation % 2 * 4096, &slot.encode());
         let queue = Queue::open(&root).await;
         assert_eq!((queue.figures(), queue.files()), ((0, 0), [None, None]));
@@ -277,7 +278,8 @@ fn a_journal_stays_near_the_size_of_its_table_unless_it_is_pinned() {
             queue.save_once(true).await;
             assert_eq!(queue.files()[1], None);
         }
-        let (figures, grown) = (queue.figures(), queue.files()[0]);
+        let figures = queue.figures();
+        let grown = queue.files()[0];
         // The table takes several frames, and a stop after the first leaves both files.
         assert!(queue.save_once(false).await);
         queue.log.abandon().await;
@@ -309,13 +311,15 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
             compacted += u32::from(queue.files()[0].is_none() || compacted > 0);
         }
         fault::clear();
-        let (recorded, mut rng) = (events.events.borrow().clone(), seeded_rng(0x10b5));
+        let recorded = events.events.borrow().clone();
+        let mut rng = seeded_rng(0x10b5);
         for n in 0..images(100) {
             let cut = rng.random_range(0..=recorded.len());
             let at = root.join(format!("image-{n}"));
             store(&image(&recorded[..cut], &mut rng), &live, &at);
             let found = Queue::open(&at).await;
-            let ((waiting, done), saved) = (found.figures(), acked(&recorded[..cut]));
+            let (waiting, done) = found.figures();
+            let saved = acked(&recorded[..cut]);
             assert!(
                 waiting.min(done) >= saved / 2,
                 "image {n}, cut at {cut}: {:?}",

@@ -168,14 +168,14 @@ fn a_power_cut_between_large_and_small_batches_loses_nothing_acked() {
     });
 }
 
-async fn check(at: &Path, acked: u64, sent: u64, what: &str) {
+async fn check(at: &Path, acked: u64, sent: u64, case: &str) {
     fs::create_dir_all(at.join("partitions/t7-p3-e1")).unwrap();
     let (log, report) = Log::open(at, copy(1), &roomy()).await.unwrap();
-    assert_eq!(report.damage, [], "{what}: {report:?}");
+    assert_eq!(report.damage, [], "{case}: {report:?}");
     let end = log.end().0;
     assert!(
         acked <= end && end <= sent,
-        "{what}: {acked} <= {end} <= {sent}"
+        "{case}: {acked} <= {end} <= {sent}"
     );
     expect_all(&log, end).await;
     // The recovered log takes appends of both kinds.

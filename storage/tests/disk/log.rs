@@ -190,7 +190,8 @@ fn an_abandoned_append_is_reported_when_it_is_durable() {
     run("log-on-durable", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         let reported = Rc::new(Cell::new(0));
-        let (counter, same_log) = (reported.clone(), log.clone());
+        let counter = reported.clone();
+        let same_log = log.clone();
         log.on_durable(move |bytes| {
             assert!(same_log.hwm() > Offset(0), "it can be read by then");
             counter.set(counter.get() + bytes);
@@ -207,7 +208,7 @@ fn an_abandoned_append_is_reported_when_it_is_durable() {
 }
 
 fn content(records: &[narad_storage::Record]) -> u64 {
-    records.iter().map(|one| one.bytes() as u64).sum()
+    records.iter().map(|record| record.bytes() as u64).sum()
 }
 
 #[test]

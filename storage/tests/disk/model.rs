@@ -50,7 +50,9 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
     let mut home = root.join("0");
     let mut log = Log::create(&home, copy(1), &set).await.unwrap();
     let mut model: Vec<Record> = Vec::new();
-    let (mut start, mut frontier, mut saved) = (0u64, 0u64, 0u64);
+    let mut start = 0u64;
+    let mut frontier = 0u64;
+    let mut saved = 0u64;
     for (number, step) in steps.into_iter().enumerate() {
         match step {
             Step::Append(count, len) => {

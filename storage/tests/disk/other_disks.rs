@@ -62,7 +62,8 @@ fn a_directory_goes_to_a_disk_with_larger_blocks_and_back_as_root() {
 }
 
 fn move_between_disks(dir: &Path) {
-    let (image, at) = (dir.join("image"), dir.join("disk"));
+    let image = dir.join("image");
+    let at = dir.join("disk");
     let _mount = crate::small_disk::disk_with_blocks(&image, &at, 64 << 20, 4096);
     run_in(dir, move |root| async move {
         narad_storage::prepare_executor(&at).await.unwrap();

@@ -49,22 +49,23 @@ async fn work(root: &Path, events: &Recorder, from: u64, rounds: u64) -> u64 {
     next
 }
 
-async fn check(at: &Path, acked: u64, sent: u64, what: &str) -> Log {
+async fn check(at: &Path, acked: u64, sent: u64, case: &str) -> Log {
     fs::create_dir_all(at.join("partitions/t7-p3-e1")).unwrap();
     let (log, report) = Log::open(at, copy(1), &small()).await.unwrap();
-    assert_eq!(report.damage, [], "{what}: {report:?}");
-    let (end, hwm) = (log.end().0, log.hwm().0);
+    assert_eq!(report.damage, [], "{case}: {report:?}");
+    let end = log.end().0;
+    let hwm = log.hwm().0;
     assert!(
         acked <= end && end <= sent,
-        "{what}: {acked} <= {end} <= {sent}: {report:?}"
+        "{case}: {acked} <= {end} <= {sent}: {report:?}"
     );
-    assert_eq!(end, hwm, "{what}");
+    assert_eq!(end, hwm, "{case}");
     let (got, skipped) = read_all(&log).await;
-    assert_eq!((got.len() as u64, skipped), (end, 0), "{what}: {report:?}");
+    assert_eq!((got.len() as u64, skipped), (end, 0), "{case}: {report:?}");
     for (offset, found) in &got {
-        assert_eq!(*found, mixed(*offset, found.value.len()), "{what}");
+        assert_eq!(*found, mixed(*offset, found.value.len()), "{case}");
     }
-    expect_spared(&log, &got, what);
+    expect_spared(&log, &got, case);
     log
 }
 
@@ -263,7 +264,8 @@ fn no_write_shares_a_physical_sector_with_acked_bytes() {
         );
         work(&root, &recorder, next, 15).await;
         fault::clear();
-        let (events, mut used) = (recorder.events.take(), BTreeSet::new());
+        let events = recorder.events.take();
+        let mut used = BTreeSet::new();
         for event in &events {
             let Event::Write(path, pos, bytes) = event else {
                 continue;

@@ -90,7 +90,8 @@ async fn staging_at(root: &Path) -> Staging {
 async fn move_into(
     live: &Path,
     log: &Log,
-    (early, capture): (&Manifest, &Manifest),
+    early: &Manifest,
+    capture: &Manifest,
     recorder: &Recorder,
 ) -> Vec<SegmentState> {
     let mut staging = staging_at(live).await;
@@ -102,7 +103,8 @@ async fn move_into(
     staging.expect_tail(1);
     staging.prepare_install(copy(2), live, early).await.unwrap();
     // Followed bytes arrive before and after the rename, and stop inside frames.
-    let (staged_bytes, end_bytes) = (early.total_bytes(), capture.total_bytes());
+    let staged_bytes = early.total_bytes();
+    let end_bytes = capture.total_bytes();
     let followed_bytes = (staged_bytes + end_bytes) / 2 + 100;
     pass(log, &mut staging, &cut_to_bytes(capture, followed_bytes)).await;
     staging.install(live, copy(2)).await.unwrap();
@@ -120,13 +122,14 @@ async fn move_into(
 }
 
 /// Checks that the real copy equals the capture.
-async fn check_copy(at: &Path, capture: &Manifest, what: &str) {
+async fn check_copy(at: &Path, capture: &Manifest, case: &str) {
     let (log, report) = Log::open(at, copy(2), &small()).await.unwrap();
-    assert_eq!((&report.damage[..], report.cut), (&[][..], None), "{what}");
-    assert_eq!(log.install_mark(), Some(mark()), "{what}");
-    let (hwm, frontier) = (log.hwm(), log.frontier());
-    assert_eq!((hwm, frontier), (capture.hwm, capture.frontier), "{what}");
-    assert_eq!(log.mark(WalId(9)), WalSeq(RECORDS - 4), "{what}");
+    assert_eq!((&report.damage[..], report.cut), (&[][..], None), "{case}");
+    assert_eq!(log.install_mark(), Some(mark()), "{case}");
+    let hwm = log.hwm();
+    let frontier = log.frontier();
+    assert_eq!((hwm, frontier), (capture.hwm, capture.frontier), "{case}");
+    assert_eq!(log.mark(WalId(9)), WalSeq(RECORDS - 4), "{case}");
     expect_mixed(&log, 0..RECORDS, LEN).await;
     log.append(stamped(RECORDS..RECORDS + 3, LEN), None)
         .await
@@ -135,25 +138,25 @@ async fn check_copy(at: &Path, capture: &Manifest, what: &str) {
 }
 
 /// Checks that the staged bytes are a prefix of the source, and finishes the move.
-async fn resume_move(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentState], what: &str) {
+async fn resume_move(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentState], case: &str) {
     let mut staging = staging_at(at).await;
     let found = staging.progress();
     for want in least {
         let have = found.iter().find(|s| s.id == want.id);
         assert!(
             have.is_some_and(|h| h.durable_len >= want.durable_len),
-            "{what}: {want:?} was durable; {have:?}"
+            "{case}: {want:?} was durable; {have:?}"
         );
     }
     for s in &found {
         let theirs = log.digest_prefix(s.id, s.durable_len).await.unwrap();
-        assert_eq!(theirs, Some(s.digest), "{what}: {s:?}");
+        assert_eq!(theirs, Some(s.digest), "{case}: {s:?}");
     }
     pass(log, &mut staging, capture).await;
 
     install(&mut staging, at, 2, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();
-    check_copy(at, capture, what).await;
+    check_copy(at, capture, case).await;
 }
 
 #[test]
@@ -202,38 +205,41 @@ fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usi
         let live = root.join("live");
         fs::create_dir_all(&live).unwrap();
         let events = Recorder::start(&live);
-        let synced = move_into(&live, &log, (&early, &capture), &events).await;
+        let synced = move_into(&live, &log, &early, &capture, &events).await;
         fault::clear();
         let recorded = events.events.borrow().clone();
         let mut rng = seeded_rng(0x6a09_e667_f3bc_c908);
-        let (mut real, mut staged, mut torn) = (0, 0, 0);
+        let mut real = 0;
+        let mut staged = 0;
+        let mut torn = 0;
         for n in 0..images {
             let cut = rng.random_range(window(&recorded));
             let stage = acked(&recorded[..cut]);
             let at = root.join(format!("image-{n}"));
             fs::create_dir_all(&at).unwrap();
             store(&image(&recorded[..cut], &mut rng), &live, &at);
-            let what = format!(
+            let case = format!(
                 "image {n}, cut at {cut} of {}, stage {stage}",
                 recorded.len()
             );
             let found = layout::scan(&at).await.unwrap();
-            let (copies, stagings) = (found.copies.len(), found.stagings.len());
-            assert!(copies + stagings <= 1, "{what}: {found:?}");
+            let copies = found.copies.len();
+            let stagings = found.stagings.len();
+            assert!(copies + stagings <= 1, "{case}: {found:?}");
             match stage {
-                INSTALLED | FINISHED => assert_eq!(copies, 1, "{what}: {found:?}"),
-                ROLLED_BACK => assert_eq!(stagings, 1, "{what}: {found:?}"),
-                STAGED | ROLLING_BACK => assert_eq!(copies + stagings, 1, "{what}: {found:?}"),
-                _ => assert_eq!(copies, 0, "{what}: {found:?}"),
+                INSTALLED | FINISHED => assert_eq!(copies, 1, "{case}: {found:?}"),
+                ROLLED_BACK => assert_eq!(stagings, 1, "{case}: {found:?}"),
+                STAGED | ROLLING_BACK => assert_eq!(copies + stagings, 1, "{case}: {found:?}"),
+                _ => assert_eq!(copies, 0, "{case}: {found:?}"),
             }
             let captured = found
                 .copies
                 .iter()
-                .any(|copy| copy.install.expect(&what).is_captured());
-            assert!(captured || stage != FINISHED, "{what}");
+                .any(|copy| copy.install.expect(&case).is_captured());
+            assert!(captured || stage != FINISHED, "{case}");
             if captured {
                 real += 1;
-                check_copy(&at, &capture, &what).await;
+                check_copy(&at, &capture, &case).await;
             } else {
                 staged += 1;
                 torn += found
@@ -247,7 +253,7 @@ fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usi
                     ROLLING_BACK | ROLLED_BACK => &capture.segments,
                     _ => &synced,
                 };
-                resume_move(&at, &log, &capture, least, &what).await;
+                resume_move(&at, &log, &capture, least, &case).await;
             }
             let _ = fs::remove_dir_all(&at);
         }

@@ -41,7 +41,8 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
             durable = base;
         }
         let batch = stamped(base..base + u64::from(*count), (*len).into());
-        let (payload, encoding) = (batch.payload(), batch.encoding());
+        let payload = batch.payload();
+        let encoding = batch.encoding();
         let header = FrameHeader {
             sparse_end: None,
             payload_len: payload.len() as u32,

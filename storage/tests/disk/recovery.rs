@@ -409,7 +409,8 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
         for sealed in [1, 100] {
             let live = root.join(sealed.to_string()).join("live");
             let log = Log::create(&live, copy(1), &options()).await.unwrap();
-            let (mut n, mut active) = (0, 0);
+            let mut n = 0;
+            let mut active = 0;
             while log.stats().segments <= sealed || active < 20 {
                 let before = log.stats().segments;
                 log.append(records(n, 1, 1000), None).await.unwrap();

@@ -60,17 +60,17 @@ fn frame(base: u64, durable: u64) -> Vec<u8> {
             epoch: Epoch(1),
         },
     };
-    let one: Record = record(base, 600);
+    let sample: Record = record(base, 600);
     let mut payload = Vec::new();
-    narad_storage::format::record::encode(one.as_ref(), one.time, &mut payload);
+    narad_storage::format::record::encode(sample.as_ref(), sample.time, &mut payload);
     let header = FrameHeader {
         payload_len: payload.len() as u32,
         payload_crc: crc32c::crc32c_append(ident.seed(), &payload),
         record_count: 1,
         base: Offset(base),
         durable_end: Offset(durable),
-        first_time: one.time,
-        last_time: one.time,
+        first_time: sample.time,
+        last_time: sample.time,
         origin: None,
         ..FrameHeader::default()
     };

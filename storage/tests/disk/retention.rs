@@ -101,7 +101,8 @@ fn times_of_producers_count_for_nothing_and_older_lists_go_by_their_files() {
 
         // Zeros, as release 0.1.0 leaves them.
         log.stamp(WallMs(0));
-        let (second, first) = (bases(&log)[1], segment_files(log.dir()).remove(0));
+        let second = bases(&log)[1];
+        let first = segment_files(log.dir()).remove(0);
         log.close().await.unwrap();
         let file = std::fs::File::open(first).unwrap();
         file.set_modified(UNIX_EPOCH + Duration::from_secs(4_000))
@@ -118,13 +119,11 @@ fn times_of_producers_count_for_nothing_and_older_lists_go_by_their_files() {
 #[test]
 fn unfinished_records_stay_until_newer_ones_fill_the_limit_and_little_more_is_kept() {
     run("retain-unfinished", |root| async move {
-        let (limit, options) = (
-            1 << 20,
-            Options {
-                segment_bytes: 64 << 20,
-                ..options()
-            },
-        );
+        let limit = 1 << 20;
+        let options = Options {
+            segment_bytes: 64 << 20,
+            ..options()
+        };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
         log.append(records(0, 30, 50_000), None).await.unwrap();
         log.set_frontier(Offset(29));
@@ -200,7 +199,9 @@ fn appends_do_not_wait_for_a_deletion() {
         for n in 600..603 {
             match select(&mut retaining, pin!(log.append(records(n, 1, LEN), None))).await {
                 Either::Left(_) => panic!("all was deleted before append {n} came to its end"),
-                Either::Right((appended, _)) => drop(appended.unwrap()),
+                Either::Right((appended, _)) => {
+                    appended.unwrap();
+                }
             }
         }
         // The deletion had not finished when the appends were acked.
@@ -325,7 +326,7 @@ fn a_read_survives_the_deletion_of_its_segment() {
         assert!(
             read.records
                 .iter()
-                .all(|(at, one)| one.to_record() == record(at.0, LARGE)),
+                .all(|(at, stored)| stored.to_record() == record(at.0, LARGE)),
             "a record is whole or is not returned"
         );
     });
@@ -340,7 +341,7 @@ fn a_deleted_copy_gives_its_space_back_in_steps() {
         log.close().await.unwrap();
         let trash = root.join("deleting").join("t7-p3-e1");
         let work = narad_storage::layout::delete_copy(&root, copy(1));
-        let (lengths, done) = lengths_while(&trash, |one| one == name, work).await;
+        let (lengths, done) = lengths_while(&trash, |file| file == name, work).await;
         done.unwrap();
         assert!(
             lengths.len() >= 3 && lengths.is_sorted_by(|a, b| a > b),
@@ -385,7 +386,8 @@ fn a_closed_log_deletes_nothing() {
         // The close waits for a running retention; a later retention finds the log closed.
         let first = log.clone();
         let first = glommio::spawn_local(async move { first.retain(None, Some(16 << 10)).await });
-        let (late, old) = (log.clone(), log.clone());
+        let late = log.clone();
+        let old = log.clone();
         let closed = glommio::spawn_local(async move { log.close().await });
         glommio::timer::sleep(Duration::ZERO).await;
         let late = glommio::spawn_local(async move { late.retain(None, Some(0)).await });

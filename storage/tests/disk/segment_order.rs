@@ -24,7 +24,8 @@ fn a_gap_between_segments_is_reported_even_without_a_list() {
         }
         let files = segment_files(log.dir());
         let base = |n: usize| files[n].file_name().unwrap().to_str().unwrap()[..20].parse::<u64>();
-        let (from, until) = (base(1).unwrap(), base(2).unwrap());
+        let from = base(1).unwrap();
+        let until = base(2).unwrap();
         let list = log.dir().join("segments.list");
         log.close().await.unwrap();
         fs::remove_file(&files[1]).unwrap();

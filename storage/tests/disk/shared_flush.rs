@@ -46,7 +46,8 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
         // As on most drives; the other power cuts have sectors of 512 bytes.
         fault::set_sector(4096);
         let live = root.join("live");
-        let (logs, recorder) = (create(&live).await, Recorder::start(&live));
+        let logs = create(&live).await;
+        let recorder = Recorder::start(&live);
         join_all((0..).zip(&logs).map(async |(number, log): (u64, _)| {
             for n in 0..RECORDS {
                 log.append(records(n, 1, LEN), None).await.unwrap();
@@ -73,11 +74,11 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
                 let acked = cut.iter().filter(is_its).count() as u64;
                 fs::create_dir_all(layout::partition_dir(&at, nth(number))).unwrap();
                 let (log, report) = Log::open(&at, nth(number), &small()).await.unwrap();
-                let what = format!(
+                let case = format!(
                     "log {number}, cut at {}, {acked} acked: {report:?}",
                     cut.len()
                 );
-                assert!(report.damage.is_empty() && log.end().0 >= acked, "{what}");
+                assert!(report.damage.is_empty() && log.end().0 >= acked, "{case}");
                 expect_numbers(&log, 0..log.end().0, LEN).await;
                 log.close().await.unwrap();
             }
@@ -106,14 +107,16 @@ impl Probe for FailingFlush {
 #[test]
 fn a_failed_flush_stops_the_logs_that_waited_for_it_and_a_log_on_its_own_needs_none() {
     run("shared-flush-fails", |root| async move {
-        let (logs, failed) = (create(&root).await, Rc::new(Cell::new(0)));
+        let logs = create(&root).await;
+        let failed = Rc::new(Cell::new(0));
         fault::set(Box::new(FailingFlush(failed.clone())));
         let fill = async |log: &Log| {
             for _ in 0..RECORDS {
                 let end = log.end();
                 if let Err(error) = log.append(records(end.0, 1, LEN), None).await {
                     assert!(matches!(error, AppendError::Closed { .. }), "{error}");
-                    return assert_eq!(log.hwm(), end);
+                    assert_eq!(log.hwm(), end);
+                    return;
                 }
             }
         };

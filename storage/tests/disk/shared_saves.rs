@@ -204,7 +204,8 @@ fn a_failed_flush_fails_its_saves_and_the_next_ones_write_the_same_slot_with_the
         let saved = join_all(queues.iter().map(|queue| queue.save(Flush::Shared))).await;
         fault::clear();
         if !can_share(&root) {
-            return assert!(saved.iter().all(Result::is_ok));
+            assert!(saved.iter().all(Result::is_ok));
+            return;
         }
         assert!(saved.iter().all(Result::is_err));
         assert!(queues.iter().all(|queue| queue.log.meta_dirty()));
@@ -221,7 +222,8 @@ fn every_image_after_a_power_cut_has_the_saves_that_had_ended() {
     const ROUNDS: u64 = 20;
     run("saves-power", |root| async move {
         let live = root.join("live");
-        let (queues, recorder) = (open_all(&live).await, Recorder::start(&live));
+        let queues = open_all(&live).await;
+        let recorder = Recorder::start(&live);
         join_all(queues.iter().step_by(2).map(Queue::hold_frontier)).await;
 
         // No queue waits for the others, so appends, slots and frames meet in the flushes.
@@ -245,10 +247,10 @@ fn every_image_after_a_power_cut_has_the_saves_that_had_ended() {
             for (number, found) in (0..).zip(open_all(&at).await) {
                 let is_its = |event: &&Event| matches!(event, Event::Acked(of) if *of == number);
                 let saved = cut.iter().filter(is_its).count() as u64;
-                let what = format!("log {number}, cut at {}, {saved} saved", cut.len());
-                assert!((saved..=saved + 1).contains(&found.done()), "{what}");
+                let case = format!("log {number}, cut at {}, {saved} saved", cut.len());
+                assert!((saved..=saved + 1).contains(&found.done()), "{case}");
                 if number % 2 == 0 {
-                    assert_eq!(found.table.borrow().ack_frontier(), Offset(0), "{what}");
+                    assert_eq!(found.table.borrow().ack_frontier(), Offset(0), "{case}");
                 }
                 expect_numbers(&found.log, 0..found.log.end().0, 200).await;
                 found.log.abandon().await;
