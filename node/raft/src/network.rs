@@ -179,7 +179,8 @@ impl PeerClient {
             .unwrap_or(Err(TransportError::Timeout));
         answer.map_err(|error| match error {
             TransportError::Timeout => {
-                let (id, target) = (self.shared.node_id.clone(), self.target.clone());
+                let id = self.shared.node_id.clone();
+                let target = self.target.clone();
                 RPCError::Timeout(Timeout {
                     action,
                     id,

@@ -90,7 +90,7 @@ pub async fn contents(dir: &Path, node_id: &str) -> Result<Contents, RescueError
 
 async fn read_contents(opened: &mut store::Opened) -> Result<Contents, RescueError> {
     let mut found = Contents {
-        snapshot: opened.snapshot.load().await?.map(|one| one.snapshot),
+        snapshot: opened.snapshot.load().await?.map(|loaded| loaded.snapshot),
         ..Contents::default()
     };
     for entry in opened.log.try_get_log_entries(..).await? {

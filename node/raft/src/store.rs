@@ -50,7 +50,8 @@ pub fn open<'a>(dir: &'a Path, node_id: &'a str) -> LocalBoxFuture<'a, Result<Op
                 bytes: node_id.len(),
             });
         }
-        let (path, id): (PathBuf, String) = (dir.to_owned(), node_id.to_owned());
+        let path: PathBuf = dir.to_owned();
+        let id = node_id.to_owned();
         let found = narad_hooks::wakers::blocking(move || recover::recover(&path, &id)).await?;
         let closing = files::Closing::default();
         let snapshot = SnapshotFile::new(dir, found.snapshot.clone(), closing.clone());

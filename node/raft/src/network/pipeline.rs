@@ -81,7 +81,8 @@ impl Append {
         if answer.is_conflict() && self.request.prev_log_id.is_none() {
             return Err(NetworkError::from_string("a conflict before the first entry").into());
         }
-        let (answers, node) = (&client.shared.answers, &client.target);
+        let answers = &client.shared.answers;
+        let node = &client.target;
         if answer.is_conflict() && answers.has_lost_its_log(node, &self.request) {
             tracing::error!(
                 %node, addr = %client.addr,
@@ -166,7 +167,8 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
                 self.requests = None;
                 self.in_flight.clear();
             }
-            let (prev, last) = (append.request.prev_log_id, last_log_id(&append.request));
+            let prev = append.request.prev_log_id;
+            let last = last_log_id(&append.request);
             return Some(answer.map(|answer| answer.into_stream_result(prev, last)));
         }
     }

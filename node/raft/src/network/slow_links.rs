@@ -96,7 +96,8 @@ mod tests {
             election_timeout_min: 1_000,
             ..Config::default()
         });
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         calls
             .filter_map(|(at, took)| links.record(&"b".into(), took.map(ms), start + ms(at)))
             .collect()

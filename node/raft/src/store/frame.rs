@@ -179,12 +179,12 @@ pub(super) enum ScanEnd {
     },
 }
 
-/// Calls `each` with the offset and the frame of every entry in order, from the header on.
+/// Calls `visit` with the offset and the frame of every entry in order, from the header on.
 /// Returns the offset behind the last good frame and what follows there.
 pub(super) fn scan(
     bytes: &[u8],
     header: SegmentHeader,
-    mut each: impl FnMut(usize, Frame<'_>),
+    mut visit: impl FnMut(usize, Frame<'_>),
 ) -> (usize, ScanEnd) {
     let mut at = HEADER_BYTES;
     let mut index = Some(header.first_index);
@@ -192,7 +192,7 @@ pub(super) fn scan(
         frame_at(bytes, at, header.segment_id).filter(|frame| Some(frame.index) == index)
     {
         let next = at + frame_bytes(frame.payload.len());
-        each(at, frame);
+        visit(at, frame);
         at = next;
         index = index.and_then(|index| index.checked_add(1));
     }

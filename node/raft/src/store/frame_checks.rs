@@ -11,9 +11,9 @@ use super::frame::{
 
 /// Reads a segment.
 pub(super) fn segment(bytes: &[u8]) {
-    one(bytes);
+    check_segment(bytes);
     if bytes.len() >= HEADER_BYTES {
-        one(&with_right_checksums(bytes));
+        check_segment(&with_right_checksums(bytes));
     }
 }
 
@@ -32,8 +32,10 @@ fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
             .first_chunk()
             .map_or(0, |b| u64::from_le_bytes(*b))
     };
-    let (first_index, id) = (word(&out, 16), word(&out, 24));
-    let (mut at, mut index) = (HEADER_BYTES, first_index);
+    let first_index = word(&out, 16);
+    let id = word(&out, 24);
+    let mut at = HEADER_BYTES;
+    let mut index = first_index;
     while at + FRAME_HEADER_BYTES <= out.len() {
         let len = word(&out, at) as u32;
         let from = at + FRAME_HEADER_BYTES;
@@ -55,7 +57,7 @@ fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-fn one(bytes: &[u8]) {
+fn check_segment(bytes: &[u8]) {
     let Ok(header) = SegmentHeader::decode(bytes) else {
         return;
     };

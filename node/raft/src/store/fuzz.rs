@@ -1,9 +1,9 @@
 //! Raft directories whose bytes are wrong in random ways: a short run of the fuzz target on its
 //! corpus, and recovery of whole directories.
 //!
-//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-raft --lib
-//! fuzz` runs longer; `scripts/fuzz.sh` runs cargo-fuzz on the same function; `NARAD_WRITE_CORPUS=1`
-//! writes the seeds of the corpus again.
+//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-raft --lib fuzz` runs longer; `scripts/fuzz.sh`
+//! runs cargo-fuzz on the same function; `NARAD_WRITE_CORPUS=1` writes the seeds of the corpus
+//! again.
 
 #[path = "../../../../storage/tests/common/fuzzing.rs"]
 mod fuzzing;
@@ -84,13 +84,14 @@ fn a_directory_with_any_harm_is_recovered_or_refused() {
         .collect();
     assert!(files.len() >= 3, "{files:?}");
     let rng = &mut StdRng::seed_from_u64(0x5eed_0002);
-    let (mut opened, mut refused) = (0, 0);
+    let mut opened = 0;
+    let mut refused = 0;
     let bad = scratch("fuzz-bad");
     for round in 0..rounds(1_500) {
         let mut changed = files.clone();
         for _ in 0..=rng.random_range(0..3) {
-            let [one, other] = [(); 2].map(|()| rng.random_range(0..files.len()));
-            mutate(&mut changed[one].1, &files[other].1, rng);
+            let [target, other] = [(); 2].map(|()| rng.random_range(0..files.len()));
+            mutate(&mut changed[target].1, &files[other].1, rng);
         }
         let dir = bad.path().join(round.to_string());
         fs::create_dir_all(&dir).unwrap();

@@ -307,12 +307,14 @@ impl LogStore {
         let memory = self.memory.borrow();
         memory.check()?;
         let mut next = (!memory.records.is_empty()).then(|| memory.next());
-        let (mut records, mut jsons) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut jsons = Vec::new();
         for entry in entries {
             let json = serde_json::to_vec(&entry).expect("plain data serialises");
             let id = entry.log_id;
             if json.len() > MAX_ENTRY_BYTES {
-                let (bytes, max) = (json.len() as u64, MAX_ENTRY_BYTES as u64);
+                let bytes = json.len() as u64;
+                let max = MAX_ENTRY_BYTES as u64;
                 return Err(StoreError::TooLarge {
                     path: self.dir.to_path_buf(),
                     what: "a log entry",

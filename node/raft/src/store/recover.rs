@@ -183,7 +183,7 @@ fn read_segment(
         Err(HeaderError::Damaged(_)) if next_first.is_none() && nothing_behind_header(&bytes) => {
             return remove(path);
         }
-        Err(HeaderError::Damaged(what)) => return Err(StoreError::corrupt(path, 0, what)),
+        Err(HeaderError::Damaged(problem)) => return Err(StoreError::corrupt(path, 0, problem)),
     };
     let before = found.entries.len();
     let mut unreadable = None;
@@ -192,7 +192,8 @@ fn read_segment(
         header,
         |offset, frame| match serde_json::from_slice::<Entry>(frame.payload) {
             Ok(entry) if entry.log_id.index == frame.index => {
-                let (offset, len) = (offset as u64, frame.payload.trim_ascii_end().len() as u32);
+                let offset = offset as u64;
+                let len = frame.payload.trim_ascii_end().len() as u32;
                 found.entries.push(Located {
                     entry,
                     segment: first,
@@ -209,8 +210,8 @@ fn read_segment(
             Err(error) => unreadable = Some((offset, format!("the entry does not parse: {error}"))),
         },
     );
-    if let Some((offset, what)) = unreadable {
-        return Err(StoreError::corrupt(path, offset as u64, what));
+    if let Some((offset, problem)) = unreadable {
+        return Err(StoreError::corrupt(path, offset as u64, problem));
     }
     let last = first.saturating_add((found.entries.len() - before) as u64);
     let mut capacity = bytes.len() as u64;
@@ -296,11 +297,11 @@ fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
     if let Some(purged) = &found.purged
         && snapshot_end.is_none_or(|end| end < purged.index)
     {
-        let what = format!(
+        let problem = format!(
             "the log is purged up to {}, but the snapshot covers {snapshot_end:?}",
             purged.index
         );
-        return Err(StoreError::corrupt(&dir.join("snapshot"), 0, what));
+        return Err(StoreError::corrupt(&dir.join("snapshot"), 0, problem));
     }
     let next = found.entries.last().map_or(keep_from, |located| {
         located.entry.log_id.index.saturating_add(1)

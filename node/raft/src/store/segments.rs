@@ -179,7 +179,8 @@ impl Segments {
             .list
             .iter()
             .find(|segment| segment.header.first_index == first_index)?;
-        let (file, path) = (segment.file.clone(), segment.path.clone());
+        let file = segment.file.clone();
+        let path = segment.path.clone();
         Some(SegmentReader {
             file,
             path,

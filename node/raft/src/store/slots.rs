@@ -60,7 +60,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<Slot<T>>, 
         }
         // The second slot is unused, so the first save never returned.
         (None, None | Some((0, _))) => Ok(None),
-        (None, Some((_, what))) => Err(StoreError::corrupt(path, SLOT_BYTES as u64, what)),
+        (None, Some((_, problem))) => Err(StoreError::corrupt(path, SLOT_BYTES as u64, problem)),
     }
 }
 
@@ -89,7 +89,8 @@ pub(super) fn write_blocking<T: Serialize>(
 fn encode<T: Serialize>(path: &Path, sequence: u64, value: &T) -> Result<Vec<u8>, StoreError> {
     let json = serde_json::to_vec(value).expect("plain data serialises");
     if json.len() > MAX_VALUE_BYTES {
-        let (bytes, max) = (json.len() as u64, MAX_VALUE_BYTES as u64);
+        let bytes = json.len() as u64;
+        let max = MAX_VALUE_BYTES as u64;
         return Err(StoreError::TooLarge {
             path: path.to_owned(),
             what: "the value to save",

@@ -44,7 +44,7 @@ impl Header {
     }
 
     fn decode(path: &Path, bytes: &[u8]) -> Result<Header, StoreError> {
-        let bad = |what: &str| Err(StoreError::corrupt(path, 0, what));
+        let bad = |problem: &str| Err(StoreError::corrupt(path, 0, problem));
         if bytes.len() < HEADER_BYTES || bytes[..8] != MAGIC {
             return bad("no snapshot header");
         }
@@ -85,7 +85,8 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
             "the snapshot has another length than its header says",
         ));
     }
-    let (meta, data) = (&bytes[HEADER_BYTES..meta_end], &bytes[meta_end..]);
+    let meta = &bytes[HEADER_BYTES..meta_end];
+    let data = &bytes[meta_end..];
     if crc32c::crc32c(meta) != header.meta_crc {
         return Err(StoreError::corrupt(
             path,
@@ -116,7 +117,8 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
 /// At start-up, with blocking I/O: removes a snapshot that was being written, checks the one that
 /// is there.
 pub(super) fn check(dir: &Path) -> Result<Option<SnapshotMeta>, StoreError> {
-    let (path, unfinished) = (dir.join("snapshot"), dir.join("snapshot.tmp"));
+    let path = dir.join("snapshot");
+    let unfinished = dir.join("snapshot.tmp");
     match std::fs::remove_file(&unfinished) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(StoreError::io(&unfinished, "remove")(error));
@@ -184,7 +186,8 @@ impl SnapshotFile {
         data: &'a [u8],
     ) -> LocalBoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
-            let (path, unfinished) = (self.dir.join("snapshot"), self.dir.join("snapshot.tmp"));
+            let path = self.dir.join("snapshot");
+            let unfinished = self.dir.join("snapshot.tmp");
             let bytes = data.len() as u64;
             if bytes > MAX_SNAPSHOT_BYTES {
                 return Err(StoreError::TooLarge {

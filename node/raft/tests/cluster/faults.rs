@@ -39,7 +39,9 @@ async fn keep_writing(nodes: Nodes, written: Rc<RefCell<Written>>, stop: Rc<Cell
                 .propose_within(text.clone().into_bytes(), Duration::from_millis(700))
                 .await
             {
-                Ok((index, _)) => drop(written.borrow_mut().acked.insert(text, index)),
+                Ok((index, _)) => {
+                    written.borrow_mut().acked.insert(text, index);
+                }
                 Err(ProposeError::NotLeader { .. }) => written.borrow_mut().refused.push(text),
                 Err(error) => assert!(error.is_unknown(), "{error}"),
             }
@@ -107,10 +109,8 @@ async fn storm(seed: u64) {
     cluster.keep_entries = 20;
     let mut random = StdRng::seed_from_u64(seed);
     let nodes: Nodes = Rc::new(RefCell::new(cluster.found(&THREE).await));
-    let (written, stop) = (
-        Rc::new(RefCell::new(Written::default())),
-        Rc::new(Cell::new(false)),
-    );
+    let written = Rc::new(RefCell::new(Written::default()));
+    let stop = Rc::new(Cell::new(false));
     let writer = glommio::spawn_local(keep_writing(nodes.clone(), written.clone(), stop.clone()));
     for _ in 0..FAULTS {
         one_fault(&cluster, &nodes, &mut random).await;

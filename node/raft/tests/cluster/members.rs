@@ -354,7 +354,8 @@ fn a_survivor_that_had_more_than_the_chosen_one_takes_nothing_and_keeps_its_log(
         let had = rescue::look(&cluster.options("e").dir, "e").await.unwrap();
         let standing = only_voter(&cluster, "d").await;
         assert!(standing.last_index < had.last_index);
-        let (d, e) = (cluster.start("d").await, cluster.start("e").await);
+        let d = cluster.start("d").await;
+        let e = cluster.start("e").await;
         // The commit mark on the disk may be a little behind.
         let known = texts(&e);
         assert!(known.len() > 5 && kept.starts_with(&known), "{known:?}");

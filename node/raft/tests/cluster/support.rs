@@ -69,10 +69,10 @@ pub(crate) fn run<T>(test: impl Future<Output = T>) -> T {
 }
 
 /// Waits until `check` holds.
-pub(crate) async fn until(what: &str, mut check: impl FnMut() -> bool) {
+pub(crate) async fn until(awaited: &str, mut check: impl FnMut() -> bool) {
     let start = Instant::now();
     while !check() {
-        assert!(start.elapsed() < HANG, "still waiting: {what}");
+        assert!(start.elapsed() < HANG, "still waiting: {awaited}");
         glommio::timer::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -347,7 +347,8 @@ pub(crate) async fn converge(nodes: &[Node]) -> Vec<String> {
         node.wait_applied(index, HANG).await.unwrap();
     }
     for node in nodes {
-        let (ours, theirs) = (node.machine().borrow(), nodes[0].machine().borrow());
+        let ours = node.machine().borrow();
+        let theirs = nodes[0].machine().borrow();
         let upto = |ledger: &Ledger| {
             ledger
                 .applied

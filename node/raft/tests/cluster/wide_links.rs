@@ -89,7 +89,10 @@ struct Gate(watch::Sender<bool>);
 impl Gate {
     fn passed(&self) -> LocalBoxFuture<'static, ()> {
         let gate = self.0.clone();
-        async move { drop(gate.subscribe().wait_for(|open| *open).await) }.boxed_local()
+        async move {
+            let _ = gate.subscribe().wait_for(|open| *open).await;
+        }
+        .boxed_local()
     }
 
     fn open(&self) {
@@ -119,7 +122,8 @@ fn shape_appends(cluster: &Cluster, shaper: impl Fn(usize) -> Delays + 'static) 
 type Proposing = glommio::Task<Result<(u64, Vec<u8>), ProposeError>>;
 
 fn propose(lead: &Node, number: usize) -> Proposing {
-    let (node, text) = (lead.clone(), number.to_string().into_bytes());
+    let node = lead.clone();
+    let text = number.to_string().into_bytes();
     glommio::spawn_local(async move { node.propose(text).await })
 }
 
@@ -205,7 +209,8 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         let link = Gate::default();
         let gate = link.clone();
         cluster.net.shape(move |_| [gate.passed(), at_once()]);
-        let (node, outcome) = (lead.clone(), Rc::new(RefCell::new(None)));
+        let node = lead.clone();
+        let outcome = Rc::new(RefCell::new(None));
         let confirmed = outcome.clone();
         let confirming = glommio::spawn_local(async move {
             confirmed.replace(Some(node.confirm_leadership().await));
@@ -290,7 +295,8 @@ fn proposals_in_quick_succession_share_appends() {
             [at_once(), async { sleep(4 * SETTLE).await }.boxed_local()]
         });
         lead.propose(b"measured".to_vec()).await.unwrap();
-        let (began, mut proposals) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut proposals = Vec::new();
         for number in 0..50 {
             proposals.push(propose(lead, number));
             sleep(Duration::from_millis(2)).await;
