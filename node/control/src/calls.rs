@@ -262,7 +262,8 @@ impl ControlCalls {
         results: &mut peer::HeartbeatResults,
     ) -> RpcResult {
         self.check_cluster()?;
-        let (beat, sender) = (read_beat(&params)?, self.sender.clone());
+        let beat = read_beat(&params)?;
+        let sender = self.sender.clone();
         sender.check_claimed_id(beat.node.as_str())?;
         let request = |answer| ControlPlaneRequest::Beat {
             sender,
@@ -300,7 +301,8 @@ impl ControlCalls {
         results: &mut peer::RestoredResults,
     ) -> RpcResult {
         self.check_cluster()?;
-        let (disk, sender) = (params.get()?.get_disk(), self.sender.clone());
+        let disk = params.get()?.get_disk();
+        let sender = self.sender.clone();
         let request = |answer| ControlPlaneRequest::Restored {
             sender,
             disk,
@@ -349,12 +351,12 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
     )?;
     let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
-    for one in partitions.iter() {
-        let key = read_partition_key(one.get_partition()?);
+    for partition in partitions.iter() {
+        let key = read_partition_key(partition.get_partition()?);
         partition_bytes.push(narad_base::messages::PartitionSize {
             key,
-            bytes: one.get_bytes(),
-            spared_bytes: one.get_spared_bytes(),
+            bytes: partition.get_bytes(),
+            spared_bytes: partition.get_spared_bytes(),
         });
     }
     let waiting = beat.get_waiting_for()?;
@@ -364,8 +366,11 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         narad_core::defaults::MEMBERS_MAX,
     )?;
     let mut waiting_for = Vec::with_capacity(waiting.len() as usize);
-    for one in waiting.iter() {
-        waiting_for.push((parse_node_id(one.get_node()?.to_str()?)?, one.get_records()));
+    for backlog in waiting.iter() {
+        waiting_for.push((
+            parse_node_id(backlog.get_node()?.to_str()?)?,
+            backlog.get_records(),
+        ));
     }
     let warning = beat.get_disk_warning()?.to_str()?.chars();
     let warning = String::from_iter(warning.take(DISK_WARNING_MAX_CHARS));

@@ -57,11 +57,13 @@ fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, b
 /// Waits until the wall clock can be checked. After a restore from backup, that needs the times of
 /// most members.
 async fn first_verdict(core: &ControlCore, boot_id: &str) {
-    let (clock, noted) = (&core.ctx.clock, noted_before(core, boot_id));
+    let clock = &core.ctx.clock;
+    let noted = noted_before(core, boot_id);
     let mut told = false;
     // An operator may confirm the clock meanwhile.
     while clock.trusted_boot_time() == BootTime::UNKNOWN {
-        let (state, now) = (core.state(), boot_time());
+        let state = core.state();
+        let now = boot_time();
         if state.members.len() == 1 || !state.all_members_support(Feature::StoredTimes) {
             let trusted =
                 noted.map(|(noted, same_boot)| trusted_boot_time_at_start(noted, same_boot, now));
@@ -81,10 +83,12 @@ async fn first_verdict(core: &ControlCore, boot_id: &str) {
 }
 
 async fn watch(core: &ControlCore) {
-    let (clock, dir) = (&core.ctx.clock, &core.ctx.config.data_dir);
+    let clock = &core.ctx.clock;
+    let dir = &core.ctx.config.data_dir;
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     first_verdict(core, &boot_id).await;
-    let (mut noted, mut warned) = (None::<SavedClockState>, None::<Instant>);
+    let mut noted = None::<SavedClockState>;
+    let mut warned = None::<Instant>;
     loop {
         let now = boot_time();
         let doubted = !clock.trusted_boot_time().is_close_to(now)
@@ -108,13 +112,11 @@ async fn watch(core: &ControlCore) {
             doubted,
         };
         if noted.is_none_or(|was| was.doubted != doubted || !was.trusted.is_close_to(is.trusted)) {
-            let (dir, saved) = (
-                dir.clone(),
-                Saved {
-                    boot_id: boot_id.clone(),
-                    clock: is,
-                },
-            );
+            let dir = dir.clone();
+            let saved = Saved {
+                boot_id: boot_id.clone(),
+                clock: is,
+            };
             let write = move || narad_base::data_dir::replace_json_file(&dir, FILE, |_| Ok(saved));
             // A failed write, as on a full disk, is retried in the next iteration.
             noted = narad_wire::runtime::wakers::blocking(write)
@@ -163,6 +165,9 @@ async fn ask_others(core: &ControlCore, own: BootTime) -> ClockVerdict {
         (id == member.id).then_some(BootTime::from_clocks(time?, mono_ms()))
     });
     let told: Vec<BootTime> = cold::join_all(asked).await.into_iter().flatten().collect();
-    let awaited = state.members.values().filter(|one| !one.has_address());
+    let awaited = state
+        .members
+        .values()
+        .filter(|member| !member.has_address());
     check_clock_against_members(own, &told, state.members.len(), awaited.count())
 }

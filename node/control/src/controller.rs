@@ -89,10 +89,8 @@ async fn watch_quotas(core: Rc<ControlCore>) {
                 full,
             } = command
             {
-                let (topic, outcome) = (
-                    state.topics.get(&topic).map(|topic| topic.name.as_str()),
-                    outcome(&told),
-                );
+                let topic = state.topics.get(&topic).map(|topic| topic.name.as_str());
+                let outcome = outcome(&told);
                 match full {
                     true => tracing::warn!(
                         topic,
@@ -230,7 +228,8 @@ impl ControlCore {
     /// Computes the plan on a helper thread, so that planning thousands of partitions does not
     /// prolong a move's freeze.
     async fn plan_aside(&self, state: Arc<MetaState>) -> RebalancePlan {
-        let (known, limits) = (self.disk_usage(), self.plan_limits());
+        let known = self.disk_usage();
+        let limits = self.plan_limits();
         narad_wire::runtime::wakers::blocking(move || {
             planner::compute_rebalance_plan(&state, Some(known.as_reported_usage()), limits)
         })

@@ -104,7 +104,7 @@ impl ControlCore {
             // membership is the same.
             return Some(Change::Finish);
         }
-        for member in state.members.values().filter(|one| one.has_address()) {
+        for member in state.members.values().filter(|member| member.has_address()) {
             let id = member.id.clone();
             let addr = member.addr.clone();
             match membership.peer(member.id.as_str()) {

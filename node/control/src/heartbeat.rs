@@ -52,7 +52,9 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
                 return;
             }
             if let Ok(permit) = in_flight.clone().try_acquire_owned() {
-                let (core, lease, summaries) = (core.clone(), lease.clone(), summaries.clone());
+                let core = core.clone();
+                let lease = lease.clone();
+                let summaries = summaries.clone();
                 cold::spawn(async move {
                     beat_once(&core, &lease, &summaries).await;
                     drop(permit);
@@ -61,7 +63,8 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
             } else if is_due {
                 core.ctx.metrics.heartbeats_failed.inc();
             }
-            let (due, asked) = (pin!(glommio::timer::sleep(every)), pin!(urgent.notified()));
+            let due = pin!(glommio::timer::sleep(every));
+            let asked = pin!(urgent.notified());
             is_due = matches!(select(due, asked).await, Either::Left(_));
         }
     })
@@ -108,7 +111,12 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
             summaries.borrow_mut()[shard] = summary;
             publish(&core, &summaries.borrow());
             // A heartbeat is only as fresh as the oldest shard summary in it.
-            if is_urgent && summaries.borrow().iter().all(|one| one.applied >= seen.0) {
+            if is_urgent
+                && summaries
+                    .borrow()
+                    .iter()
+                    .all(|summary| summary.applied >= seen.0)
+            {
                 urgent.notify_one();
             }
             is_urgent = pause(&core, every * beats as u32, seen).await;
@@ -206,7 +214,8 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
 
 async fn beat_once(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries) {
     let beat = collect(core, &summaries.borrow());
-    let (sent, sent_wall) = (mono_ms(), wall_ms());
+    let sent = mono_ms();
+    let sent_wall = wall_ms();
     match send(core, beat).await {
         Ok(answer) => {
             core.leader_contact

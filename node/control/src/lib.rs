@@ -247,7 +247,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         reach.clone(),
     ));
     let called = std::cell::Cell::default();
-    let standing = futures::select_biased! {
+    let (part, remembered) = futures::select_biased! {
         entered = restore::prepare_raft_dir(&ctx, &peers, &called).fuse() => match entered? {
             StartupMembership::Member(part, remembered) => (part, remembered),
             StartupMembership::Removed(why, servers) => return outcome(&ctx, Some(why), servers, true),
@@ -256,20 +256,15 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
     let options = RaftOptions {
-        stands: standing.0.may_vote(),
+        stands: part.may_vote(),
         ..raft_options(&ctx)
     };
     let raft = RaftNode::start(options, machine.clone(), transport)
         .await
         .map_err(|error| FatalControlError::Raft(error.to_string()))?;
-    let (core, mut fatal) = ControlCore::new(
-        ctx,
-        (raft, machine),
-        (pool, peers),
-        reach,
-        standing,
-        confirmed,
-    );
+    let links = PeerLinks { pool, peers, reach };
+    let (core, mut fatal) =
+        ControlCore::new(ctx, raft, machine, links, part, remembered, confirmed);
     reach::spawn_peer_address_search(core.clone());
     requests::spawn_control_request_dispatcher(core.clone(), requests);
     registration::spawn_registration_loop(core.clone());
@@ -290,10 +285,8 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
             Either::Right((error, _)) => error,
         }
     };
-    let (servers, has_log) = (
-        registration::leader_candidate_addresses(&core),
-        core.heritage().has_log,
-    );
+    let servers = registration::leader_candidate_addresses(&core);
+    let has_log = core.heritage().has_log;
     core.raft.shutdown().await;
     outcome(&core.ctx, ended, servers, has_log)
 }
@@ -306,19 +299,16 @@ fn outcome(
     servers: Vec<String>,
     has_log: bool,
 ) -> Result<(), FatalControlError> {
-    let what = match &ended {
+    let scope = match &ended {
         Some(FatalControlError::Decommissioned(_) | FatalControlError::Removed(_)) => {
             Some(SalvageScope::Undispatched)
         }
         Some(FatalControlError::Forgotten(_)) => Some(SalvageScope::Everything),
         _ => None,
     };
-    if let Some(what) = what {
+    if let Some(scope) = scope {
         // This is the only place that sets the cell, so it cannot fail.
-        let _ = ctx.pending_salvage.set(PendingSalvage {
-            scope: what,
-            servers,
-        });
+        let _ = ctx.pending_salvage.set(PendingSalvage { scope, servers });
     }
     match ended {
         None => Ok(()),
@@ -349,6 +339,13 @@ fn raft_options(ctx: &NodeContext) -> RaftOptions {
     options.snapshot_every = ctx.config.storage.snapshot_entries;
     options.keep_entries = options.snapshot_every / limits::RAFT_LOG_RETAINED_DIVISOR;
     options
+}
+
+/// How a new [`ControlCore`] reaches other nodes. Its fields of the same names describe these.
+struct PeerLinks {
+    pool: PeerPool,
+    peers: PeerPool,
+    reach: Rc<PeerAddresses>,
 }
 
 /// The control core of this node.
@@ -405,12 +402,14 @@ impl ControlCore {
     /// Creates the control core, and the receiver for its fatal error.
     fn new(
         ctx: Arc<NodeContext>,
-        (raft, machine): (RaftNode, Rc<RefCell<MetadataStateMachine>>),
-        (pool, peers): (PeerPool, PeerPool),
-        reach: Rc<PeerAddresses>,
-        (part, remembered): (RaftParticipation, Vec<String>),
+        raft: RaftNode,
+        machine: Rc<RefCell<MetadataStateMachine>>,
+        links: PeerLinks,
+        part: RaftParticipation,
+        remembered: Vec<String>,
         confirmed: watch::Sender<bool>,
     ) -> (Rc<Self>, mpsc::Receiver<FatalControlError>) {
+        let PeerLinks { pool, peers, reach } = links;
         let (fatal, received) = mpsc::channel(1);
         let clock = RefCell::new(FailureDetector::new(&ctx.config.timings));
         let core = Rc::new(Self {

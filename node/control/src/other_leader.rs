@@ -66,7 +66,11 @@ impl ControlCore {
     pub(super) fn is_sole_restored_voter(&self) -> bool {
         let voters = self.raft.membership().voters;
         voters.keys().eq([self.id().as_str()])
-            && !self.state().members.values().all(|one| one.has_address())
+            && !self
+                .state()
+                .members
+                .values()
+                .all(|member| member.has_address())
     }
 }
 

@@ -152,7 +152,8 @@ impl Windows {
             removing: removed_bytes != self.removed_before,
         };
         self.began = Instant::now();
-        (self.before, self.removed_before) = (now, removed_bytes);
+        self.before = now;
+        self.removed_before = removed_bytes;
         self.copying = window.copied_bytes > 0;
         let limits = match set {
             None => self.machine.compute_next_limits(window),

@@ -46,11 +46,13 @@ impl ControlCore {
         let beats = self.beats.borrow();
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
         let totals = DrainTotals::new(&state, node, &plan, beats.partition_sizes());
-        (view.total_steps, view.total_bytes) = (totals.partitions as u64, totals.bytes);
+        view.total_steps = totals.partitions as u64;
+        view.total_bytes = totals.bytes;
         // The planner does not look at the sizes of partitions that have nowhere to go, or whose
         // owner is dead.
         if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
-            let (node, partitions) = (node.clone(), totals.unknown_sizes);
+            let node = node.clone();
+            let partitions = totals.unknown_sizes;
             view.notes
                 .push(PlanNote::Unreported { node, partitions }.to_string());
         }

@@ -50,11 +50,10 @@ pub(super) async fn prepare_raft_dir(
     peers: &PeerPool,
     called: &Cell<PeerContact>,
 ) -> Result<StartupMembership, FatalControlError> {
-    let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
-    let (whole, recovered) = (
-        StartupMembership::Member(RaftParticipation::Whole, Vec::new()),
-        restored::is_quorum_recovered(root),
-    );
+    let root = &ctx.config.data_dir;
+    let id = ctx.id.as_str();
+    let whole = StartupMembership::Member(RaftParticipation::Whole, Vec::new());
+    let recovered = restored::is_quorum_recovered(root);
     if !ctx.restored && !recovered {
         return Ok(whole);
     }
@@ -153,7 +152,8 @@ async fn rejoin(
     called: &Cell<PeerContact>,
     saved: &MembershipView,
 ) -> Result<StartupMembership, FatalControlError> {
-    let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
+    let root = &ctx.config.data_dir;
+    let id = ctx.id.as_str();
     let named = ctx.config.start.addresses().into_iter();
     let mut addrs: BTreeSet<String> = named.map(String::from).collect();
     let in_place = saved.peer(id).is_some_and(|me| me.addr == ctx.config.addr);
@@ -187,7 +187,8 @@ async fn rejoin(
 
 /// Undoes an interrupted rejoin, whose new Raft log may end anywhere in the cluster's history.
 fn put_back(root: &Path) -> std::io::Result<()> {
-    let (aside, raft) = (root.join(OLD_RAFT_DIR), root.join("raft"));
+    let aside = root.join(OLD_RAFT_DIR);
+    let raft = root.join("raft");
     if !aside.exists() {
         return Ok(());
     }

@@ -54,7 +54,7 @@ impl ControlCore {
                 // A leader before release 0.16.0 passes on no warnings, and one before 0.17.0 no
                 // hangs.
                 let mut members = view.members.iter_mut();
-                if let Some(own) = members.find(|one| one.id == self.id().0) {
+                if let Some(own) = members.find(|member| member.id == self.id().0) {
                     own.disk_warning = self.ctx.disk_warning.clone();
                     own.disk_hung = self.ctx.disk_watch.is_hung();
                 }
@@ -128,8 +128,11 @@ impl ControlCore {
             })
             .collect();
         let mut view = FullMembersView::default();
-        (view.members, view.leader, view.local) = (members, leader, local);
-        (view.term, view.applied) = (status.term, state.applied.0);
+        view.members = members;
+        view.leader = leader;
+        view.local = local;
+        view.term = status.term;
+        view.applied = state.applied.0;
         view
     }
 
@@ -299,7 +302,7 @@ fn not_current(why: ProposeError) -> WireFault {
 fn lost_copies(state: &MetaState, node: &NodeId) -> Vec<LostCopyView> {
     let mut copies = Vec::new();
     for (key, assignment) in state.assignments() {
-        for ended in assignment.ended.iter().filter(|one| one.owner == *node) {
+        for ended in assignment.ended.iter().filter(|ended| ended.owner == *node) {
             let (end, from) = match ended.end {
                 EpochEndCause::Completed { captured_end } => ("completed", captured_end.0),
                 EpochEndCause::Promoted { told_hwm } => ("promoted", told_hwm.0),
@@ -325,7 +328,10 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
             "{node} is alive: decommission it instead, which loses nothing"
         ));
     }
-    let copied = lost.iter().filter(|one| !one.target.is_empty()).count();
+    let copied = lost
+        .iter()
+        .filter(|partition| !partition.target.is_empty())
+        .count();
     if copied > 0 {
         notes.push(format!(
             "{} moving: where the copy is complete its target takes over by \
