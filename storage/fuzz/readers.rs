@@ -87,6 +87,7 @@ fn one_frame(bytes: &[u8], seed: u32) {
     );
     assert!(header.end() > header.base && header.durable_end <= header.base);
     assert!(header.total_len() >= FRAME_HEADER_BYTES as u64);
+
     let payload = &bytes[FRAME_HEADER_BYTES..];
     let payload = &payload[..payload.len().min(header.payload_len as usize)];
     if let Some(kept) = narad_storage::format::sparse::decode(&header, payload) {
@@ -95,6 +96,7 @@ fn one_frame(bytes: &[u8], seed: u32) {
                 .all(|(offset, _)| (header.base..header.end()).contains(offset))
         );
     }
+
     let records: Vec<_> = Records::new(payload, header.encoding(), header.record_count).collect();
     let mut content = 0;
     for record in &records {
@@ -103,6 +105,7 @@ fn one_frame(bytes: &[u8], seed: u32) {
         one_extras(record.extras);
     }
     assert!(records.len() <= header.record_count as usize && content <= payload.len());
+
     let again: Batch = records.iter().copied().collect();
     let read = Records::new(again.payload(), again.encoding(), u32::MAX);
     assert!(read.eq(records));
@@ -167,9 +170,11 @@ fn check_scan(bytes: &[u8]) {
     for piece in [1 + bytes.len() / 7, 512, 97] {
         assert_eq!(scan(bytes, piece), whole, "in pieces of {piece}");
     }
+
     let Some((events, totals)) = whole else {
         return;
     };
+
     let mut pos = 0;
     let mut next = Offset(0);
     for event in events {
@@ -338,6 +343,7 @@ pub(crate) fn journal_file(bytes: &[u8]) {
     const END: Offset = Offset(1_000);
     let content = Content::decode(bytes, |_| true);
     assert!(content.frames.len() + content.damage.len() <= bytes.len().div_ceil(512));
+
     let framed = content.frames.iter().map(|(_, frame)| &frame.update[..]);
     let mut table = LeaseTable::new(Offset(0), Nonce(0));
     let now = MonoMs(500);
@@ -348,12 +354,14 @@ pub(crate) fn journal_file(bytes: &[u8]) {
         assert_eq!(decode_update(&encode_update(&update)).as_ref(), Ok(&update));
         table.apply_sync_update(&update, END, now, 7);
     }
+
     table.extend_leases_by_grace(now);
     table.expire(now);
     let backlog = table.backlog_breakdown(now, END);
     assert!(
         table.ack_frontier().0 + backlog.acked_ahead + table.tracked_job_count() as u64 <= END.0
     );
+
     table.start_full_sync(LeaseUpdateReceiver::Journal);
     let mut copy = LeaseTable::new(Offset(0), Nonce(0));
     copy.apply_sync_update(

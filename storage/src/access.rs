@@ -31,11 +31,13 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return String::new();
     }
+
     // Creating, renaming and opening a file need access to its directories too.
     let mut refused = path.ancestors().filter(|at| check(at).is_err());
     let Some((at, found)) = refused.find_map(|at| Some((at, at.metadata().ok()?))) else {
         return String::new();
     };
+
     let owner = Uid::from_raw(found.uid());
     let me = geteuid();
     let remedy = if owner == me {
@@ -47,6 +49,7 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
             user(me)
         )
     };
+
     let mode = found.mode() & 0o7777;
     format!(
         " ({} has the owner {} and mode {mode:04o}; {remedy})",

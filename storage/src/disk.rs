@@ -77,6 +77,7 @@ pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
             move || fs::create_dir_all(dir)
         })
         .await?;
+
         let written = blocking("write", &path, move || {
             let mut out = fs::File::create(file)?;
             out.write_all(&[0x5a; 4096])?;
@@ -89,6 +90,7 @@ pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
             Err(error) if error.is_full() => return remove_file(&path).await,
             written => written?,
         }
+
         let probe = DmaFile::open(&path)
             .await
             .map_err(|e| StorageError::io("open", &path, system_error(e)))?;
@@ -298,16 +300,19 @@ impl DiskFile {
             Some(*at - buffer.len() as u64)
         });
         let pieces: Vec<_> = buffers.iter().zip(begins).collect();
+
         let file = match durably && !self.dsync {
             true => self.dsync_handle().await,
             false => None,
         };
         let durable = self.dsync || file.is_some();
         let fd = file.as_deref().unwrap_or(&self.file).as_raw_fd();
+
         for (buffer, at) in &pieces {
             fault::before(&self.write_op(buffer, *at))
                 .map_err(|e| StorageError::io("write", &self.path, e))?;
         }
+
         let Some(written) = gather::write(fd, buffers, pos).await else {
             let one_by_one = pieces.iter();
             let writes = one_by_one.map(|(b, at)| self.write_after_hook(&self.file, b, *at));
@@ -315,12 +320,14 @@ impl DiskFile {
             ended.into_iter().collect::<Result<()>>()?;
             return if durably { self.sync().await } else { Ok(()) };
         };
+
         let written = written.map_err(|e| StorageError::io("write", &self.path, e))?;
         let len = buffers.iter().map(|buffer| buffer.len()).sum();
         self.check_complete(written, len, pos)?;
         for (buffer, at) in &pieces {
             fault::after(&self.write_op(buffer, *at));
         }
+
         if !durably {
             return Ok(());
         }

@@ -66,9 +66,11 @@ mod tests {
         let mib = 1 << 20;
         file.set_len(16 * mib).unwrap();
         assert_eq!(written_blocking(&file, 0, 0).unwrap(), []);
+
         file.write_all_at(&[7; 5000], 3 * mib).unwrap();
         file.write_all_at(&[7; 10], 9 * mib + 100).unwrap();
         file.sync_all().unwrap();
+
         let holds = |at: u64, from: u64, upto: u64| {
             let parts = written_blocking(&file, from, upto).unwrap();
             assert!(parts.iter().all(|p| p.start < p.end && p.start >= from));
@@ -81,6 +83,7 @@ mod tests {
             assert!(holds(at, at, at + 1), "{at}");
             assert!(!holds(at, 0, at), "{at}");
         }
+
         let all: u64 = written_blocking(&file, 0, 16 * mib)
             .unwrap()
             .iter()

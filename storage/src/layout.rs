@@ -213,6 +213,7 @@ fn scan_blocking(root: &Path) -> Result<Inventory, StorageError> {
             found.unknown.push(path);
             continue;
         };
+
         let epoch = Epoch(epoch);
         found
             .copies
@@ -229,6 +230,7 @@ fn scan_blocking(root: &Path) -> Result<Inventory, StorageError> {
                 },
             });
     }
+
     scan_staged_blocking(root, found)
 }
 
@@ -338,11 +340,14 @@ pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyI
         )
         .await?;
     }
+
     let path = dir.join(LIST_FILE);
     let bytes = disk::read_small(&path, MAX_LIST_BYTES).await?;
     if let Ok(list) = SegmentList::decode(&bytes.unwrap_or_default()) {
         disk::replace_file(&path, SegmentList { epoch, ..list }.encode()).await?;
     }
+
+    // The rename comes last, so that after a crash the copy is still found under its old epoch.
     let adopted = CopyId { epoch, ..copy };
     disk::rename(&dir, &partition_dir(root, adopted)).await?;
     Ok(adopted)

@@ -373,6 +373,7 @@ impl Log {
         if totals.len == len {
             return Ok(Some(totals.digest));
         }
+
         let Some(file) = self.0.segment_file(segment).await? else {
             return Ok(None);
         };

@@ -118,6 +118,7 @@ async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
     let Some((file, mut len)) = opened.await? else {
         return Ok(());
     };
+
     while len > 0 {
         let file = file.clone();
         let (left, pause) =
@@ -139,6 +140,7 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
     } else {
         1
     };
+
     let mut pause = Duration::ZERO;
     for _ in 0..steps {
         std::thread::sleep(pause);
@@ -147,6 +149,7 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
         if whole_copy {
             REMOVED_BYTES.fetch_add(step, Ordering::Relaxed);
         }
+
         let shorten = || {
             let began = Instant::now();
             file.set_len(len).map(|()| began.elapsed())
@@ -156,6 +159,7 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
         } else {
             shorten()
         }?;
+
         pause = (took * pace.pause_factor).min(pace.pause_max);
         if len == 0 {
             break;
@@ -207,6 +211,7 @@ pub(crate) fn remove_tree(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let op = Op::Remove { path };
         fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
+
         let dir = path.to_path_buf();
         let files = blocking("list", path, move || {
             let names = crate::disk::list_dir_blocking(&dir)?.into_iter();
@@ -217,6 +222,7 @@ pub(crate) fn remove_tree(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
                 .collect::<Vec<_>>())
         })
         .await?;
+
         // A small copy is removed in one step, so thousands of them need not queue.
         let mut lock = None;
         if files.iter().map(|(len, _)| len).sum::<u64>() > REMOVE_STEP_BYTES {
@@ -225,6 +231,7 @@ pub(crate) fn remove_tree(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
                 shrink(&file, true).await?;
             }
         }
+
         let dir = path.to_path_buf();
         blocking("remove", path, move || fs::remove_dir_all(&dir)).await?;
         drop(lock);
@@ -270,6 +277,7 @@ mod tests {
                 })
                 .unwrap()
         });
+
         for executor in executors {
             assert_eq!(executor.join().unwrap(), 4);
         }
@@ -282,6 +290,7 @@ mod tests {
         let file = fs::File::create(dir.path().join("segment")).unwrap();
         let len = 4 * REMOVE_STEP_BYTES;
         set_low_priority_removal(true);
+
         for (whole_copy, steps, bytes) in [
             (
                 true,
@@ -296,6 +305,7 @@ mod tests {
             assert_eq!(left, len - steps * bytes);
             assert_eq!(file.metadata().unwrap().len(), left);
         }
+
         // The last step frees the remainder.
         assert_eq!(free_step(&file, 5, true).unwrap().0, 0);
         set_low_priority_removal(false);

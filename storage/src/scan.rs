@@ -208,6 +208,7 @@ impl FrameScanner {
                 at += self.payload(&data[at..], sink);
                 continue;
             }
+
             let rest = &data[at..];
             if self.carry.is_empty() {
                 let used = self.window(rest, sink)?;
@@ -219,6 +220,7 @@ impl FrameScanner {
                 }
                 continue;
             }
+
             // A header straddles two chunks: examine it in the carry, then count the bytes used
             // from this chunk.
             let old = self.carry.len();
@@ -229,6 +231,7 @@ impl FrameScanner {
             self.carry.extend_from_slice(&rest[..take]);
             let window = std::mem::take(&mut self.carry);
             let used = self.window(&window, sink)?;
+
             if used == 0 {
                 self.carry = window;
                 at += take;
@@ -286,6 +289,7 @@ impl FrameScanner {
         if let State::Start = self.state {
             return self.segment_header(window);
         }
+
         if window.len() < FRAME_ALIGN_BYTES {
             return Ok(0);
         }
@@ -298,6 +302,7 @@ impl FrameScanner {
             self.consume(&window[..blank]);
             return Ok(blank);
         }
+
         if u32_at(window, 0) == FRAME_MAGIC {
             if window.len() < FRAME_HEADER_BYTES {
                 return Ok(0);
@@ -311,6 +316,7 @@ impl FrameScanner {
                 return Err(ScanError::Newer(FORMAT_VERSION + 1));
             }
         }
+
         self.hole_start.get_or_insert(self.edge);
         self.consume(&window[..FRAME_ALIGN_BYTES]);
         Ok(FRAME_ALIGN_BYTES)
@@ -353,6 +359,7 @@ impl FrameScanner {
                 ..self.edge
             };
         }
+
         self.consume(bytes);
         let len = header.payload_len as usize;
         self.state = State::Payload {
@@ -367,6 +374,7 @@ impl FrameScanner {
             },
             before: self.edge,
         };
+
         if len == 0 && self.pad_left() == 0 {
             self.end_frame(sink);
         }
@@ -390,12 +398,14 @@ impl FrameScanner {
         else {
             return 0;
         };
+
         let body = data.len().min(*left);
         if header.has_due_stamp {
             let kept = body.min(STAMP_BYTES);
             self.stamp.rotate_left(kept);
             self.stamp[STAMP_BYTES - kept..].copy_from_slice(&data[body - kept..body]);
         }
+
         self.digest = crc32c::crc32c_append(self.digest, &data[..body]);
         self.pos += body as u64;
         *left -= body;
@@ -404,10 +414,12 @@ impl FrameScanner {
         } else if body > 0 && *left == 0 {
             *crc = crc::reseed(self.digest, *crc, self.seed, header.payload_len as usize);
         }
+
         let padding = (data.len() - body).min(*pad);
         *pad -= padding;
         let done = *left == 0 && *pad == 0;
         self.consume(&data[body..body + padding]);
+
         if done {
             self.end_frame(sink);
         }
@@ -425,12 +437,14 @@ impl FrameScanner {
         else {
             return;
         };
+
         self.edge.len = self.pos;
         self.edge.digest = self.digest;
         if header.base < self.edge.end {
             sink(ScanEvent::Repeated { pos, header });
             return;
         }
+
         let count = u64::from(header.record_count);
         self.edge.end = header.end();
         self.edge.has_extras |= header.has_extras;
@@ -445,6 +459,7 @@ impl FrameScanner {
             }));
             return;
         }
+
         self.edge.records += count;
         self.edge.first_time = self.edge.first_time.min(header.first_time);
         self.edge.last_time = self.edge.last_time.max(header.last_time);

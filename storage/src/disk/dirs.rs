@@ -28,12 +28,14 @@ pub(crate) fn replace_file(path: &Path, bytes: Vec<u8>) -> LocalBoxFuture<'_, Re
             bytes: &bytes,
         };
         fault::before(&op).map_err(|e| StorageError::io("replace", path, e))?;
+
         let target = path.to_path_buf();
         let content = bytes.clone();
         let number = TEMP_FILE_NUMBER.with(|t| {
             t.set(t.get() + 1);
             t.get()
         });
+
         blocking("replace", path, move || {
             let temporary = target.with_extension(format!("{number}.tmp"));
             let mut file = fs::File::create(&temporary)?;
@@ -47,6 +49,7 @@ pub(crate) fn replace_file(path: &Path, bytes: Vec<u8>) -> LocalBoxFuture<'_, Re
             sync_parent(&target)
         })
         .await?;
+
         fault::after(&op);
         Ok(())
     })
@@ -141,6 +144,7 @@ pub(crate) async fn rename_if<T: Send + 'static>(
 ) -> Result<Option<T>> {
     let op = Op::Rename { from, to };
     fault::before(&op).map_err(|e| StorageError::io("rename", from, e))?;
+
     let source = from.to_path_buf();
     let target = to.to_path_buf();
     let found = change_names(move |dirs| {
@@ -158,6 +162,7 @@ pub(crate) async fn rename_if<T: Send + 'static>(
     })
     .await
     .map_err(|e| StorageError::io("rename", from, e))?;
+
     if found.is_none() {
         fault::after(&op);
     }

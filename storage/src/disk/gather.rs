@@ -124,6 +124,7 @@ impl GatherRing {
         }
         let mut in_flight = self.in_flight.borrow_mut();
         let at = in_flight.iter().position(Option::is_none)?;
+
         let (done, receiver) = oneshot::channel();
         let buffers = buffers.to_vec();
         let pieces = buffers.iter().map(|buffer| iovec {
@@ -135,12 +136,14 @@ impl GatherRing {
             buffers,
             done,
         };
+
         let count = u32::try_from(request.pieces.len()).ok()?;
         let entry = opcode::Writev::new(types::Fd(file), request.pieces.as_ptr(), count)
             .offset(pos)
             .build()
             .user_data(at as u64);
         in_flight[at] = Some(request);
+
         let mut ring = self.ring.borrow_mut();
         // SAFETY: the iovecs and their buffers stay in `in_flight` until the completion, and a
         // shared buffer is never modified.
@@ -149,10 +152,12 @@ impl GatherRing {
             pushed.is_ok(),
             "each request is handed over before the next"
         );
+
         let submitted = ring.submit();
         if matches!(submitted, Ok(1)) {
             return Some(receiver);
         }
+
         tracing::warn!(?submitted, "groups are written piece by piece");
         self.disabled.set(true);
         in_flight[at] = None;
@@ -268,15 +273,19 @@ mod tests {
                 assert!(back, "a completed write holds no memory");
                 written.map(|written| written.unwrap())
             });
+
             let ended = futures::future::join_all(writes).await;
             let whole = ended.iter().filter(|w| **w == Some(3 * PIECE)).count();
             assert_eq!((whole, count - whole), (GATHER_DEPTH as usize, 8));
+
             let too_many = pieces(GATHER_PIECES_MAX + 1, 0);
             assert!(write(file.as_raw_fd(), &too_many, 0).await.is_none());
+
             // The ring has room again.
             let again = write(file.as_raw_fd(), &pieces(3, 0), 0).await;
             assert_eq!(again.unwrap().unwrap(), 3 * PIECE);
         });
+
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len(), GATHER_DEPTH as usize * 3 * PIECE);
         for (at, piece) in bytes.chunks(PIECE).enumerate() {

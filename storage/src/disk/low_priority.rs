@@ -89,6 +89,7 @@ impl DiskFile {
         for op in [&write, &flush] {
             fault::before(op).map_err(|e| StorageError::io("write", &self.path, e))?;
         }
+
         let source = WriteSource {
             file: self.file.as_raw_fd(),
             bytes: std::ptr::from_ref(buffer.as_bytes()),
@@ -101,6 +102,7 @@ impl DiskFile {
         });
         let flushes = flushes.await?;
         drop(loan);
+
         fault::after(&write);
         (0..flushes).for_each(|_| fault::after(&flush));
         Ok(())

@@ -72,6 +72,7 @@ fn commit(
         (change(&mut dirs), dirs, Ok(()))
     };
     let mut made: Vec<_> = group.into_iter().map(make).collect();
+
     // A rename's new name must be durable before its old one goes, so the changes with most
     // directories sync first.
     made.sort_by_key(|(_, dirs, _)| std::cmp::Reverse(dirs.len()));
@@ -83,6 +84,7 @@ fn commit(
             })
         });
     }
+
     made.into_iter()
         .map(|(answer, _, result)| (answer, result.map_err(Into::into)))
         .collect()
@@ -104,6 +106,7 @@ mod tests {
                 Box::new(move |synced| assert_eq!(synced.is_err(), named == "bad"))
             })
         };
+
         let answers = commit(
             ["old", "bad", "new old", "new old"].map(change).into(),
             |dir| {
@@ -115,6 +118,7 @@ mod tests {
                 }
             },
         );
+
         let steps: Vec<_> = logged.try_iter().collect();
         assert_eq!(steps.join(" "), "change change change change new old bad");
         answers

@@ -37,6 +37,7 @@ mod tests {
         let here = program.with_file_name(format!("open-{}", std::process::id()));
         let away = here.with_extension("away");
         std::fs::write(&here, []).unwrap();
+
         let is_over = AtomicBool::new(false);
         let opener = {
             let here = here.clone();
@@ -54,6 +55,7 @@ mod tests {
                 }
             })
         };
+
         let ended = std::thread::scope(|threads| {
             threads.spawn(|| {
                 while !is_over.load(Ordering::Relaxed) {
@@ -65,6 +67,7 @@ mod tests {
             is_over.store(true, Ordering::Relaxed);
             ended
         });
+
         std::fs::remove_file(&here).unwrap();
         ended.unwrap();
     }

@@ -101,6 +101,7 @@ impl Member {
             .mode(0o600)
             .custom_flags(libc::O_NOFOLLOW)
             .open(path)?;
+
         let metadata = file.metadata()?;
         let own = metadata.uid() == nix::unistd::geteuid().as_raw();
         // A second hard link could make this one of the user's own files.
@@ -113,6 +114,7 @@ impl Member {
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
+
         let len = NonZeroUsize::new(size_of::<SharedState>()).expect("the state has fields");
         posix_fallocate(&file, 0, len.get() as libc::off_t)?;
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
@@ -121,6 +123,7 @@ impl Member {
         // SAFETY: the file has this length and only this user can shorten it; a page satisfies any
         // alignment; the fields are atomic integers, for which all bit patterns are valid.
         let shared = unsafe { memory.cast::<SharedState>().as_ref() };
+
         // Reopen the file: the mapping keeps the first open file description alive, and with it any
         // lock on that description.
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -135,6 +138,7 @@ impl Member {
                 });
             }
         }
+
         let message = format!("{DISK_NODES_MAX} nodes share this disk already");
         Err(io::Error::new(io::ErrorKind::QuotaExceeded, message))
     }
@@ -212,6 +216,7 @@ impl Member {
         if alone {
             return DiskLockGuard(None);
         }
+
         let until = Instant::now() + timeout;
         let mut own = self.number();
         while let Err(current) = word.compare_exchange(0, own, Ordering::SeqCst, Ordering::SeqCst) {
@@ -222,6 +227,7 @@ impl Member {
                 word.store(own, Ordering::SeqCst);
                 break;
             }
+
             let contended = current | CONTENDED;
             let flagged =
                 word.compare_exchange(current, contended, Ordering::SeqCst, Ordering::SeqCst);
@@ -229,6 +235,7 @@ impl Member {
                 futex(word, libc::FUTEX_WAIT, contended, Some(left));
             }
         }
+
         DiskLockGuard(Some((self, word)))
     }
 
@@ -375,6 +382,7 @@ mod tests {
         let file = shared_file();
         let holders = AtomicU64::new(0);
         let overlaps = AtomicU64::new(0);
+
         std::thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
@@ -394,6 +402,7 @@ mod tests {
                 });
             }
         });
+
         assert_eq!(overlaps.into_inner(), 0);
     }
 

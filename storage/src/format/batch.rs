@@ -94,6 +94,7 @@ impl Batch {
             last_time: encoding.first_time,
             ..Self::default()
         };
+
         let mut records = Records::new(payload, encoding, count);
         loop {
             let start = payload.len() - records.rest_len();
@@ -117,12 +118,14 @@ impl Batch {
     /// that.
     pub fn push(&mut self, record: RecordRef<'_>) {
         assert!(self.stored.is_none(), "a stamped batch is complete");
+
         if !record.extras.is_empty() && !self.encoding.has_extras {
             self.allow_extras();
         }
         if self.count == 0 {
             self.encoding.first_time = record.time;
         }
+
         let start = self.payload_len;
         let encoding = self.encoding;
         let head_len = encoding.head_len(record);
@@ -136,6 +139,7 @@ impl Batch {
             self.put(record.extras.0);
         }
         self.index_record(start, &record);
+
         while self.has_running_crc() && self.payload_len - self.crc_at >= CRC_STEP_BYTES {
             // Checksum the bytes while they are still in the CPU cache.
             let next = self.crc_at + CRC_STEP_BYTES;

@@ -82,6 +82,7 @@ impl FrameHeader {
         put(&mut bytes, 32, &self.durable_end.0.to_le_bytes());
         put(&mut bytes, 40, &self.first_time.0.to_le_bytes());
         put(&mut bytes, 48, &self.last_time.0.to_le_bytes());
+
         let flags = u16::from(self.origin.is_some()) * FLAG_ORIGIN
             + u16::from(self.has_extras) * FLAG_EXTRAS
             + u16::from(self.has_due_stamp) * FLAG_DUE_STAMP
@@ -94,6 +95,7 @@ impl FrameHeader {
             put(&mut bytes, 56, &origin.wal.0.to_le_bytes());
             put(&mut bytes, 64, &origin.seq.0.to_le_bytes());
         }
+
         let crc = crc32c::crc32c_append(seed, &bytes[8..]);
         put(&mut bytes, 4, &crc.to_le_bytes());
         bytes
@@ -133,6 +135,7 @@ impl FrameHeader {
                 seq: WalSeq(u64_at(bytes, 64)),
             }),
         };
+
         let covers_its_records = header.sparse_end.map_or(header.record_count > 0, |end| {
             let least = header
                 .base
@@ -177,9 +180,11 @@ mod tests {
                 seq: WalSeq(4),
             }),
         };
+
         let bytes = header.encode(9);
         assert_eq!(FrameHeader::decode(&bytes, 9), Some(header));
         assert_eq!(FrameHeader::decode(&bytes, 10), None);
+
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes;
             bad[bit / 8] ^= 1 << (bit % 8);

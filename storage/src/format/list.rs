@@ -146,6 +146,7 @@ impl SegmentList {
         self.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());
         put(&mut bytes, 40, &(self.marks.len() as u32).to_le_bytes());
+
         let mut at = HEAD;
         for entry in &self.entries {
             let t = &entry.totals;
@@ -163,6 +164,7 @@ impl SegmentList {
                 put(&mut bytes, at + 8 * i, &word.to_le_bytes());
             }
             put(&mut bytes, at + 64, &t.digest.to_le_bytes());
+
             let flags = u32::from(entry.active) * FLAG_ACTIVE
                 + u32::from(t.has_extras) * FLAG_EXTRAS
                 + u32::from(t.has_ids) * FLAG_IDS;
@@ -171,12 +173,14 @@ impl SegmentList {
             put(&mut bytes, at + 80, &t.last_due.0.to_le_bytes());
             at += ENTRY;
         }
+
         for (wal, (seq, end)) in &self.marks {
             put(&mut bytes, at, &wal.0.to_le_bytes());
             put(&mut bytes, at + 8, &seq.0.to_le_bytes());
             put(&mut bytes, at + 16, &end.0.to_le_bytes());
             at += MARK;
         }
+
         let crc = crc32c::crc32c(&bytes[..at]);
         put(&mut bytes, at, &crc.to_le_bytes());
         bytes
@@ -190,6 +194,7 @@ impl SegmentList {
         if bytes.len() < HEAD + 4 || bytes.len() > MAX_LIST_BYTES || &bytes[..8] != LIST_MAGIC {
             return Err(FormatError::Damaged("no segment list"));
         }
+
         let count = u32_at(bytes, 12) as usize;
         let marks = u32_at(bytes, 40) as usize;
         let known = count <= MAX_SEGMENTS && marks <= MAX_MARKS;
@@ -199,6 +204,7 @@ impl SegmentList {
         } else {
             bytes.len() - 4
         };
+
         let rest = bytes.get(crc_at + 4..);
         if rest.is_none_or(|rest| rest.iter().any(|byte| *byte != 0)) {
             return Err(FormatError::Damaged("segment list has a wrong length"));
@@ -206,6 +212,7 @@ impl SegmentList {
         if crc32c::crc32c(&bytes[..crc_at]) != u32_at(bytes, crc_at) {
             return Err(FormatError::Damaged("segment list has a wrong checksum"));
         }
+
         let version = u32_at(bytes, 8);
         if version > FORMAT_VERSION {
             return Err(FormatError::Newer(version));
@@ -213,12 +220,14 @@ impl SegmentList {
         if !known {
             return Err(FormatError::Damaged("segment list has a wrong length"));
         }
+
         let entries: Vec<_> = (0..count)
             .map(|i| decode_entry(&bytes[HEAD + i * ENTRY..]))
             .collect();
         if entries.iter().any(|e| !e.totals.possible(e.id.base)) {
             return Err(FormatError::Damaged("segment list has impossible numbers"));
         }
+
         let marks_at = HEAD + count * ENTRY;
         let marks = (0..marks)
             .map(|i| {
@@ -230,6 +239,7 @@ impl SegmentList {
                 (WalId(u64_at(bytes, at)), mark)
             })
             .collect();
+
         Ok(Self {
             owner: Owner::decode(bytes, 16).ok_or(FormatError::Damaged("unknown kind of list"))?,
             epoch: Epoch(u64_at(bytes, 32)),
@@ -310,6 +320,7 @@ pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<In
     if bytes.len() < FOOTER_HEAD + 4 || &bytes[..8] != FOOTER_MAGIC {
         return None;
     }
+
     let count = u32_at(bytes, 12) as usize;
     let crc_at = FOOTER_HEAD + count.checked_mul(POINT)?;
     if u32_at(bytes, 8) > PLAIN_VERSION
@@ -319,6 +330,7 @@ pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<In
     {
         return None;
     }
+
     Some(
         (0..count)
             .map(|i| {
@@ -365,8 +377,10 @@ mod tests {
             }],
             marks: [(WalId(1), (WalSeq(2), Offset(3)))].into(),
         };
+
         let bytes = list.encode();
         assert_eq!(SegmentList::decode(&bytes), Ok(list));
+
         let points = [IndexPoint {
             base: Offset(1),
             pos: 512,
@@ -379,6 +393,7 @@ mod tests {
         );
         assert_eq!(decode_footer(&footer, 8, 4096), None);
         assert_eq!(decode_footer(&footer, 7, 8192), None);
+
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);

@@ -69,6 +69,7 @@ impl Meta {
         put(&mut bytes, 56, &self.hwm.0.to_le_bytes());
         put(&mut bytes, 64, &self.durable_end.0.to_le_bytes());
         put(&mut bytes, 72, &self.frontier.0.to_le_bytes());
+
         if let Some((from, to)) = self.fence {
             flags |= FLAG_FENCE;
             put(&mut bytes, 80, &from.0.to_le_bytes());
@@ -83,6 +84,7 @@ impl Meta {
             }
         }
         put(&mut bytes, 12, &flags.to_le_bytes());
+
         let mut body = Vec::with_capacity(self.cursors.len() * CURSOR_BYTES);
         for cursor in &self.cursors {
             body.extend(cursor.child.0.to_le_bytes());
@@ -121,12 +123,14 @@ impl Meta {
             stream_end: Offset(u64_at(entry, 24)),
             stream: StreamId(u32_at(entry, 32)),
         };
+
         if offsets.iter().any(|at| *at > MAX_END)
             || body.len() > CHILD_TOPICS_MAX * CURSOR_BYTES
             || generation == u64::MAX
         {
             return Err(FormatError::Damaged(IMPOSSIBLE));
         }
+
         Ok(Self {
             owner: Owner::decode(bytes, 16).ok_or(FormatError::Damaged("unknown kind of meta"))?,
             epoch: Epoch(u64_at(bytes, 32)),

@@ -147,6 +147,7 @@ impl SegmentHeader {
         if version > FORMAT_VERSION {
             return Err(FormatError::Newer(version));
         }
+
         let owner =
             Owner::decode(bytes, 16).ok_or(FormatError::Damaged("unknown kind of segment"))?;
         let id = SegmentId {

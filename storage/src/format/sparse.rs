@@ -55,6 +55,7 @@ impl SparseFrame {
             self.base < end && self.next <= end,
             "a frame covers its records"
         );
+
         let Self {
             base,
             stored,
@@ -68,6 +69,7 @@ impl SparseFrame {
                 .map(u64::to_le_bytes)
                 .as_flattened(),
         );
+
         let header = FrameHeader {
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c_append(seed, &payload),
@@ -82,6 +84,7 @@ impl SparseFrame {
             has_ids: records.has_ids(),
             sparse_end: Some(end),
         };
+
         out.extend_from_slice(&header.encode(seed));
         out.append(&mut payload);
         out.resize(out.len().next_multiple_of(FRAME_ALIGN_BYTES), 0);
@@ -103,6 +106,7 @@ pub fn decode(header: &FrameHeader, payload: &[u8]) -> Option<Vec<(Offset, Store
         table.push((Offset(offset), WallMs(stored)));
         next = offset + 1;
     }
+
     let batch = Arc::new(Batch::decode(rest, header.encoding(), header.record_count));
     let entries = table.into_iter().enumerate();
     entries

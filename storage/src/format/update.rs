@@ -98,6 +98,7 @@ mod tests {
             ],
             reasons: Vec::new(),
         };
+
         let bytes = [
             &[1, 0, 1, 0, 3][..],
             &[1, 0, 1, 0, 190, 1, 1, 232, 7, 1, 5],
@@ -105,6 +106,7 @@ mod tests {
             &[1, 2, 1, 0, 1, 0, 0],
         ]
         .concat();
+
         assert_eq!(encode_update(&update), bytes);
         assert_eq!(decode_update(&bytes), Ok(update));
         assert!((0..bytes.len()).all(|len| decode_update(&bytes[..len]).is_err()));

@@ -61,6 +61,7 @@ pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<
         key,
         epoch: Epoch(epoch),
     };
+
     if !with_index(root, |index| index.listed) {
         for name in disk::list_dir_blocking(&partitions_root(root))?
             .iter()
@@ -70,6 +71,7 @@ pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<
         }
         with_index(root, |index| index.listed = true);
     }
+
     let named: Vec<CopyId> = with_index(root, |index| {
         index
             .copies
@@ -77,6 +79,7 @@ pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<
             .copied()
             .collect()
     });
+
     let mut found = Vec::new();
     for copy in named {
         if partition_dir(root, copy).try_exists()? {

@@ -79,6 +79,7 @@ fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
     {
         return Ok(false);
     }
+
     // The new owner may have appended before it cleared the mark.
     entries.retain(|entry| entry.totals.end <= captured.durable_end);
     let path = dir.join(STAGED_FILE);
@@ -87,6 +88,7 @@ fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
     if !is_provable(&entries, &saved) {
         return Ok(true);
     }
+
     for (entry, from, digest) in tails(&entries, &saved) {
         let file = File::open(dir.join(file_name(entry.id)))?;
         let mut tail = vec![0; (entry.totals.len - from) as usize];
@@ -97,9 +99,11 @@ fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
         if crc32c::crc32c_append(digest, &tail) != entry.totals.digest {
             return Ok(false);
         }
+
         // After a crash of the process alone, the bytes may be in the disk's cache.
         file.sync_data()?;
     }
+
     for name in [LIST_FILE, META_FILE] {
         File::open(dir.join(name))?.sync_data()?;
     }

@@ -64,6 +64,7 @@ impl Log {
                 * u128::from(all.min(segment.totals.end.0 - from.0))
                 / u128::from(all)) as u64
         });
+
         state
             .hwm()
             .0

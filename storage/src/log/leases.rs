@@ -35,6 +35,7 @@ impl Log {
         self.acked()
             .into_iter()
             .for_each(|run| table.mark_done(run));
+
         let journal = self.0.state.borrow().journal.unwrap_or_default();
         let mut before_damage = journal.frames_before_damage;
         for frame in frames {
@@ -51,6 +52,7 @@ impl Log {
             }
             glommio::yield_if_needed().await;
         }
+
         let state = self.0.state.borrow();
         table.track_changes_for(LeaseUpdateReceiver::Journal);
         let is_saved = |journal: crate::store::journal::Journal| {
@@ -107,6 +109,7 @@ impl Log {
             unreachable!("the journal lock is never closed");
         };
         store.ensure_open()?;
+
         let journal = || store.state.borrow().journal;
         // A full disk must not keep the frontier from being saved. The old file takes the update
         // then.
@@ -117,11 +120,13 @@ impl Log {
                 .borrow_mut()
                 .start_full_sync(LeaseUpdateReceiver::Journal);
         }
+
         let (now, time) = clock();
         let update = table
             .borrow_mut()
             .next_sync_update(LeaseUpdateReceiver::Journal, now);
         self.set_frontier(update.frontier);
+
         let LeaseTableUpdate { whole, more, .. } = update;
         let completes = whole && journal().is_some_and(|journal| journal.whole_at.is_none());
         let mut appended = Ok(());
@@ -136,11 +141,13 @@ impl Log {
             };
             appended = store.append_journal(frame, whole, pinned, flush).await;
         }
+
         if appended.is_err() {
             table
                 .borrow_mut()
                 .mark_last_update_unsent(LeaseUpdateReceiver::Journal);
         }
+
         if self.meta_dirty() {
             store.persist_meta_with(flush).await?;
         }

@@ -34,6 +34,7 @@ pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let got = File::open(path)
         .and_then(|mut f| f.read(&mut head))
         .map_err(fail)?;
+
     match &head[..got] {
         b"NARADMET" => dump_meta(path, out).map_err(fail),
         // The first slot may not have been written yet.
@@ -103,6 +104,7 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
             }
         }
     }
+
     let mut damage = content.damage.iter();
     damage.try_for_each(|at| writeln!(out, "at {at}: damaged"))
 }
@@ -157,6 +159,7 @@ fn identity(path: &Path, out: &mut dyn Write) -> Result<SegmentIdent, StorageErr
         .map_err(fail)?;
         return Ok(header.ident);
     }
+
     writeln!(out, "header damaged; going by the file's name").map_err(fail)?;
     let name = path.file_name().and_then(|n| n.to_str()).unwrap_or("");
     let id = parse_file_name(name);
@@ -176,6 +179,7 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let ident = identity(path, out)?;
     let file = File::open(path).map_err(fail)?;
     let len = file.metadata().map_err(fail)?.len();
+
     let mut result = Ok(());
     let mut sink = |event| {
         if result.is_ok() {
@@ -185,6 +189,7 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let mut scanner = scan(path, ident, len, &mut sink)?;
     scanner.finish(&mut sink);
     result.map_err(fail)?;
+
     let t = scanner.edge();
     // A frame whose header is damaged counts with all its offsets, though a compaction has removed
     // most of their records.
@@ -193,6 +198,7 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     } else {
         ""
     };
+
     writeln!(
         out,
         "{}, {bound}{} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes",
@@ -220,6 +226,7 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
                 write!(out, ", from WAL {:016x} up to {}", origin.wal.0, origin.seq)?;
             }
             writeln!(out, ")")?;
+
             let mut payload = vec![0; header.payload_len as usize];
             file.read_exact_at(&mut payload, pos + FRAME_HEADER_BYTES as u64)?;
             let sparse = header
@@ -238,6 +245,7 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
                     ))
                     .collect(),
             };
+
             for (offset, record) in records {
                 let key = record.key.map_or(String::from("-"), abbreviate);
                 writeln!(

@@ -76,6 +76,7 @@ pub fn verify(dir: &Path) -> Result<Report, StorageError> {
         report.logs.push(verify_log(dir)?);
         return Ok(report);
     }
+
     let list = |path: &Path| list_dir_blocking(path).map_err(|e| StorageError::io("list", path, e));
     for group in ["partitions", "staging", "aside"] {
         for name in list(&dir.join(group))? {
@@ -85,6 +86,7 @@ pub fn verify(dir: &Path) -> Result<Report, StorageError> {
             }
         }
     }
+
     for shard in list(&dir.join("shards"))? {
         let path = dir.join("shards").join(shard).join("wal");
         for path in [path.join(DAMAGED), path] {
@@ -159,6 +161,7 @@ fn verify_journal(dir: &Path, meta: &Meta, out: &mut LogReport) {
             Err(error) => out.problems.push(format!("{name}: {error}; {COST}")),
         }
     }
+
     if missing == journal::FILES.len() {
         out.notes
             .push(format!("deliveries.*: missing or empty; {COST}"));
@@ -174,11 +177,13 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
         owner: owner.to_string(),
         ..LogReport::default()
     };
+
     let meta = read_meta(dir, &mut out)?;
     let meta = meta.as_ref();
     if let Some(meta) = meta.filter(|meta| meta.has_journal) {
         verify_journal(dir, meta, &mut out);
     }
+
     let list = if meta
         .and_then(|m| m.install)
         .is_some_and(|mark| !mark.is_captured())
@@ -191,6 +196,7 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     } else {
         read_list(dir, &mut out)?
     };
+
     let names = list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))?;
     let mut ids: Vec<SegmentId> = names.iter().filter_map(|n| parse_file_name(n)).collect();
     ids.sort_unstable();
@@ -198,6 +204,7 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     out.start = meta.map_or(ids.first().map_or(0, |id| id.base.0), |m| m.start.0);
     out.frontier = meta.map_or(out.start, |m| m.frontier.0);
     out.end = out.start;
+
     let known = meta.map_or(Offset(0), |m| m.durable_end);
     let removed = verify_segments(dir, owner, &ids, &list, known, &mut out)?;
     if matches!(owner, Owner::Wal(_)) {
@@ -212,6 +219,7 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
             out.end = out.end.max(known.0);
         }
     }
+
     if out.end < known.0 {
         out.missing = out.missing.saturating_add(known.0 - out.end);
         out.problems.push(format!(
@@ -246,6 +254,7 @@ fn verify_segments(
             ));
             continue;
         }
+
         let entry = list.iter().find(|e| e.id == *id);
         let end = verify_segment(
             dir,
@@ -258,6 +267,7 @@ fn verify_segments(
         )?;
         compacted.extend(id.is_compacted().then_some((*id, end)));
     }
+
     let mut removed = 0;
     for entry in list {
         if !ids.contains(&entry.id)
@@ -295,6 +305,7 @@ fn verify_segment(
         .len();
     let sealed = entry.filter(|e| !e.active);
     let upto = sealed.map_or(len, |e| e.totals.len.min(len));
+
     let mut holes: Vec<Hole> = Vec::new();
     let mut repeated = 0u64;
     let ident = SegmentIdent { owner, id };
@@ -305,6 +316,7 @@ fn verify_segment(
     };
     let mut scanner = scan(&path, ident, upto, &mut sink)?;
     scanner.finish(&mut sink);
+
     let edge = *scanner.edge();
     let durable = known
         .max(scanner.max_durable_end())
@@ -318,12 +330,14 @@ fn verify_segment(
             count_with_noun(repeated, "frame repeats", "frames repeat")
         ));
     }
+
     let newest = next.is_none() && sealed.is_none() && !id.is_compacted();
     let torn = holes
         .iter()
         .find(|h| newest && h.from >= durable && h.until != Some(h.from));
     let (mut totals, cut) = torn.map_or((edge, u64::MAX), |h| (h.before, h.before.len));
     out.torn_bytes += torn.map_or(0, |h| h.to.max(edge.len) - h.before.len);
+
     for hole in holes.iter().filter(|h| h.before.len < cut) {
         if hole.until.is_none() && (hole.from >= durable || id.is_compacted()) {
             // The footer follows the last frame of a sealed segment.
@@ -336,6 +350,7 @@ fn verify_segment(
             hole.until.unwrap_or(hole.from)
         ));
     }
+
     if let Some(entry) = sealed {
         if len < entry.totals.len {
             out.problems.push(format!(
@@ -358,6 +373,7 @@ fn verify_segment(
             totals.end = entry.totals.end;
         }
     }
+
     if let Some(next) = next
         && totals.end < next
         && matches!(owner, Owner::Partition(_))
@@ -368,6 +384,7 @@ fn verify_segment(
             totals.end
         ));
     }
+
     out.records += totals.records;
     out.missing = out.missing.saturating_add(totals.missing);
     out.bytes += totals.len;

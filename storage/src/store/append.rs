@@ -47,6 +47,7 @@ impl Store {
             let end = state.queue.next();
             return Ok((AppendedRange { base: end, end }, None));
         }
+
         let too_large = |bytes, limit| Err(AppendError::TooLarge { bytes, limit });
         if batch.len() > MAX_FRAME_RECORDS {
             return too_large(batch.len(), MAX_FRAME_RECORDS);
@@ -58,6 +59,7 @@ impl Store {
         if payload_len > MAX_FRAME_PAYLOAD_BYTES {
             return too_large(payload_len, MAX_FRAME_PAYLOAD_BYTES);
         }
+
         let submission = state.queue.push(batch, origin, self.options.queue_bytes)?;
         let start = state.queue.start_writer();
         drop(state);
@@ -75,15 +77,18 @@ impl Store {
             // Let the callers that the last group answered append again, so that all of them share
             // the next group instead of alternating.
             glommio::executor().yield_now().await;
+
             let mut group = self.state.borrow_mut().take_group(&self.options);
             if group.is_empty() {
                 self.waiters.wake_all();
                 return;
             }
+
             let began = std::time::Instant::now();
             let written = self.write_group(&mut group).await;
             let took = began.elapsed();
             self.state.borrow_mut().fill.time_group(began, took);
+
             match written {
                 Ok((place, written)) => self.complete(group, &place, written),
                 Err(GroupError::Full { needed, available }) => {
@@ -102,14 +107,18 @@ impl Store {
         let place = self
             .place(group[0].base, room as u64, has_extras(group))
             .await?;
+
         let filled = self.state.borrow().fill.written_end();
         let layout = Layout::of(group, &place, filled, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
         self.reserve(&place, end).await?;
+
+        // Zeros that are still on their way would overwrite the group.
         self.wait_for_fill(end).await;
         if let Some(error) = self.state.borrow_mut().fill.take_error() {
             return Err(error.into());
         }
+
         let before = self.digest_before(&place);
         let _priority = PriorityWrite::begin();
         let flight = place.file.begin_flight();
@@ -118,12 +127,15 @@ impl Store {
         let written = self
             .write_frames(group, &place, layout, before, !shares)
             .await?;
+
+        // The group is durable before it is returned, because `complete` makes it visible.
         if shares {
             place.file.sync_overwrites().await?;
             self.state.borrow_mut().work.shared_syncs += 1;
         } else if !written.durable {
             place.file.sync().await?;
         }
+
         if place.fresh.is_some() {
             disk::sync_dir(&self.dir).await?;
         }
@@ -163,6 +175,7 @@ impl Store {
             self.state.borrow_mut().seal_active();
             self.schedule_list_write();
         }
+
         let current = {
             let state = self.state.borrow();
             state.active_segment().map(|s| (s.id, s.totals.len))
@@ -178,6 +191,7 @@ impl Store {
                 fresh: None,
             });
         }
+
         let id = SegmentId {
             base,
             epoch: self.epoch,
@@ -191,10 +205,12 @@ impl Store {
             },
             false => GroupError::Failed(e),
         };
+
         if self.state.borrow().meta.generation() == 0 {
             // Reserve the meta file early, because retention must write it on a full disk.
             self.open_meta_file().await.map_err(no_room)?;
         }
+
         let file = DiskFile::create(&self.path_of(id)).await.map_err(no_room)?;
         self.state.borrow_mut().restart_space(0);
         Ok(GroupPosition {
@@ -224,6 +240,7 @@ impl Store {
             state.active = true;
             state.list_writer.count_from(0);
         }
+
         let Some(segment) = state.segments.last_mut() else {
             unreachable!("a group was written to no segment");
         };
@@ -235,6 +252,7 @@ impl Store {
         state.work.padding_bytes += written.padding as u64;
         segment.totals.len = len;
         state.tail.push(segment.id, place.pos, written.image);
+
         let mut finished = Vec::with_capacity(group.len());
         let mut content = 0;
         for (pending, pos) in group.into_iter().zip(&written.positions) {
@@ -255,16 +273,20 @@ impl Store {
                 batch: Arc::new(pending.batch),
             });
         }
+
         let end = segment.totals.end;
         let checkpoint = state.list_writer.is_due(len);
         state.meta.advance(end);
         state.fill.add_group(written.len, place.pos + written.end);
         drop(borrow);
+
         self.reserve_ahead(&place.file);
         self.fill_ahead(&place.file);
         if checkpoint {
             self.schedule_list_write();
         }
+
+        // The state is up to date first, so that a caller who is told finds its records.
         for done in finished {
             let _ = done.send(Ok(()));
         }

@@ -23,6 +23,7 @@ pub(super) async fn read_blocks(
     if !is_block_error(&first_error) {
         return Err(first_error);
     }
+
     let block = PAGE_BYTES as usize;
     let mut bytes = Vec::with_capacity(len as usize);
     let mut any_read = false;
@@ -39,6 +40,7 @@ pub(super) async fn read_blocks(
             Err(error) => return Err(error),
         }
     }
+
     // If every block failed, the whole disk may be gone. The file's header block tells the cases
     // apart.
     if !any_read && file.read(0, block).await.is_err() {

@@ -87,6 +87,7 @@ impl SegmentWriter {
         let mut bytes = std::mem::take(&mut self.unwritten);
         let sector = self.file.sector();
         bytes.resize(bytes.len().next_multiple_of(sector as usize), 0);
+
         // Compaction may use the disk's reserve, but leaves half of the free space to Raft and the
         // journals.
         if disk::available_bytes(self.file.dir()).await?
@@ -95,6 +96,7 @@ impl SegmentWriter {
             let full = std::io::Error::from_raw_os_error(nix::libc::ENOSPC);
             return Err(StorageError::io("write", self.file.path(), full));
         }
+
         for chunk in bytes.chunks(IO_CHUNK_BYTES) {
             self.file
                 .write(disk::buffer_of(chunk, sector), self.scanner.fed())
@@ -181,6 +183,7 @@ impl Store {
                 self.ensure_open()?;
                 let count = (to.0 - from.0).min(COMPACT_READ_RECORDS) as usize;
                 let batch = self.read(from, count, IO_CHUNK_BYTES).await?;
+
                 let wanted = &batch.records[..batch.records.partition_point(|(at, _)| *at < to)];
                 let read = OffsetRange {
                     from,
@@ -191,6 +194,7 @@ impl Store {
                         format!("an unfinished record from offset {from} on cannot be read");
                     return Err(StorageError::damaged(&self.dir, problem));
                 }
+
                 for (offset, record) in wanted {
                     visit(*offset, record).await?;
                 }
@@ -220,6 +224,7 @@ impl Store {
         limit: SizeLimit,
     ) -> Result<Option<Compacted>, StorageError> {
         self.seal_if(|state, _| state.segments.len() == 1).await;
+
         let retention_permit = self.lock_retention().await;
         let (offsets, start, first_bytes) = {
             let state = self.state.borrow();
@@ -239,25 +244,30 @@ impl Store {
                 totals.len,
             )
         };
+
         let is_replaceable = || self.state.borrow().replaceable(offsets).is_some();
         if !is_replaceable() {
             return Ok(None);
         }
+
         let later_bytes = self.stats().bytes - first_bytes;
         let held = OffsetRange {
             from: start.max(offsets.from),
             ..offsets
         };
         let from = self.first_within_limit(held, later_bytes, limit).await?;
+
         // A move or a backup may have begun during the read.
         if !is_replaceable() {
             return Ok(None);
         }
+
         self.state.borrow_mut().meta.delete_below(from);
         // The new start is durable before any record is left out, so that none of them counts as
         // acked.
         self.persist_meta().await?;
         drop(retention_permit);
+
         self.compact(offsets, &[OffsetRange { from, ..offsets }])
             .await
     }
@@ -274,6 +284,7 @@ impl Store {
             let record = record.get();
             (record.content_bytes() + record.extras.0.len() + COMPACTED_HEAD_MIN_BYTES) as u64
         };
+
         let range = [range];
         let mut log_bytes = later_bytes;
         let mut first = None;
@@ -282,6 +293,7 @@ impl Store {
             Ok(())
         });
         summed.await?;
+
         let searched = self.visit(&range, async |offset, record| {
             if !limit.deletes(log_bytes, least_bytes(record), false) {
                 first.get_or_insert(offset);
@@ -301,15 +313,18 @@ impl Store {
     ) -> Result<Option<Compacted>, StorageError> {
         let retention_permit = self.lock_retention().await;
         self.ensure_open()?;
+
         let old = self.state.borrow().replaceable(offsets);
         let Some(id) =
             old.and_then(|old| self.state.borrow().segments[old.start].id.next_generation())
         else {
             return Ok(None);
         };
+
         // The old frames are the only other place of the dispatch marks and the durable end.
         self.persist_list().await?;
         self.persist_meta().await?;
+
         let temporary = self.path_of(id).with_extension("seg.tmp");
         let written = async {
             let mut writer = SegmentWriter::create(&temporary, self.ident(id)).await?;
@@ -327,6 +342,7 @@ impl Store {
                 return Err(error);
             }
         };
+
         // A file that the state does not know would replace later compactions at the next open, so
         // the log has to recover.
         let replaced = self.replace(&temporary, segment, kept).await;
@@ -334,6 +350,7 @@ impl Store {
         let Some((gone, compacted)) = replaced else {
             return Ok(None);
         };
+
         // With the list's version, the offline commands of an older release refuse the log before
         // anything is missing.
         let listed = self.persist_list().await;
@@ -354,6 +371,7 @@ impl Store {
         let path = self.path_of(segment.id);
         let end = segment.totals.end;
         disk::rename(temporary, &path).await?;
+
         let old = self.state.borrow().replaceable(OffsetRange {
             from: segment.id.base,
             to: end,
@@ -362,18 +380,21 @@ impl Store {
             disk::remove_file(&path).await?;
             return disk::sync_dir(&self.dir).await.map(|()| None);
         };
+
         let mut state = self.state.borrow_mut();
         let replaced = &state.segments[old.clone()];
         let ids: Vec<SegmentId> = replaced.iter().map(|old| old.id).collect();
         let old_bytes: u64 = replaced.iter().map(|old| old.totals.len).sum();
         let written_bytes = segment.totals.len;
         let stored = state.stored_of(replaced, kept);
+
         state.stored.insert(segment.id, (end, stored));
         state.segments.insert(old.end, segment);
         if state.cache.from(Offset(end.0 - 1)).is_some() {
             state.cache.clear();
         }
         drop(state);
+
         let freed_bytes = old_bytes.saturating_sub(written_bytes);
         Ok(Some((
             self.detach(&ids),

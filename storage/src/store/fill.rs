@@ -163,6 +163,7 @@ impl Store {
         let Some((from, to)) = self.state.borrow_mut().next_fill() else {
             return;
         };
+
         let store = self.clone();
         let file = file.clone();
         cold::spawn(async move {
@@ -175,6 +176,7 @@ impl Store {
                 Ok(()) => file.sync().await,
                 failed => failed,
             };
+
             {
                 let mut state = store.state.borrow_mut();
                 match &result {

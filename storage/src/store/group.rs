@@ -78,6 +78,7 @@ impl Layout {
             true => sector,
             false => PAGE_BYTES,
         };
+
         let mut builder = LayoutBuilder {
             pos: place.pos,
             unit,
@@ -86,12 +87,14 @@ impl Layout {
             runs: Vec::with_capacity(1),
             open: None,
         };
+
         // The header is written with the first group, so they may share a sector.
         let head = place.fresh.map_or(0, |_| place.file.block()) as usize;
         if head > 0 {
             builder.open = Some((0, 0..0));
             builder.at = head;
         }
+
         let gap = (place.pos.next_multiple_of(unit) - place.pos) as usize;
         let skipped = if place.pos + gap as u64 <= filled {
             gap
@@ -104,6 +107,7 @@ impl Layout {
             builder.at = gap;
             builder.close();
         }
+
         let largest = io_chunk_bytes + io_chunk_bytes / DIRECT_SLACK_SHARE;
         for (frame, pending) in group.iter().enumerate() {
             let total = frame_len(pending.batch.payload_len());
@@ -113,6 +117,7 @@ impl Layout {
                 builder.copied(frame, total);
             }
         }
+
         let len = builder.frames_end.next_multiple_of(sector as usize);
         builder.close();
         let written: usize = builder.runs.iter().map(Run::len).sum();
@@ -225,6 +230,7 @@ impl Store {
             writes: Vec::new(),
             chunks: Vec::new(),
         };
+
         for run in &layout.runs {
             match run {
                 Run::Copied { at, len, frames } => {
@@ -236,6 +242,7 @@ impl Store {
                 }
             }
         }
+
         let image = writer.image.take();
         let (durable, digest, positions) = writer.finish(group, durably).await?;
         Ok(WrittenGroup {
@@ -391,6 +398,7 @@ impl GroupWriter {
     async fn copied(&mut self, at: usize, len: usize, group: &[QueuedAppend], head: bool) {
         let mut out = Chunks::new(len, self.chunk_bytes);
         let pos = self.pos + at as u64;
+
         if head {
             let block = self.file.block();
             let header = SegmentHeader {
@@ -402,6 +410,7 @@ impl GroupWriter {
             out.put(&header.encode());
             out.zeros(block as usize - SEGMENT_HEADER_BYTES);
         }
+
         let mut digested = 0;
         for pending in group {
             self.positions.push(pos + out.at as u64);
@@ -413,6 +422,7 @@ impl GroupWriter {
                 self.digest_payload(payload_crc, payload.len());
                 digested = out.at + payload.len();
             }
+
             for part in payload.chunks(out.chunk_len) {
                 out.put(part);
                 if self.send_full(&mut out, pos) {
@@ -421,6 +431,7 @@ impl GroupWriter {
             }
             out.zeros(frame_len(payload.len()) - FRAME_HEADER_BYTES - payload.len());
         }
+
         out.zeros(len - out.at);
         self.send_full(&mut out, pos);
         self.digest = out.crc(self.digest, digested..len.min(self.len - at));
@@ -456,10 +467,12 @@ impl GroupWriter {
             true => Ok(Vec::new()),
             false => write(self.file.clone(), self.queued, self.queued_at, durable).await,
         };
+
         // All writes end before a failure is returned, because a reopened log writes to the same
         // positions.
         let mut ended = join_all(self.writes).await;
         ended.push(last);
+
         self.chunks.into_iter().for_each(disk::recycle);
         for reclaimed in ended {
             for (frame, aligned) in reclaimed? {

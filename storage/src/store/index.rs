@@ -49,6 +49,7 @@ impl Store {
         if unindexed == 0 {
             return Ok(());
         }
+
         let Some(file) = self.segment_file(id).await? else {
             return Ok(());
         };
@@ -57,6 +58,7 @@ impl Store {
             self.set_index(id, points, true);
             return Ok(());
         }
+
         let mut points = Vec::new();
         let ident = self.ident(id);
         let (scanner, bytes) = scan_file(
@@ -83,6 +85,7 @@ impl Store {
             },
         )
         .await?;
+
         drop(scanner);
         self.state.borrow_mut().work.read_bytes += bytes;
         self.set_index(id, points, false);

@@ -101,6 +101,7 @@ impl Store {
         if named && files.is_empty() && report.notes.len() == noted {
             self.warn_of_journal(report, "the files deliveries.* are missing or empty");
         }
+
         files.sort_by_key(|(journal, _)| journal.generation);
         let mut frames_before_damage = [0; 2];
         for (journal, content) in &files {
@@ -108,6 +109,7 @@ impl Store {
             frames_before_damage[(journal.generation % 2) as usize] =
                 content.frames.partition_point(|(at, _)| *at < damage);
         }
+
         let mut state = self.state.borrow_mut();
         state.journal = files.last().map(|(newest, _)| Journal {
             has_older_file: files.len() > 1,
@@ -136,6 +138,7 @@ impl Store {
             report.note(format!("{name}: not named by meta; removed"));
             return Ok(None);
         }
+
         let owner = self.owner;
         let epoch = self.epoch;
         let hwm = self.state.borrow().hwm();
@@ -149,6 +152,7 @@ impl Store {
             });
             Ok((content, bytes.len() as u64))
         });
+
         let (content, mut len) = match read.await {
             Ok(found) => found,
             Err(error) => {
@@ -156,12 +160,14 @@ impl Store {
                 return Ok(None);
             }
         };
+
         if let Some(at) = content.damage.first() {
             self.warn_of_journal(report, &format!("{name} cannot be used at byte {at}"));
         }
         let Some((_, last)) = content.frames.last() else {
             return Ok(None);
         };
+
         // Frames beyond the log are the last ones. They would fit the records that are appended
         // next.
         if content.damage.last().is_some_and(|at| *at >= content.end) {
@@ -170,6 +176,7 @@ impl Store {
             file.sync().await?;
             len = content.end;
         }
+
         let journal = Journal {
             generation: last.generation,
             end: content.end,

@@ -115,6 +115,7 @@ impl Store {
                 .map(|s| (s.id, s.totals.len, s.index.clone()))
                 .collect()
         };
+
         for (id, len, index) in sealed {
             let result = match self.segment_file(id).await {
                 Ok(Some(file)) => write_footer(&file, self.ident(id).seed(), len, &index).await,
@@ -125,6 +126,7 @@ impl Store {
                 tracing::warn!(%error, "footer not written");
                 continue;
             }
+
             let mut state = self.state.borrow_mut();
             if let Some(i) = state.position_of(id) {
                 state.segments[i].has_footer = true;

@@ -48,6 +48,7 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
         known.end,
         known.end.0.saturating_sub(found.end.0),
     );
+
     let mut losses: Vec<Loss> = inner
         .chain([tail])
         .filter(|(from, to, _)| from < to)
@@ -56,6 +57,7 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
             records,
         })
         .collect();
+
     // An intact header tells its frame's records. The other holes count offsets so far, and share
     // the rest.
     let counts_offsets = |loss: &Loss| loss.records >= loss.overlap(loss.offsets);
@@ -65,6 +67,7 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
             .filter(|loss| counts_offsets(loss) == of_offsets);
         chosen.map(|loss| loss.records).sum()
     };
+
     let mut offsets = sum(true);
     let mut records = known.lost_records(found).saturating_sub(sum(false));
     for loss in losses.iter_mut().filter(|loss| counts_offsets(loss)) {

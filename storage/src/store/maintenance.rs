@@ -34,6 +34,7 @@ impl Store {
             state.sealed().last().map(|s| (s.id, s.totals.len))
         };
         let Some((id, len)) = last else { return Ok(()) };
+
         // A small copy ends with its footer already.
         let path = self.path_of(id);
         let whole = footer_at(len) + PAGE_BYTES;
@@ -41,6 +42,7 @@ impl Store {
         if disk::blocking("look at", &self.dir, is_trimmed).await? {
             return Ok(());
         }
+
         self.ensure_index(id).await?;
         let index = {
             let state = self.state.borrow();
@@ -52,6 +54,7 @@ impl Store {
                 state.segments[i].index.clone(),
             )
         };
+
         if let Some(file) = self.segment_file(id).await? {
             write_footer(&file, self.ident(id).seed(), index.0, &index.1).await?;
         }
@@ -137,6 +140,7 @@ impl Store {
             if failed.is_some() {
                 return Ok(());
             }
+
             // Trim first: it may free the space that the list and the meta file need.
             self.trim().await?;
             if !self.state.borrow().segments.is_empty() {
@@ -147,6 +151,7 @@ impl Store {
                 self.persist_meta().await?;
                 *self.meta_file.borrow_mut() = None;
             }
+
             self.waiters.wake_all();
             Ok(())
         })
@@ -210,6 +215,7 @@ impl Store {
         let retention_permit = self.lock_retention().await;
         self.ensure_open()?;
         self.seal_if_old(stored_before).await;
+
         let (gone, records) = {
             let mut state = self.state.borrow_mut();
             let floor = state.pinned_from().min(below);
@@ -218,6 +224,7 @@ impl Store {
                 .expiring(stored_before, max_bytes, floor)
                 .iter()
                 .take(sealed);
+
             let start = expired
                 .clone()
                 .fold(state.meta.start(), |start, s| start.max(s.totals.end));
@@ -227,6 +234,7 @@ impl Store {
                 .sum();
             let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
             let records = (start.0 - state.meta.start().0).saturating_sub(removed);
+
             if !gone.is_empty() {
                 state.meta.delete_below(start);
             }
@@ -235,16 +243,19 @@ impl Store {
         if gone.is_empty() {
             return Ok(0);
         }
+
         // The new start is durable before any file is deleted, so recovery treats files below it as
         // leftovers.
         self.persist_meta().await?;
         let gone = self.detach(&gone);
         let tombstones = self.unlink_segments(gone).await?;
+
         // On a full disk the list cannot be written until the segments are freed; it may lag.
         let listed = self
             .persist_list()
             .await
             .or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
+
         // Only tombstones remain, which no other task uses.
         drop(retention_permit);
         remove_tombstones(tombstones).await?;

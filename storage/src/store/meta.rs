@@ -50,6 +50,7 @@ impl MetaState {
                 ..Self::default()
             };
         };
+
         let start = saved.start;
         let durable = last_end.max(start).max(saved.durable_end);
         let fence = saved
@@ -57,6 +58,7 @@ impl MetaState {
             .filter(|(_, to)| durable <= *to)
             .map(|(from, to)| (from.min(durable), to));
         let hwm = fence.map_or(durable, |(from, _)| from);
+
         Self {
             start,
             frontier: saved.frontier.min(hwm).max(start),

@@ -242,6 +242,7 @@ impl Recovery<'_> {
             last_frame: None,
             max_durable_end: Offset(0),
         };
+
         let mut repeated = 0u64;
         let mut sink = |event| match event {
             ScanEvent::Frame {
@@ -267,12 +268,14 @@ impl Recovery<'_> {
             }
             ScanEvent::Repeated { .. } => repeated += 1,
         };
+
         let (mut scanner, bytes) = scan_file(file, ident, from, upto, &mut sink).await?;
         scanner.finish(&mut sink);
         out.totals = *scanner.edge();
         out.max_durable_end = scanner.max_durable_end();
         self.report.bytes_read += bytes;
         self.report.scanned_segments += 1;
+
         if scanner.header_damaged() && out.last_frame.is_some() {
             self.report
                 .note(format!("{}: damaged header", file_name(id)));
@@ -328,6 +331,7 @@ impl Recovery<'_> {
         let from = Self::start_of(id, len, entry);
         let mut scanned = self.scan(&file, id, from, len).await?;
         let mut len = len;
+
         let known = known.max(entry.map_or(Offset(0), |e| e.totals.end));
         let durable = known.max(scanned.max_durable_end);
         let torn = torn_tail(&scanned.holes, durable);
@@ -347,9 +351,11 @@ impl Recovery<'_> {
                 scanned.totals = hole.before;
             }
         }
+
         if scanned.totals.end == id.base && durable <= id.base {
             return self.drop_file(id).await;
         }
+
         let grew = scanned.totals.len > from.len;
         let broken_tail = scanned.totals.end < durable;
         let new = scanned.last_frame.is_some() || torn.is_some();
@@ -368,6 +374,7 @@ impl Recovery<'_> {
             t.missing += durable.0 - t.end.0;
             t.end = durable;
         }
+
         if grew || new || has_space {
             file.sync().await?;
         }
@@ -375,6 +382,7 @@ impl Recovery<'_> {
             // The process may have died between the segment's first group and the sync of its name.
             disk::sync_dir(self.dir).await?;
         }
+
         if id.epoch == epoch && !broken_tail {
             self.active = true;
             self.allocated = len;
@@ -398,9 +406,11 @@ impl Recovery<'_> {
                 until: hole.until.unwrap_or(hole.from),
             });
         }
+
         for (origin, end) in &scanned.origins {
             raise_mark(&mut self.marks, *origin, *end);
         }
+
         self.segments.push(Segment {
             id,
             totals: pad(scanned.totals, sector),

@@ -63,6 +63,7 @@ impl Piece {
             offset = offset.plus(1);
             start = end;
         }
+
         for piece in &mut pieces {
             piece.crc = crc32c::crc32c(&payload[piece.start as usize..][..piece.len as usize]);
         }

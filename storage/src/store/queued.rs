@@ -99,6 +99,7 @@ impl AppendQueue {
             let queued = self.bytes;
             return Err(AppendError::Busy { queued, limit });
         }
+
         let base = self.next;
         let end = self.next.plus(batch.len() as u64);
         let (done, receiver) = oneshot::channel();
@@ -107,6 +108,7 @@ impl AppendQueue {
         if let Some(origin) = origin {
             raise_mark(&mut self.marks, origin, end);
         }
+
         self.appends.push_back(QueuedAppend {
             base,
             batch,

@@ -132,6 +132,7 @@ impl Store {
                 hwm: state.hwm(),
             }
         };
+
         while batch.next < limits.hwm && !batch.full(&limits) {
             if self.serve_cached(&mut batch, &mut limits) {
                 break;
@@ -139,6 +140,7 @@ impl Store {
             // Boxed, so that the future of a read from the cache stays small.
             Box::pin(self.serve_stored(&mut batch, &mut limits)).await?;
         }
+
         if batch.skipped > 0 {
             Box::pin(self.count_losses(from, &mut batch)).await;
         }
@@ -186,11 +188,13 @@ impl Store {
             skip_to(batch, limits.hwm);
             return Ok(());
         };
+
         let bound = end.min(limits.hwm);
         skip_to(batch, id.base.min(bound));
         if batch.next >= bound {
             return Ok(());
         }
+
         let skip_bad_blocks = limits.on_error == OnReadError::Skip;
         let mut reader = self.reader_at(id, batch, limits).await?;
         loop {
@@ -206,6 +210,7 @@ impl Store {
                     reader.bytes -= record.bytes();
                 }
             }
+
             if batch.full(limits) || batch.next >= bound || !reader.records.is_empty() {
                 break;
             }
@@ -214,6 +219,7 @@ impl Store {
                 skip_to(batch, bound);
                 break;
             }
+
             // A compacted segment may have taken this one's place, so the caller looks the offset
             // up again.
             let Some(file) = self.segment_file(id).await? else {
@@ -225,6 +231,7 @@ impl Store {
             if self.is_gone(id) {
                 return Ok(());
             }
+
             let read = read?;
             let mut state = self.state.borrow_mut();
             state.work.reads += 1;
@@ -236,6 +243,7 @@ impl Store {
                     .extend(std::mem::take(&mut reader.pieces), frontier);
             }
         }
+
         self.store_read_ahead(reader);
         Ok(())
     }
@@ -260,6 +268,7 @@ impl Store {
                 .map(|segment| (segment.id, segment.totals, state.meta.start()))
                 .collect()
         };
+
         for (id, totals, start) in compacted {
             let part = OffsetRange {
                 from: from.max(id.base).max(start),
@@ -270,6 +279,7 @@ impl Store {
                 .iter()
                 .filter(|(at, _)| (part.from..part.to).contains(at));
             let skipped = batch.not_removed(part) - found.count() as u64;
+
             if skipped > 0 {
                 let losses = self.losses(id, totals, part, skipped).await;
                 let within = losses
@@ -279,6 +289,7 @@ impl Store {
                 batch.losses.extend(within);
             }
         }
+
         batch.skipped = batch
             .stored_within(read)
             .saturating_sub(batch.records.len() as u64);
@@ -298,12 +309,14 @@ impl Store {
             reader.expect_end(None);
             return Ok(reader);
         }
+
         let end = next
             .0
             .saturating_add((limits.records - batch.records.len()) as u64);
         if let Some(reader) = self.read_piece(id, next, Offset(end)).await {
             return Ok(reader);
         }
+
         match self.ensure_index(id).await {
             // The index needs the unreadable blocks, so read from an earlier position without it.
             Err(error) if on_error != OnReadError::Skip => return Err(error),
@@ -313,6 +326,7 @@ impl Store {
         let mut reader = self
             .take_read_ahead(id, next, on_error, pos)
             .unwrap_or_else(|| ReadAhead::new(id, self.ident(id).seed(), next, pos));
+
         let [from, to] = [next, Offset(end)].map(|at| self.estimate_position(id, at));
         reader.expect_end(from.zip(to).and_then(|(from, to)| {
             let bytes = to.saturating_sub(from).min(limits.bytes as u64);

@@ -126,10 +126,12 @@ impl ReadAhead {
         if self.chunks.is_empty() {
             self.request(file, at, len, largest);
         }
+
         let Some(chunk) = self.chunks.pop_front() else {
             self.stop_at(len);
             return Ok(0);
         };
+
         let begin = chunk.at;
         let (read, blocks);
         let bytes: &[u8] = match chunk.read.await {
@@ -147,6 +149,7 @@ impl ReadAhead {
                 &blocks
             }
         };
+
         let upto = bytes.len().min((len - begin) as usize);
         let skip = (at - begin) as usize;
         if skip >= upto {
@@ -154,11 +157,13 @@ impl ReadAhead {
             self.stop_at(len);
             return Ok(bytes.len());
         }
+
         if sequential && self.request(file, begin + upto as u64, len, largest) {
             // Submit at once, so that the disk works while this chunk is decoded, even if all
             // earlier reads have completed.
             disk::submit().await;
         }
+
         self.decode(&bytes[skip..upto], begin + upto as u64 >= len, end);
         if self.pos + self.partial.len() as u64 >= len {
             self.stop_at(self.pos);
@@ -175,6 +180,7 @@ impl ReadAhead {
         }
         let end = len.next_multiple_of(PAGE_BYTES);
         let before = self.requested;
+
         if let Some((until, least)) = self.narrow {
             let frame_end = self.pos
                 + if self.partial.is_empty() {
@@ -192,6 +198,7 @@ impl ReadAhead {
             }
             return self.requested > before;
         }
+
         self.window = match REQUESTED_BYTES.get() < (limit_bytes() as u64) {
             true => (2 * self.window).clamp(first, READ_WINDOW_BYTES.max(first)),
             false => first,
@@ -199,6 +206,7 @@ impl ReadAhead {
         let chunk = (self.window / IO_DEPTH as u64)
             .next_multiple_of(PAGE_BYTES)
             .clamp(first, largest);
+
         while self.requested < end
             && (self.chunks.is_empty() || self.requested + chunk <= at + self.window)
         {
@@ -273,6 +281,7 @@ impl ReadAhead {
         } else if header.sparse_end.is_some() {
             return self.push_sparse_frame(header, payload, end);
         }
+
         let batch = Batch::decode(payload, header.encoding(), header.record_count);
         let batch = Arc::new(batch);
         if self.narrow.is_some() && payload.len() > PIECE_BYTES {
@@ -280,6 +289,7 @@ impl ReadAhead {
             self.pieces
                 .extend(Piece::split(header, pos, payload, stored));
         }
+
         for i in 0..batch.len() {
             let offset = header.base.plus(i as u64);
             if offset >= self.next
@@ -327,6 +337,7 @@ fn frame_at(bytes: &[u8], seed: u32) -> Step {
     if bytes.len() < FRAME_ALIGN_BYTES {
         return Step::More(FRAME_ALIGN_BYTES);
     }
+
     let blank = bytes
         .chunks_exact(FRAME_ALIGN_BYTES)
         .take_while(|w| u64_at(w, 0) == 0)
@@ -334,6 +345,7 @@ fn frame_at(bytes: &[u8], seed: u32) -> Step {
     if blank > 0 {
         return Step::Skip(blank * FRAME_ALIGN_BYTES);
     }
+
     if u32_at(bytes, 0) != FRAME_MAGIC {
         return Step::Skip(FRAME_ALIGN_BYTES);
     }
@@ -343,6 +355,7 @@ fn frame_at(bytes: &[u8], seed: u32) -> Step {
     let Some(header) = FrameHeader::decode(bytes, seed) else {
         return Step::Skip(FRAME_ALIGN_BYTES);
     };
+
     let total = header.total_len() as usize;
     if bytes.len() < total {
         return Step::More(total);

@@ -69,6 +69,7 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
             .map_err(|e| StorageError::io("open", path, e))
     };
     usable(dir)?;
+
     let mut found = DirListing {
         segments: Vec::new(),
         written: BTreeMap::new(),
@@ -79,6 +80,7 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
         acked: read(ACKED_FILE, 2 * ACKED_SLOT_BYTES)?,
         journal: [false; 2],
     };
+
     for name in disk::list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))? {
         if name == META_FILE || name == ACKED_FILE {
             usable(&dir.join(&name))?;
@@ -101,6 +103,7 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
             found.unknown_files.push(name);
         }
     }
+
     found.segments.sort_unstable();
     Ok(found)
 }
@@ -120,6 +123,7 @@ impl Store {
                 Some(known) => known.into(),
                 None => disk::blocking("look into", dir, move || Ok(read_dir(&path))).await??,
             };
+
             let mut recovery = Recovery {
                 dir,
                 owner,
@@ -129,6 +133,7 @@ impl Store {
                 active: false,
                 allocated: 0,
             };
+
             let meta = recovery.meta(found.meta.as_deref(), !found.segments.is_empty())?;
             let list = recovery.list(found.list.as_deref(), !found.segments.is_empty())?;
             for name in &found.unknown_files {
@@ -136,11 +141,13 @@ impl Store {
                     .report
                     .note(format!("{name}: unknown file, left alone"));
             }
+
             let stored = super::age::listed(list.as_ref(), &found.written);
             recovery
                 .segments(&found.segments, list, meta.as_ref(), epoch)
                 .await?;
             recovery.check_order();
+
             let mut report = recovery.report;
             report.segments = recovery.segments.len();
             let mut state = State::empty(options.cache_bytes);
@@ -154,6 +161,7 @@ impl Store {
                     "records {last_end} up to {durable} are missing at the end"
                 ));
             }
+
             state.durable_marks = recovery.marks;
             state.restart_queue();
             let last_len = recovery.segments.last().map_or(0, |s| s.totals.len);
@@ -162,6 +170,7 @@ impl Store {
             state.stored = stored;
             state.active = recovery.active;
             state.preallocation.restart(recovery.allocated);
+
             let relist = report.scanned_segments > 0;
             let store = Self::new(dir, owner, epoch, options, state);
             let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
@@ -170,6 +179,7 @@ impl Store {
             store
                 .recover_journal(named, found.journal, &mut report)
                 .await?;
+
             if relist {
                 store.schedule_list_write();
             }

@@ -20,6 +20,7 @@ pub(crate) async fn clear_from(
     let end = at.next_multiple_of(PAGE_BYTES);
     let mut begin = at.next_multiple_of(sector);
     let mut bytes = Vec::new();
+
     let keep = (at % sector) as usize;
     if keep > 0 {
         let old = file.read(begin - sector, sector as usize).await?;
@@ -30,16 +31,19 @@ pub(crate) async fn clear_from(
             bytes.extend_from_slice(&old[..keep]);
         }
     }
+
     if end > begin && begin < len {
         bytes.resize((end - begin) as usize, 0);
         file.write(disk::buffer_of(&bytes, sector), begin).await?;
     }
+
     let new_len = if len > end {
         file.truncate(end).await?;
         end
     } else {
         file.len()?
     };
+
     file.sync().await?;
     Ok(new_len)
 }

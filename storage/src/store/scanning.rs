@@ -26,10 +26,12 @@ pub(crate) fn scan_file<'a>(
         let mut scanner = FrameScanner::resume(ident, from);
         let fail = |e| scan_error(file.path(), ident, &e);
         let upto = upto.min(file.len()?);
+
         let written = extents::written(file.path(), from.len, upto).await?;
         let mut reads = futures::stream::iter(read_requests(&written))
             .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
             .buffered(IO_DEPTH);
+
         let mut total = 0;
         while let Some(read) = reads.next().await {
             let (pos, bytes) = read?;
@@ -41,6 +43,7 @@ pub(crate) fn scan_file<'a>(
                 scanner.feed(&bytes[skip..end], sink).map_err(fail)?;
             }
         }
+
         feed_zeros(&mut scanner, upto, sink).map_err(fail)?;
         Ok((scanner, total))
     })

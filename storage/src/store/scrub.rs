@@ -99,10 +99,12 @@ impl Store {
             bytes: 0,
             bytes_per_s: bytes_per_s.max(1),
         };
+
         for id in sealed {
             self.scrub_one(*id, on_bad_block, &mut limiter, &mut report)
                 .await?;
         }
+
         self.ensure_open()?;
         // A bad disk may refuse this too; the damage is then found again after a restart.
         if !report.changed.is_empty()
@@ -129,6 +131,7 @@ impl Store {
         let Some(file) = self.segment_file(id).await? else {
             return Ok(());
         };
+
         let ident = self.ident(id);
         let mut scanner = FrameScanner::new(ident);
         let mut damage = Vec::new();
@@ -144,11 +147,13 @@ impl Store {
                 });
             }
         };
+
         while scanner.fed() < known.len {
             let at = scanner.fed();
             let begin = at - at % PAGE_BYTES;
             let want = (known.len - begin).min(self.options.io_chunk_bytes as u64);
             let want = want.next_multiple_of(PAGE_BYTES) as usize;
+
             self.ensure_open()?;
             let read;
             let mut bytes: Cow<'_, [u8]> = match file.read(begin, want).await {
@@ -161,12 +166,14 @@ impl Store {
                 }
                 Err(error) => return Err(error),
             };
+
             let skip = (at - begin) as usize;
             let upto = want.min((known.len - begin) as usize);
             if bytes.len() < upto {
                 bytes.to_mut().resize(upto, 0);
             }
             report.unreadable |= matches!(bytes, Cow::Owned(_));
+
             scanner
                 .feed(&bytes[skip..upto], &mut sink)
                 .map_err(|e| scan_error(file.path(), ident, &e))?;
@@ -174,10 +181,13 @@ impl Store {
             limiter.consume((upto - skip) as u64).await;
         }
         scanner.finish(&mut sink);
+
+        // A segment that was closed or deleted during the read only looks damaged.
         self.ensure_open()?;
         if self.is_gone(id) {
             return Ok(());
         }
+
         report.segments += 1;
         // Records missing at the end are reported once, whether garbage or zeros replaced them.
         let edge = scanner.edge();
@@ -190,6 +200,7 @@ impl Store {
                 until: known.end,
             });
         }
+
         report.damage.append(&mut damage);
         report.lost_records += known.lost_records(edge);
         if scanner.digest() != known.digest {

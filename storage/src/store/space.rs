@@ -114,12 +114,14 @@ impl Store {
         if end <= self.state.borrow().preallocation.end {
             return Ok(());
         }
+
         self.wait_for_reservation().await;
         let before = self.state.borrow().preallocation;
         let have = before.end;
         if end <= have {
             return Ok(());
         }
+
         let available = self.room_for(end - have).await?;
         let cap = self.state.borrow().segment_bytes(&self.options).max(end);
         let wanted = before
@@ -127,6 +129,7 @@ impl Store {
             .min(have + available / SPACE_SHARE)
             .clamp(end, cap)
             .next_multiple_of(PAGE_BYTES);
+
         let mut result = place.file.allocate(wanted).await;
         let mut reached = wanted;
         if result.as_ref().is_err_and(StorageError::is_full) {
@@ -143,6 +146,7 @@ impl Store {
             }
             Err(other) => return Err(other.into()),
         }
+
         let mut state = self.state.borrow_mut();
         state.preallocation.end = reached;
         state.work.extents += 1;

@@ -102,6 +102,7 @@ pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>
         Some(Err(FormatError::Newer(version))) => return Ok(Err(version)),
         Some(Err(FormatError::Damaged(_))) | None => {}
     }
+
     for name in disk::list_dir_blocking(dir)? {
         if parse_file_name(&name).is_none() {
             continue;

@@ -46,6 +46,7 @@ impl Inner {
         if from >= until {
             return;
         }
+
         {
             let mut state = self.store.state.borrow_mut();
             let mut done = self.done.borrow_mut();
@@ -64,6 +65,7 @@ impl Inner {
                 }
             }
         }
+
         self.advance();
     }
 

@@ -134,10 +134,12 @@ impl Wal {
     ) -> Result<(Self, WalRecovery), StorageError> {
         disk::create_dir(dir).await?;
         let id = identity(dir).await?;
+
         let mut log = options.log.clone();
         log.segment_bytes = log.segment_bytes.min(options.cap_bytes / 4);
         log.max_record_bytes += ROUTE_BYTES;
         let (store, report) = Store::open(dir, Owner::Wal(id), Epoch(1), &log, None).await?;
+
         if report.cut.is_some() {
             match skip_sequences(&store).await {
                 // A node must start on a full disk.
@@ -147,6 +149,7 @@ impl Wal {
                 skipped => skipped?,
             }
         }
+
         let low = store.state.borrow().meta.frontier().0;
         let wal = Self(Rc::new(Inner {
             store,
@@ -161,6 +164,7 @@ impl Wal {
                 cleaning: false,
             }),
         }));
+
         wal.0.advance();
         let pending = wal.pending();
         Ok((wal, WalRecovery { report, pending }))
@@ -223,6 +227,7 @@ impl Wal {
                 available: cap_bytes.saturating_sub(used),
             });
         }
+
         let (appended, done) = self.0.store.submit(entry::batch(&entries, size), None)?;
         if let Some(done) = done {
             done.await.unwrap_or_else(|_| {
@@ -255,6 +260,7 @@ impl Wal {
                 self.0.store.drop_read_aheads();
                 batch = self.0.store.read(next, want, room).await?;
             }
+
             let mut expected = next.0;
             let end = batch.next.0;
             for (offset, record) in batch.records {
@@ -263,6 +269,7 @@ impl Wal {
                 if self.0.is_done(offset.0) {
                     continue;
                 }
+
                 let size = record.bytes();
                 if bytes > 0 && bytes + size > max_bytes {
                     return Ok(out);
@@ -273,6 +280,7 @@ impl Wal {
                 }
                 bytes += size;
             }
+
             self.0.record_lost(expected, end);
             if batch.next == next {
                 break;
@@ -307,6 +315,7 @@ impl Wal {
                 }
             }
         }
+
         self.0.advance();
         if self.0.has_finished_segment() {
             let mut done = self.0.done.borrow_mut();

@@ -191,6 +191,7 @@ impl Probe for Recorder {
             }
             return;
         }
+
         self.overwrites.after(op);
         let file = |p: &&Path| p.to_path_buf();
         match op {
@@ -309,6 +310,7 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
                     Event::Replace(..) => at.parent().unwrap(),
                     _ => at,
                 };
+
                 pending.retain(|e| {
                     match e {
                         Event::Create(path) | Event::Remove(path) if path.parent() != Some(dir) => {
@@ -325,6 +327,7 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
                     }
                     false
                 });
+
                 if let Event::Replace(path, _) = event {
                     named.insert(path.clone());
                 }
@@ -342,6 +345,7 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
             other => pending.push(other.clone()),
         }
     }
+
     for event in &pending {
         match event {
             Event::Write(path, pos, bytes) => {
@@ -371,6 +375,7 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
             other => apply(&mut files, other),
         }
     }
+
     for path in &named {
         files.entry(path.clone()).or_default();
     }

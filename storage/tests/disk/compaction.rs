@@ -109,6 +109,7 @@ fn every_image_after_a_power_cut_has_the_kept_records() {
     run("compaction-power", |root| async move {
         let live = root.join("live");
         let log = filled(&live).await;
+
         let mut events = files_of(log.dir());
         let before = events.len();
         let recorder = Recorder::start(&live);
@@ -116,11 +117,13 @@ fn every_image_after_a_power_cut_has_the_kept_records() {
             compact(&log, spared, every).await.unwrap().unwrap();
         }
         fault::clear();
+
         assert_eq!(
             (expect_kept(&log, 12).await, segment_files(log.dir()).len()),
             (10, 1)
         );
         events.extend(recorder.events.take());
+
         let mut rng = seeded_rng(59);
         for n in 0..images(300) as usize {
             let cut = before + n % (events.len() - before + 1);
@@ -128,11 +131,13 @@ fn every_image_after_a_power_cut_has_the_kept_records() {
             let at = root.join(format!("image-{n}-cut-{cut}"));
             files.retain(|path, _| !path.ends_with("meta") || rng.random_ratio(7, 8));
             store(&files, &live, &at);
+
             expect_clean(&at);
             let log = open(&at).await;
             expect_kept(&log, 12).await;
             expect_spared(&log, &read_all(&log).await.0, "");
             assert_eq!(segment_files(log.dir()).len(), log.stats().segments);
+
             assert_eq!(
                 log.append(records(END, 1, 9), None).await.unwrap().base.0,
                 END
@@ -151,6 +156,7 @@ fn a_failure_or_a_pin_at_any_step_loses_nothing() {
         for (step, fails) in (0..).flat_map(|step| [(step, true), (step, false)]) {
             let at = root.join(format!("{step}-{fails}"));
             copy_tree(&root.join("first"), &at);
+
             let log = open(&at).await;
             let steps = Rc::new(Cell::new(0));
             let pinned = Rc::new(RefCell::new(None));
@@ -165,6 +171,7 @@ fn a_failure_or_a_pin_at_any_step_loses_nothing() {
                 }
                 Ok(())
             })));
+
             let outcome = compact(&log, 1, 2).await;
             fault::clear();
             assert!(fails || outcome.is_ok());
@@ -172,10 +179,12 @@ fn a_failure_or_a_pin_at_any_step_loses_nothing() {
                 assert!(files.iter().all(|(path, _)| path.exists()), "step {step}");
                 assert_eq!(compact(&log, 0, 2).await.unwrap(), None);
             }
+
             expect_kept(&log, 2).await;
             assert_eq!(compact(&log, 0, 6).await.is_ok(), log.failed().is_none());
             log.abandon().await;
             expect_kept(&open(&at).await, 6).await;
+
             if steps.get() <= step {
                 assert!(step > 20);
                 return;
@@ -189,6 +198,7 @@ fn readers_miss_no_kept_record_while_their_segments_are_replaced() {
     run("compaction-readers", |root| async move {
         let log = filled(&root).await;
         let is_over = Cell::new(false);
+
         let read = async || {
             while !is_over.get() {
                 log.close_files();
@@ -208,6 +218,7 @@ fn readers_miss_no_kept_record_while_their_segments_are_replaced() {
                 assert_eq!(log.scrub(u64::MAX).await.unwrap().damage, []);
             }
         };
+
         futures::join!(read(), read(), read(), scrub, compact);
         assert_eq!(log.delete_before(Offset(END)).await.unwrap(), END / 2);
     });
@@ -326,6 +337,7 @@ fn a_copy_takes_a_compacted_segment_in_place_of_those_that_it_had_staged() {
             let mut staging = Staging::open_or_create(&target, key(), MoveId(9), &small())
                 .await
                 .unwrap();
+
             let bytes = |at: usize| {
                 let (path, len) = log.durable_files().remove(at);
                 StageBuf::copy_of(&fs::read(path).unwrap()[..len as usize])
@@ -333,6 +345,7 @@ fn a_copy_takes_a_compacted_segment_in_place_of_those_that_it_had_staged() {
             for (at, segment) in log.usage().iter().enumerate() {
                 staging.write(segment.id, 0, bytes(at)).await.unwrap();
             }
+
             compact(&log, 1, 6).await.unwrap().unwrap();
             let capture = log.manifest();
             staging.truncate_to(&capture.segments).await.unwrap();
@@ -341,11 +354,13 @@ fn a_copy_takes_a_compacted_segment_in_place_of_those_that_it_had_staged() {
                 .write(capture.segments[1].id, 0, bytes(1))
                 .await
                 .unwrap();
+
             let mark = InstallMark {
                 move_id: MoveId(9),
                 handoff_id,
             };
             staging.finish(&capture, mark, copy(2)).await.unwrap();
+
             expect_clean(&target);
             let (moved, _) = Log::open(&target, copy(2), &small()).await.unwrap();
             assert_eq!(expect_kept(&moved, 6).await, expect_kept(&log, 6).await);
@@ -363,12 +378,14 @@ fn version_3_is_readable() {
             log.close().await.unwrap();
             copy_tree(&root.join("new"), &saved);
         }
+
         copy_tree(&saved, &root);
         expect_clean(&root);
         let log = open(&root).await;
         let mut text = Vec::new();
         assert_eq!(expect_kept(&log, 7).await, 17);
         assert_eq!(fs::read(log.dir().join("segments.list")).unwrap()[8], 3);
+
         offline::dump(&segment_files(log.dir())[0], &mut text).unwrap();
         let text = String::from_utf8(text).unwrap();
         for shown in [

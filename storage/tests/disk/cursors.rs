@@ -76,6 +76,7 @@ fn records_that_a_child_lacks_count_as_unacked_for_a_salvage() {
             .await
             .unwrap();
         log.close().await.unwrap();
+
         let (log, _) = Log::open(&root, copy(1), &options()).await.unwrap();
         log.restore_acked().await;
         log.unack_for_children([(CURSOR.child, CURSOR.epoch, WallMs(0))])
@@ -83,6 +84,7 @@ fn records_that_a_child_lacks_count_as_unacked_for_a_salvage() {
             .unwrap();
         assert_eq!(log.frontier(), Offset(22));
         assert!(log.is_acked_ahead(Offset(24)) && !log.is_acked_ahead(Offset(25)));
+
         log.unack_for_children([(CURSOR.child, AttachEpoch(10), WallMs(200))])
             .await
             .unwrap();

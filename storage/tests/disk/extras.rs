@@ -85,6 +85,7 @@ fn plain_records_have_the_bytes_that_release_0_3_wrote() {
             log.append(batch, None).await.unwrap();
         }
         log.close().await.unwrap();
+
         let saved = dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1-fan-out"));
         // Positions, lengths and digests depend on the disk's block and on when the segment was
         // made.
@@ -101,6 +102,7 @@ fn plain_records_have_the_bytes_that_release_0_3_wrote() {
             }
             (header, frames, list)
         });
+
         assert_eq!((old.0[8], old.1.len(), old.2[8]), (1, 4, 1));
         assert_eq!(new, old);
     });
@@ -130,6 +132,7 @@ fn the_first_extras_begin_a_segment_of_version_2_however_the_log_is_reopened() {
         filled(&live, 12).await.close().await.unwrap();
         let plain_list = fs::read(dir(&live).join(LIST)).unwrap();
         assert_eq!((versions(&dir(&live)), plain_list[8]), (vec![1], 1));
+
         let (log, _) = Log::open(&live, copy(1), &options()).await.unwrap();
         fill(&log, 12..32).await;
         for name in ["crashed", "old list", "no list"] {
@@ -138,16 +141,19 @@ fn the_first_extras_begin_a_segment_of_version_2_however_the_log_is_reopened() {
         log.close().await.unwrap();
         fs::write(dir(&root.join("old list")).join(LIST), plain_list).unwrap();
         fs::remove_file(dir(&root.join("no list")).join(LIST)).unwrap();
+
         for name in ["live", "crashed", "old list", "no list"] {
             let root = root.join(name);
             let (log, report) = Log::open(&root, copy(1), &options()).await.unwrap();
             assert_eq!(report.damage, [], "{name}");
             expect_mixed(&log, 0..32, LEN).await;
+
             // The segment is known to be of version 2, and an earlier time does not lower its
             // latest.
             let batch = Batch::from(vec![record(32, LEN).at(due(12))]);
             log.append(batch.stamped(STORED), None).await.unwrap();
             log.close().await.unwrap();
+
             let dir = dir(&root);
             let want = [(12, false, WallMs(0)), (33, true, due(24))];
             assert_eq!(noted(&dir), want, "{name}");
@@ -181,6 +187,7 @@ fn age_counts_from_the_latest_due_time_and_bytes_spare_nothing() {
         let large = |at: WallMs| Batch::from(vec![record(0, 40_000).at(at), record(1, 0)]);
         let late = due(24);
         let early = due(12);
+
         for by_age in [true, false] {
             let log = filled(&root.join(by_age.to_string()), 12).await;
             for at in [late, early] {
@@ -188,13 +195,16 @@ fn age_counts_from_the_latest_due_time_and_bytes_spare_nothing() {
             }
             log.stamp(STORED);
             assert_eq!(versions(log.dir()), [1, 2, 2]);
+
             assert_eq!(log.retain(Some(late), None).await.unwrap(), 12);
             assert_eq!(log.retain(Some(late), None).await.unwrap(), 0);
+
             let (before, max_bytes) = match by_age {
                 true => (WallMs(late.0 + 1), None),
                 false => (late, Some(40_000)),
             };
             assert_eq!(log.retain(Some(before), max_bytes).await.unwrap(), 4);
+
             // With its last such segment the log is of version 1 again.
             log.append(stamped(0..1, LEN), None).await.unwrap();
             log.clone().close().await.unwrap();
@@ -245,6 +255,7 @@ fn a_move_keeps_versions_and_due_times_in_chunks_of_any_size() {
     run("extras-move", |root| async move {
         let log = filled(&root.join("source"), 32).await;
         let capture = log.manifest();
+
         let (pos, frame) = frames(&segment_files(log.dir())[1]).remove(3);
         let payload_len = u32::from_le_bytes(frame[8..12].try_into().unwrap());
         let within_latest_due = pos + 72 + u64::from(payload_len) - 13;
@@ -252,22 +263,26 @@ fn a_move_keeps_versions_and_due_times_in_chunks_of_any_size() {
             move_id: MOVE,
             handoff_id: Some(HandoffId(41)),
         };
+
         for chunk_bytes in [7, 97, 4096, 1 << 20] {
             let at = root.join(chunk_bytes.to_string());
             // The copy is interrupted, resumed, installed, rolled back and installed again.
             let mut staging = open_staging(&at).await.unwrap();
             stage(&log, &mut staging, chunk_bytes, within_latest_due).await;
             drop(staging);
+
             for is_rolled_back in [true, false] {
                 let mut staging = open_staging(&at).await.unwrap();
                 assert!(staged_json(&staging).contains("\"version\":2"));
                 stage(&log, &mut staging, chunk_bytes, u64::MAX).await;
                 install(&mut staging, &at, 2, &capture).await;
                 staging.finish(&capture, mark, copy(2)).await.unwrap();
+
                 let dir = layout::partition_dir(&at, copy(2));
                 let want = [(12, false, WallMs(0)), (32, true, due(24))];
                 assert_eq!(noted(&dir), want, "chunks of {chunk_bytes}");
                 assert_eq!(version(&dir.join(LIST)), 2);
+
                 if is_rolled_back {
                     roll_back_install(&at, copy(2), MOVE).await.unwrap();
                 } else {
@@ -350,14 +365,17 @@ fn a_last_frame_with_an_unknown_flag_is_refused_and_not_cut() {
             let ident = SegmentHeader::decode(&fs::read(file).unwrap())
                 .unwrap()
                 .ident;
+
             let (pos, mut frame) = frames(file).remove(1);
             frame[20..22].copy_from_slice(&flag.to_le_bytes());
             patch(file, pos, &frame);
+
             // Under a wrong checksum the flag is only a torn tail.
             let torn = root.join("torn");
             copy_tree(&dir(&root), &dir(&torn));
             let (_, report) = Log::open(&torn, copy(1), &options()).await.unwrap();
             assert_eq!(report.cut.map(|cut| cut.end), Some(Offset(4)));
+
             let crc = crc32c::crc32c_append(ident.seed(), &frame[8..72]);
             patch(file, pos + 4, &crc.to_le_bytes());
             expect_refused(&root).await;

@@ -48,6 +48,7 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
             |op| matches!(op, Op::Sync { path } if is_segment(path)).then_some(EIO),
             |op| matches!(op, Op::Write { path, .. } if is_segment(path)).then_some(EIO),
         ];
+
         for (case, hit) in cases.into_iter().enumerate() {
             let root = root.join(case.to_string());
             let armed = fail_when(hit);
@@ -55,6 +56,7 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
             for n in 0..10 {
                 log.append(records(n, 1, 300), None).await.unwrap();
             }
+
             armed.set(true);
             let waiting = [10, 11, 12].map(|n| log.append(records(n, 1, 300), None));
             for result in futures::future::join_all(waiting).await {
@@ -63,6 +65,7 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
                     "{result:?}"
                 );
             }
+
             armed.set(false);
             let refused = log.append(records(20, 1, 300), None).await;
             assert!(
@@ -70,6 +73,7 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
                 "no retry on the same bytes"
             );
             assert!(log.failed().unwrap().contains("seg"), "{:?}", log.failed());
+
             log.wait_idle().await;
             log.wait_past(Offset(100)).await;
             assert_eq!((log.hwm(), log.end()), (Offset(10), Offset(10)));
@@ -77,6 +81,7 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
             expect_numbers(&log, 0..10, 300).await;
             log.close().await.unwrap();
             fault::clear();
+
             // Unacked records may be present or absent, but are never partial or invented.
             let (log, report) = Log::open(&root, copy(1), &options()).await.unwrap();
             assert_eq!(report.damage, []);
@@ -100,12 +105,14 @@ fn bad_blocks_are_skipped_and_an_unreachable_disk_loses_nothing() {
             }
             _ => None,
         });
+
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         for n in 0..60 {
             log.append(records(n, 1, 700), None).await.unwrap();
         }
         log.close().await.unwrap();
         let (log, _) = Log::open(&root, copy(1), &options()).await.unwrap();
+
         armed.set(true);
         log.read(Offset(0), 100, 1 << 20).await.unwrap_err();
         let first = log
@@ -113,12 +120,15 @@ fn bad_blocks_are_skipped_and_an_unreachable_disk_loses_nothing() {
             .await
             .unwrap();
         assert_eq!((first.records.len(), first.skipped), (1, 0));
+
         // A normal read retries the blocks that this read-ahead skipped.
         log.read(Offset(1), 100, 1 << 20).await.unwrap_err();
         let on = log.read_without_retry(Offset(1), 2, 1 << 20).await.unwrap();
         assert_eq!(on.records.len(), 2);
+
         armed.set(false);
         expect_numbers(&log, 0..60, 700).await;
+
         armed.set(true);
         let read = log
             .read_skipping_bad_blocks(Offset(0), 100, 1 << 20)
@@ -132,6 +142,7 @@ fn bad_blocks_are_skipped_and_an_unreachable_disk_loses_nothing() {
         for (at, stored) in &read.records {
             assert_eq!(stored.to_record(), record(at.0, 700));
         }
+
         // If every read fails, no single block counts as bad.
         let armed = fail_when(|op| match op {
             Op::Read { path, .. } if is_segment(path) => Some(EIO),
@@ -152,16 +163,19 @@ fn a_full_disk_is_refused_before_anything_is_written_and_room_brings_appends_bac
     run("fault-full", |root| async move {
         let armed = fail_when(|op| matches!(op, Op::Allocate { .. }).then_some(ENOSPC));
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
+
         armed.set(true);
         let refused = log.append(records(0, 1, 300), None).await;
         assert!(
             matches!(refused, Err(AppendError::Full { .. })),
             "{refused:?}"
         );
+
         armed.set(false);
         let mut n = 0;
         log.append(records(n, 1, 300), None).await.unwrap();
         n += 1;
+
         armed.set(true);
         let refused = loop {
             let appends = [
@@ -175,6 +189,7 @@ fn a_full_disk_is_refused_before_anything_is_written_and_room_brings_appends_bac
         };
         assert!(matches!(refused, AppendError::Full { .. }), "{refused:?}");
         assert_eq!(log.failed(), None);
+
         armed.set(false);
         let end = log.end().0;
         assert!(end == n || end == n + 1, "{end} {n}");
@@ -241,6 +256,7 @@ fn meta_and_list_that_cannot_be_written_cost_no_record() {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         log.append(records(0, 1, 300), None).await.unwrap();
         log.set_frontier(Offset(1));
+
         let armed = fail_when(|op| match op {
             Op::Write { path, .. } if path.ends_with("meta") => Some(EIO),
             Op::Replace { .. } => Some(EIO),
@@ -249,13 +265,16 @@ fn meta_and_list_that_cannot_be_written_cost_no_record() {
         armed.set(true);
         log.persist_meta().await.unwrap_err();
         assert!(log.meta_dirty());
+
         for n in 1..300 {
             log.append(records(n, 1, 900), None).await.unwrap();
         }
         assert!(log.stats().segments > 2);
+
         armed.set(false);
         log.persist_meta().await.unwrap();
         fault::clear();
+
         copy_tree(&root.join("partitions"), &root.join("crash/partitions"));
         let (log, report) = Log::open(&root.join("crash"), copy(1), &options())
             .await
@@ -274,6 +293,7 @@ fn too_much_at_once_is_refused_with_its_own_error() {
             ..options()
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
+
         let large = log.append(records(0, 1, (1 << 20) + 1), None).await;
         assert!(
             matches!(
@@ -285,11 +305,13 @@ fn too_much_at_once_is_refused_with_its_own_error() {
             ),
             "{large:?}"
         );
+
         let batch = log.append(records(0, 5, 1_000_000), None).await;
         assert!(
             matches!(batch, Err(AppendError::TooLarge { .. })),
             "{batch:?}"
         );
+
         let mut tickets = Vec::new();
         let mut n = 0;
         let busy = loop {
@@ -300,6 +322,7 @@ fn too_much_at_once_is_refused_with_its_own_error() {
             n += 4;
         };
         assert!(matches!(busy, AppendError::Busy { .. }), "{busy:?}");
+
         for ticket in tickets {
             ticket.durable().await.unwrap();
         }
@@ -379,6 +402,7 @@ fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
             ..options()
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
+
         let fills = Rc::new(Cell::new(0_u32));
         let seen = fills.clone();
         let (_, in_flight) = watch_writes(move |_, len| {
@@ -386,12 +410,14 @@ fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
             seen.set(seen.get() + u32::from(len > 64 << 10));
             failing
         });
+
         let mut n = 0;
         while fills.get() == 0 && n < 100 {
             log.append(records(n, 1, 300), None).await.unwrap();
             n += 1;
         }
         assert_eq!(fills.get(), 1, "zeros are written ahead of small appends");
+
         let stopped = log.append(records(n, 1, 300), None).await;
         assert!(
             matches!(stopped, Err(AppendError::Closed { .. })),
@@ -400,6 +426,7 @@ fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
         log.close().await.unwrap();
         assert_eq!(in_flight.get(), 0);
         fault::clear();
+
         let (log, report) = Log::open(&root, copy(1), &options).await.unwrap();
         assert_eq!(report.damage, []);
         log.append(records(n, 1, 300), None).await.unwrap();
@@ -429,6 +456,7 @@ fn a_copy_whose_disk_failed_has_no_write_under_way_once_its_sync_returned() {
     run("fault-stage", |root| async move {
         let (log, bytes, mut staging) = staging_of_a_log(&root, &options()).await;
         let id = log.manifest().segments[0].id;
+
         let (issued, in_flight) = watch_writes(|pos, _| pos == 8192);
         let mut write_error = None;
         for (i, chunk) in bytes.chunks_exact(4096).take(6).enumerate() {
@@ -437,6 +465,7 @@ fn a_copy_whose_disk_failed_has_no_write_under_way_once_its_sync_returned() {
                 write_error.get_or_insert(error);
             }
         }
+
         // A later write may already have returned the error.
         let synced = staging.sync().await.unwrap_err();
         let left = in_flight.get();
@@ -444,8 +473,10 @@ fn a_copy_whose_disk_failed_has_no_write_under_way_once_its_sync_returned() {
         assert!(error.to_string().contains("health"), "{error}");
         assert!(issued.get() >= 2, "{}", issued.get());
         assert_eq!(left, 0, "of {}", issued.get());
+
         let error = staging.sync().await.unwrap_err();
         assert!(error.to_string().contains("stopped"), "{error}");
+
         fault::clear();
         drop(staging);
         let again = Staging::open_or_create(&root.join("b"), key(), MoveId(40), &options())
@@ -465,6 +496,7 @@ fn a_copy_keeps_the_reserve_free_and_goes_on_when_there_is_room() {
         };
         let (log, bytes, mut staging) = staging_of_a_log(&root, &options).await;
         let id = log.manifest().segments[0].id;
+
         fault::set(Box::new(FreeSpace((100 << 20) + 4095)));
         staging.check_room(4095).await.unwrap();
         let whole = staging.check_room(8192).await;
@@ -478,6 +510,7 @@ fn a_copy_keeps_the_reserve_free_and_goes_on_when_there_is_room() {
             ),
             "{whole:?}"
         );
+
         let refused = staging
             .write(id, 0, StageBuf::copy_of(&bytes[..8192]))
             .await;
@@ -485,9 +518,11 @@ fn a_copy_keeps_the_reserve_free_and_goes_on_when_there_is_room() {
             panic!("{refused:?}");
         };
         assert_eq!((needed, available), (8192, 4095));
+
         // Appends still find room.
         log.append(records(1_000, 1, 300), None).await.unwrap();
         staging.sync().await.unwrap();
+
         fault::set(Box::new(FreeSpace(110 << 20)));
         staging
             .write(id, 0, StageBuf::copy_of(&bytes))

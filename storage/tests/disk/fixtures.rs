@@ -226,6 +226,7 @@ fn a_dump_shows_versions_extras_and_reasons() {
         offline::dump(file, &mut text).unwrap();
         String::from_utf8(text).unwrap()
     };
+
     let files = segment_files(&dir);
     let plain = dump(&files[0]);
     let full = dump(&files[1]);
@@ -233,6 +234,7 @@ fn a_dump_shows_versions_extras_and_reasons() {
         plain.contains("format 1") && !plain.contains("due at"),
         "{plain}"
     );
+
     for shown in [
         "format 2",
         "due at 1800000015000\n    header \"trace\" \"12\"\n",
@@ -241,6 +243,7 @@ fn a_dump_shows_versions_extras_and_reasons() {
     ] {
         assert!(full.contains(shown), "{shown} in {full}");
     }
+
     let journal = dump(&dir.join("deliveries.0"));
     assert!(
         journal.contains(&format!("0: reason {REASON:?}")),

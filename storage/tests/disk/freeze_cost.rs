@@ -132,10 +132,12 @@ fn measure_move(name: &str, options: Options, batches: u64, tail: u64) -> MoveCo
                 .await
                 .unwrap();
         }
+
         let staging = Staging::open_or_create(&b, key(), MOVE, &options);
         let mut staging = staging.await.unwrap();
         pass(&log, &mut staging, &log.manifest()).await;
         crate::common::install(&mut staging, &b, 2, &log.manifest()).await;
+
         for batch in batches..batches + tail {
             log.append(records(batch * 100, 100, 2_000), None)
                 .await
@@ -144,21 +146,25 @@ fn measure_move(name: &str, options: Options, batches: u64, tail: u64) -> MoveCo
         log.wait_idle().await;
         let capture = log.manifest();
         pass(&log, &mut staging, &capture).await;
+
         let mark = InstallMark {
             move_id: MOVE,
             handoff_id: Some(HandoffId(3)),
         };
         let (installed, finish) =
             cost_of(async { staging.finish(&capture, mark, copy(2)).await.unwrap() }).await;
+
         let (opened, open) = cost_of(Log::open(&b, copy(2), &options)).await;
         let (new, report) = opened.unwrap();
         assert_eq!(report.damage, []);
         assert_eq!(new.hwm(), Offset((batches + tail) * 100));
+
         let mut cached = (0, 0);
         for segment in &capture.segments {
             let (there, pages) = cached_pages(&new.segment_path(segment.id).unwrap());
             cached = (cached.0 + there, cached.1 + pages);
         }
+
         assert_eq!(layout::scan(&b).await.unwrap().copies.len(), 1);
         same_without_the_disk(&b, installed, &options, &new, &report).await;
         MoveCost {
@@ -212,6 +218,7 @@ fn without_a_tail_a_freeze_writes_one_slot() {
     let small = measure_move("freeze-small", small_segments(), 10, 0);
     let large = measure_move("freeze-large", small_segments(), 160, 0);
     assert!(large.segments >= 6 && large.segments >= 4 * small.segments);
+
     for measured in [&small, &large] {
         let Cost {
             file_syncs,
@@ -230,6 +237,7 @@ fn without_a_tail_a_freeze_writes_one_slot() {
         assert_eq!((read, reserved), (0, 0), "{:?}", measured.finish);
         assert_eq!(measured.open, Cost::default(), "opening asks for nothing");
     }
+
     assert_eq!(large.finish.written, small.finish.written);
     assert!(small.finish.written <= 8 << 10, "{:?}", small.finish);
 }
@@ -255,6 +263,7 @@ fn a_short_tail_shares_its_round_of_syncs_with_the_mark() {
     } else {
         3
     };
+
     for options in [small_segments(), one_segment()] {
         let measured = measure_move("freeze-tail", options, 11, 1);
         let Cost {
@@ -291,6 +300,7 @@ fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
         let log = Log::create(&a, copy(1), &options).await.unwrap();
         log.append(records(0, 1, 10), None).await.unwrap();
         log.keep_tail(true);
+
         let mut staging = Staging::open_or_create(&b, key(), MOVE, &options)
             .await
             .unwrap();
@@ -299,6 +309,7 @@ fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
         let ((), before) =
             cost_of(crate::common::install(&mut staging, &b, 2, &log.manifest())).await;
         assert!(before.written > 500 << 10, "{before:?}");
+
         let staged = (staging.progress()[0].id, staging.progress()[0].durable_len);
         // Groups that are padded to sectors and to pages, copied in one chunk and in several, and
         // written in place.
@@ -313,6 +324,7 @@ fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
                 append.durable().await.unwrap();
             }
         }
+
         let mark = InstallMark {
             move_id: MOVE,
             handoff_id: Some(HandoffId(3)),
@@ -330,8 +342,10 @@ fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
         })
         .await;
         assert_eq!((cost.read, cost.reserved, cost.dir_syncs), (0, 0, 0));
+
         let (new, report) = Log::open(&b, copy(2), &options).await.unwrap();
         assert_eq!((new.hwm(), report.damage), (log.hwm(), vec![]));
+
         log.append(records(0, 600, 1_000), None).await.unwrap();
         assert!(log.tail_after(staged).is_none());
     });

@@ -26,6 +26,7 @@ fn fill_and_free(dir: &Path) {
                 ..options()
             };
             let log = Log::create(&root, copy(1), &options).await.unwrap();
+
             let mut n = 0;
             let full = loop {
                 match log.append(records(n, 20, 10_000), None).await {
@@ -37,20 +38,24 @@ fn fill_and_free(dir: &Path) {
             assert!(n > 500, "{n}");
             assert_eq!(log.failed(), None);
             expect_numbers(&log, 0..n, 10_000).await;
+
             if reserve > 0 {
                 // The reserve leaves room for the small files.
                 log.set_frontier(Offset(n / 2));
                 log.persist_meta().await.unwrap();
             }
+
             let gone = log.retain(None, Some(10 << 20)).await;
             assert!(gone.as_ref().is_ok_and(|g| *g > 0), "{gone:?}");
             log.append(records(n, 20, 10_000), None).await.unwrap();
             let start = log.start().0;
             expect_numbers(&log, start..n + 20, 10_000).await;
+
             log.close().await.unwrap();
             let (log, report) = Log::open(&root, copy(1), &options).await.unwrap();
             assert_eq!((report.damage.len(), report.cut), (0, None));
             expect_numbers(&log, start..n + 20, 10_000).await;
+
             log.retain(None, Some(0)).await.unwrap();
             drop(log);
             narad_storage::layout::delete_copy(&root, copy(1))

@@ -159,6 +159,7 @@ fn lists_of(segments: u64, marks: u64) -> Vec<u8> {
         },
         active: n + 1 == segments,
     };
+
     SegmentList {
         owner: Owner::Partition(key()),
         epoch: Epoch(9),
@@ -194,10 +195,12 @@ fn metas_of(generation: u64, full: bool) -> Vec<u8> {
 fn journal_of(frames: usize, records: usize) -> Vec<u8> {
     use narad_core::ids::{MonoMs, Nonce};
     use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, Settle};
+
     let mut table = LeaseTable::new(Offset(2), Nonce(9));
     let now = MonoMs(5);
     let hwm = Offset(100);
     table.track_changes_for(LeaseUpdateReceiver::Journal);
+
     let mut file = Vec::new();
     for _ in 0..frames {
         let hows = [
@@ -210,6 +213,7 @@ fn journal_of(frames: usize, records: usize) -> Vec<u8> {
             let nonce = table.grant(offset, now, 50).unwrap().nonce;
             table.settle(offset, nonce, how, now).unwrap();
         }
+
         let frame = narad_storage::format::journal::Frame {
             owner: Owner::Partition(key()),
             epoch: Epoch(3),
@@ -276,21 +280,26 @@ fn staged_of(segments: u64) -> Vec<u8> {
 /// The seeds of format 2.
 fn seeds_with_extras() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let frame = |from, to| frame_of(&stamped(from..to, 0), from, 10, None);
+
     let header = SegmentHeader {
         has_extras: true,
         ..SegmentHeader::decode(&segment_bytes(512, &[])).unwrap()
     };
     let frames = [frame(10, 11), frame(11, 16), frame(16, 18)].concat();
     let segment = [&header.encode()[..], &frames].concat();
+
     let mut list = SegmentList::decode(&lists_of(3, 1)).unwrap();
     let totals = &mut list.entries[1].totals;
     totals.has_extras = true;
     totals.last_due = WallMs(1_800_000_000_000);
+
     let staged = String::from_utf8(staged_of(2)).unwrap();
     let staged = staged.replace("\"version\":1", "\"version\":2");
     let staged = staged.replacen(":6}", ":6,\"last_due_ms\":9}", 1);
+
     let saved = "fixtures/v2-extras/partitions/t7-p3-e1/deliveries.0";
     let journal = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(saved)).unwrap();
+
     vec![
         ("frame", "due", frame(12, 14)),
         ("frame", "extras", frame(11, 16)),
@@ -358,6 +367,7 @@ fn the_corpus_can_be_made_again() {
             b"{\"version\":9,\"segments\":[],\"marks\":[]}".to_vec(),
         ),
     ];
+
     let write = std::env::var_os("NARAD_WRITE_CORPUS").is_some();
     for (target, name, bytes) in seeds.into_iter().chain(seeds_with_extras()) {
         let file = corpus().join(target).join(name);

@@ -60,6 +60,7 @@ fn damage(tree: &mut Tree, rng: &mut StdRng) -> bool {
     // Most fields that steer decoding are at the start of a file.
     let near = [bytes.len(), bytes.len().min(256)][at(2)];
     let place = at(near);
+
     match at(9) {
         0 => {
             tree.remove(name);
@@ -120,21 +121,25 @@ async fn use_log(root: PathBuf, forged: bool, written: fn(u64, usize) -> Record)
     let Ok((log, _)) = Log::open(&root, copy(1), &small()).await else {
         return false;
     };
+
     let read = read_some(&log).await;
     // Data with a valid checksum is trusted: a forged list may hide records, but cannot create any.
     for (offset, found) in &read {
         assert!(*offset < WRITTEN, "offset {offset} was never written");
         assert_eq!(*found, written(*offset, LEN), "offset {offset}");
     }
+
     let _ = log.offset_at(narad_core::ids::WallMs(1_000_030)).await;
     let stats = log.stats();
     assert!(forged || stats.records <= WRITTEN, "{stats:?}");
+
     if let Ok(at) = log.append(records(WRITTEN, 2, LEN), None).await {
         assert_eq!(at.end, at.base.plus(2));
         let last = log.read(at.base, 2, 50_000).await.unwrap();
         let hidden = log.fence().is_some();
         assert!(hidden || last.records.len() == 2, "{last:?} from {at:?}");
     }
+
     let _ = log.scrub(u64::MAX).await;
     let _ = log.retain(None, Some(4096)).await;
     let _ = log.close().await;
@@ -183,6 +188,7 @@ where
     run(name, move |root| async move {
         let good = tree(below);
         assert!(good.len() >= 4, "{:?}", good.keys());
+
         let mut rng = StdRng::seed_from_u64(0x5eed_0003 + name.len() as u64);
         let mut opened = 0;
         let mut refused = 0;
@@ -192,6 +198,7 @@ where
                 let path = path.strip_prefix(below).expect("below it");
                 bad.insert(Path::new(to).join(path), bytes.clone());
             }
+
             let mut forged = false;
             for _ in 0..=rng.random_range(0..3) {
                 forged |= damage(&mut bad, &mut rng);
@@ -199,9 +206,11 @@ where
                     break;
                 }
             }
+
             let at = root.join(round.to_string());
             fs::create_dir_all(at.join(to)).unwrap();
             store(&bad, &at);
+
             let looked = std::panic::catch_unwind(|| {
                 let _ = offline::verify(&at);
                 for path in bad.keys() {
@@ -211,6 +220,7 @@ where
             let used = AssertUnwindSafe(attempt(at.clone(), forged))
                 .catch_unwind()
                 .await;
+
             let (Ok(()), Ok(has_opened)) = (&looked, &used) else {
                 // The attempt has changed the directory, so write the original input again.
                 let kept = root.join("kept");
@@ -220,12 +230,14 @@ where
                     kept.display()
                 );
             };
+
             match has_opened {
                 true => opened += 1,
                 false => refused += 1,
             }
             let _ = fs::remove_dir_all(&at);
         }
+
         assert!(opened > count / 4, "{opened} opened, {refused} refused");
     });
 }

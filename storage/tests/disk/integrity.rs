@@ -36,6 +36,7 @@ async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) -> u64 {
         let staged = staging.progress().into_iter().find(|have| have.id == id);
         staged.map_or(0, |have| have.durable_len)
     };
+
     let mut copied = 0;
     for s in &manifest.segments {
         let begin = have(staging, s.id);
@@ -89,6 +90,7 @@ async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
     let a = root.join("a");
     let b = root.join("b");
     let log = source(&a, count).await;
+
     let mut staging = open_staging(&b).await;
     pass(&log, &mut staging, &log.manifest()).await;
     staging.sync().await.unwrap();
@@ -96,9 +98,11 @@ async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
         .prepare_install(copy(2), &b, &log.manifest())
         .await
         .unwrap();
+
     for n in count..count + 10 {
         log.append(records(n, 1, 400), None).await.unwrap();
     }
+
     let read = Rc::new(Cell::new(0));
     fault::set(Box::new(Reads(read.clone())));
     let capture = log.manifest();
@@ -111,6 +115,7 @@ async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
     let (new, report) = Log::open(&b, copy(2), &options()).await.unwrap();
     new.append(records(count + 10, 1, 400), None).await.unwrap();
     fault::clear();
+
     assert_eq!(report.damage, []);
     expect_numbers(&new, 0..count + 11, 400).await;
     // The source sends the tail from its disk; the test reads it past the probe.
@@ -194,14 +199,17 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
         let mut staging = open_staging(&b).await;
         pass(&log, &mut staging, &log.manifest()).await;
         staging.sync().await.unwrap();
+
         let before = staging.progress();
         let first = before[0];
         let good = bytes_of(&log, first.id, 0, first.durable_len);
+
         let log = corrupt_and_reopen(&a, log, 9_000).await;
         for n in 200..220 {
             log.append(records(n, 1, 400), None).await.unwrap();
         }
         let manifest = log.manifest();
+
         // Feed the real state of both disks to the state machine: first for a target that restarts.
         let mut fresh = worker(before.clone());
         let opened = |manifest: &Manifest| InboundMoveInput::SourceOpened {
@@ -216,18 +224,22 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
             },
             "not the source's bytes any more"
         );
+
         // Then for a target that had already compared: the digests differ from the new manifest's.
         let refused = staging.finish(&manifest, mark(Some(41)), copy(2)).await;
         assert!(refused.is_err(), "such a copy is never finished");
+
         // The segment was copied while intact, so the staged file is the only good copy.
         let kept = staging.keep_for_operator(&b, &[first.id]).await.unwrap();
         let bytes = std::fs::read(&kept[0]).unwrap();
         assert!(kept.len() == 1 && bytes[..good.len()] == good);
+
         staging.reset().await.unwrap();
         let whole = pass(&log, &mut staging, &manifest).await;
         assert_eq!(whole, manifest.total_bytes(), "copied again from the start");
         let damaged = staging.keep_for_operator(&b, &[first.id]).await.unwrap();
         assert!(damaged.is_empty(), "damage is no good copy: {damaged:?}");
+
         install(&mut staging, &b, 2, &manifest).await;
         staging
             .finish(&manifest, mark(Some(41)), copy(2))
@@ -246,12 +258,14 @@ async fn promoted_with_damage(root: &Path, at: u64) {
     let log = corrupt_and_reopen(&a, source(&a, 120).await, at).await;
     let (want, skipped) = read_all(&log).await;
     assert!(skipped > 0 && (want.len() as u64) + skipped == 120);
+
     let reported = log.manifest();
     let mut staging = open_staging(&b).await;
     pass(&log, &mut staging, &reported).await;
     staging.sync().await.unwrap();
     assert_eq!(staging.damaged_records(), skipped, "the copy knows of it");
     drop(log);
+
     // The owner is gone, so the capture is its last report with the staged segments.
     let capture = Manifest {
         segments: staging.progress(),
@@ -259,9 +273,11 @@ async fn promoted_with_damage(root: &Path, at: u64) {
     };
     install(&mut staging, &b, 2, &capture).await;
     staging.finish(&capture, mark(None), copy(2)).await.unwrap();
+
     let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
     assert_eq!(new.hwm(), reported.hwm, "the place of what is lost is kept");
     assert_eq!(read_all(&new).await, (want, skipped));
+
     // A full scan reports the damage, as it did at the source.
     let scrubbed = new.close().await;
     scrubbed.unwrap();

@@ -100,6 +100,7 @@ fn a_saved_directory_of_release_0_5_keeps_its_state() {
             copy_tree(&root.join("new"), &saved);
         }
         copy_tree(&saved, &root.join("old"));
+
         for root in [root.join("new"), root.join("old")] {
             let queue = Queue::open(&root).await;
             assert_eq!(
@@ -111,6 +112,7 @@ fn a_saved_directory_of_release_0_5_keeps_its_state() {
             table.reserve_for_delivery(later, Offset(30), 1, true);
             assert_eq!(table.grant(Offset(0), later, 1).unwrap().deliveries, 2);
         }
+
         let mut text = Vec::new();
         offline::dump(&file, &mut text).unwrap();
         let text = String::from_utf8(text).unwrap();
@@ -143,6 +145,7 @@ fn damage_costs_its_frame_and_a_warning() {
         let file = root
             .join("case")
             .join(file.strip_prefix(root.join("whole")).unwrap());
+
         let flipped = (second..second + 120).step_by(3).map(|at| {
             let mut bytes = bytes.clone();
             bytes[at] ^= 0x81;
@@ -155,6 +158,7 @@ fn damage_costs_its_frame_and_a_warning() {
             (Some(Vec::new()), 0, true),
             (None, 0, true),
         ];
+
         for (bytes, left, may_be_torn) in flipped.chain(others) {
             let root = root.join("case");
             let _ = fs::remove_dir_all(&root);
@@ -162,6 +166,7 @@ fn damage_costs_its_frame_and_a_warning() {
             bytes
                 .map_or_else(|| fs::remove_file(&file), |bytes| fs::write(&file, bytes))
                 .unwrap();
+
             let found = offline::verify(&root).unwrap().logs.remove(0);
             let told = if may_be_torn {
                 found.notes
@@ -169,10 +174,12 @@ fn damage_costs_its_frame_and_a_warning() {
                 found.problems
             };
             assert!(told[0].starts_with("deliveries."), "{told:?}");
+
             let queue = Queue::open(&root).await;
             assert_eq!(queue.figures(), (left, left));
             assert!(queue.report.notes[0].starts_with("delivery state"));
             expect_numbers(&queue.log, 0..30, 20).await;
+
             queue.save().await;
             queue.log.close().await.unwrap();
             let healed = Queue::open(&root).await;
@@ -298,6 +305,7 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
         let live = root.join("live");
         let queue = Queue::open(&live).await;
         let events = Recorder::start(&live);
+
         let mut compacted = 0;
         while compacted < 3 {
             queue.work(3_000).await;
@@ -311,12 +319,14 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
             compacted += u32::from(queue.files()[0].is_none() || compacted > 0);
         }
         fault::clear();
+
         let recorded = events.events.borrow().clone();
         let mut rng = seeded_rng(0x10b5);
         for n in 0..images(100) {
             let cut = rng.random_range(0..=recorded.len());
             let at = root.join(format!("image-{n}"));
             store(&image(&recorded[..cut], &mut rng), &live, &at);
+
             let found = Queue::open(&at).await;
             let (waiting, done) = found.figures();
             let saved = acked(&recorded[..cut]);
@@ -326,6 +336,7 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
                 found.report
             );
             assert!(waiting + done <= found.log.hwm().0);
+
             found.log.abandon().await;
             let _ = fs::remove_dir_all(&at);
         }

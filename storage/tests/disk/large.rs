@@ -67,6 +67,7 @@ fn every_mixture_reads_back_and_the_digest_is_that_of_the_file() {
             let log = Log::create(&root, copy(1), &options).await.unwrap();
             let end = work(&log, 12, |_| {}).await;
             expect_all(&log, end).await;
+
             let manifest = log.manifest();
             assert!(manifest.segments.len() > 2);
             for segment in &manifest.segments {
@@ -75,6 +76,7 @@ fn every_mixture_reads_back_and_the_digest_is_that_of_the_file() {
                 let bytes = &bytes[..segment.durable_len as usize];
                 assert_eq!(crc32c::crc32c(bytes), segment.digest, "{segment:?}");
             }
+
             // Recover as after a crash, without the list.
             let crashed = root.join("crashed");
             copy_tree(&root.join("partitions"), &crashed.join("partitions"));
@@ -82,6 +84,7 @@ fn every_mixture_reads_back_and_the_digest_is_that_of_the_file() {
             let (again, report) = Log::open(&crashed, copy(1), &options).await.unwrap();
             assert_eq!(report.damage, []);
             expect_all(&again, end).await;
+
             let digests = |log: &Log| {
                 log.manifest()
                     .segments
@@ -103,11 +106,13 @@ fn a_large_batch_is_one_request_on_pages() {
             ..options()
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
+
         let mut next = 0;
         let mut append = async |count: u64| {
             log.append(records(next, count, 1000), None).await.unwrap();
             next += count;
         };
+
         // The segment's header is written with the first.
         append(1).await;
         let events = Recorder::start(&root);
@@ -117,6 +122,7 @@ fn a_large_batch_is_one_request_on_pages() {
         append(3).await;
         append(1000).await;
         fault::clear();
+
         let events = events.events.borrow().clone();
         let writes: Vec<(u64, u64)> = events
             .iter()
@@ -127,6 +133,7 @@ fn a_large_batch_is_one_request_on_pages() {
                 _ => None,
             })
             .collect();
+
         let large: Vec<_> = writes.iter().filter(|(_, len)| *len > 900_000).collect();
         assert_eq!(large.len(), 5, "{writes:?}");
         assert!(
@@ -136,6 +143,7 @@ fn a_large_batch_is_one_request_on_pages() {
         );
         // The extra writes are the small batch and the padding after small batches.
         assert!(writes.len() <= 5 + 3, "{writes:?}");
+
         let read = log.stats().read_bytes;
         expect_all(&log, next).await;
         assert!(log.stats().read_bytes > read, "more than memory keeps");
@@ -150,6 +158,7 @@ fn a_power_cut_between_large_and_small_batches_loses_nothing_acked() {
         let events = Recorder::start(&live);
         let sent = work(&log, 8, |count| events.acked(count)).await;
         fault::clear();
+
         let recorded = events.events.borrow().clone();
         let mut rng = StdRng::seed_from_u64(0x9e37_79b9_7f4a_7c15);
         for n in 0..80 {
@@ -202,6 +211,7 @@ fn a_batch_is_its_records_whatever_its_size() {
             roomy.push(record.as_ref());
         }
         let made = Batch::from(all.clone());
+
         for batch in [&grown, &roomy, &made] {
             assert_eq!(batch.to_records(), all);
             assert_eq!(batch.payload(), made.payload());

@@ -19,22 +19,26 @@ fn acked_records_are_read_back_and_survive_reopening() {
             0,
             "no file before the first append"
         );
+
         for n in 0..200 {
             let at = log.append(records(n * 3, 3, 500), None).await.unwrap();
             assert_eq!(at.base, Offset(n * 3));
         }
         expect_numbers(&log, 0..600, 500).await;
+
         log.set_frontier(Offset(100));
         log.persist_meta().await.unwrap();
         assert!(log.manifest().segments.len() > 3);
         let manifest = log.manifest();
         log.close().await.unwrap();
+
         let (log, report) = Log::open(&root, copy(1), &options()).await.unwrap();
         assert_eq!(report.damage, []);
         assert_eq!(report.notes, Vec::<String>::new());
         assert_eq!(log.manifest(), manifest);
         assert_eq!((log.hwm(), log.frontier()), (Offset(600), Offset(100)));
         expect_numbers(&log, 0..600, 500).await;
+
         for s in &manifest.segments {
             for len in [s.durable_len, s.durable_len / 2 / 512 * 512, 512] {
                 let digest = log.digest_prefix(s.id, len).await.unwrap();
@@ -42,6 +46,7 @@ fn acked_records_are_read_back_and_survive_reopening() {
                 assert_eq!(digest, Some(crc32c::crc32c(&bytes[..len as usize])));
             }
         }
+
         log.append(records(600, 5, 500), None).await.unwrap();
         expect_numbers(&log, 0..605, 500).await;
     });
@@ -218,12 +223,14 @@ fn times_are_found_and_waiters_wake() {
         for n in 0..300 {
             log.append(records(n, 1, 900), None).await.unwrap();
         }
+
         for n in [0, 1, 57, 150, 299] {
             let at = log.offset_at(WallMs(1_000_000 + n)).await.unwrap();
             assert_eq!(at, Offset(n));
         }
         assert_eq!(log.offset_at(WallMs(0)).await.unwrap(), Offset(0));
         assert_eq!(log.offset_at(WallMs(u64::MAX)).await.unwrap(), Offset(300));
+
         let waiter = log.clone();
         let wait = glommio::spawn_local(async move {
             waiter.wait_past(Offset(300)).await;
@@ -247,6 +254,7 @@ fn zeros_ahead_of_small_appends_never_touch_records() {
             ..options()
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
+
         let mut n = 0;
         // Small groups let zeros be written ahead, then a large one runs into them.
         for round in 0..40 {
@@ -261,13 +269,16 @@ fn zeros_ahead_of_small_appends_never_touch_records() {
                 log.trim().await.unwrap();
             }
         }
+
         assert!(log.stats().filled_bytes > 0, "{:?}", log.stats());
         assert!(log.stats().segments > 2);
+
         copy_tree(&root.join("partitions"), &root.join("crash/partitions"));
         let (back, report) = Log::open(&root.join("crash"), copy(1), &options)
             .await
             .unwrap();
         assert_eq!((report.damage.len(), report.cut), (0, None));
+
         for log in [log, back] {
             let (got, skipped) = read_all(&log).await;
             assert_eq!((got.len() as u64, skipped), (n, 0));

@@ -53,6 +53,7 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
     let mut start = 0u64;
     let mut frontier = 0u64;
     let mut saved = 0u64;
+
     for (number, step) in steps.into_iter().enumerate() {
         match step {
             Step::Append(count, len) => {
@@ -92,6 +93,7 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
                     let junk = vec![seed as u8 | 1; 8 * (usize::from(seed) % 90 + 1)];
                     patch(&path, active.durable_len, &junk);
                 }
+
                 home = next;
                 let (back, report) = Log::open(&home, copy(1), &set).await.unwrap();
                 assert_eq!(report.damage, []);
@@ -114,6 +116,7 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
                     .read(Offset(from), count.into(), bytes.into())
                     .await
                     .unwrap();
+
                 let first = from.max(start);
                 if first < model.len() as u64 {
                     assert!(!batch.records.is_empty());
@@ -132,9 +135,11 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
                 assert_eq!(at, Offset(n.max(start)));
             }
         }
+
         assert_eq!(log.hwm(), Offset(model.len() as u64));
         assert_eq!(log.frontier(), Offset(frontier.max(log.start().0)));
     }
+
     let (got, _) = read_all(&log).await;
     let want: Vec<_> = (start..)
         .zip(model[start as usize..].iter().cloned())

@@ -70,6 +70,7 @@ fn move_between_disks(dir: &Path) {
         let mut here = root.join("0");
         std::fs::create_dir_all(here.join("wal")).unwrap();
         drop(Log::create(&here, copy(1), &small()).await.unwrap());
+
         let mut written = 0;
         for step in 1..=4u64 {
             // The third step is on a disk whose sectors are larger than its blocks.
@@ -77,11 +78,13 @@ fn move_between_disks(dir: &Path) {
             let to = written + 17 + step * 8;
             reopen_and_append(&here, written, to).await;
             written = to;
+
             // Alternate between the loop device and the build's disk.
             let next = [root.clone(), at.clone()][(step % 2) as usize].join(step.to_string());
             copy_tree(&here, &next);
             here = next;
         }
+
         reopen_and_append(&here, written, written + 1).await;
         for partition in [here.join("partitions/t7-p3-e1"), here.join("wal")] {
             let report = offline::verify(&partition).unwrap();

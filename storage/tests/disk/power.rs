@@ -37,10 +37,12 @@ async fn work(root: &Path, events: &Recorder, from: u64, rounds: u64) -> u64 {
                 )
             })
             .collect();
+
         let results = futures::future::join_all(appends).await;
         assert!(results.iter().all(Result::is_ok));
         next += group;
         events.acked(next);
+
         if round % 4 == 3 {
             log.set_frontier(Offset(next / 2));
             log.persist_meta().await.unwrap();
@@ -89,6 +91,7 @@ fn images_recover(seed: u64) {
         let events = Recorder::start(&live);
         let sent = work(&live, &events, 0, 24).await;
         fault::clear();
+
         let recorded = events.events.borrow().clone();
         let mut rng = seeded_rng(seed);
         for n in 0..images {
@@ -96,8 +99,10 @@ fn images_recover(seed: u64) {
             let files = image(&recorded[..cut], &mut rng);
             let at = root.join(format!("image-{n}"));
             store(&files, &live, &at);
+
             let acked = acked(&recorded[..cut]);
             let log = check(&at, acked, sent, &format!("image {n}, cut at {cut}")).await;
+
             // Sometimes the power fails again while the recovered log is in use.
             if n % 16 == 0 {
                 let end = log.end().0;
@@ -105,15 +110,18 @@ fn images_recover(seed: u64) {
                 let before = at.join("before");
                 copy_tree(&at.join("partitions"), &before.join("partitions"));
                 let mut all = files_of(&before.join("partitions/t7-p3-e1"));
+
                 let again = Recorder::start(&before);
                 let sent = work(&before, &again, end, 3).await;
                 fault::clear();
+
                 let second = again.events.borrow().clone();
                 let cut = rng.random_range(0..=second.len());
                 all.extend(second[..cut].iter().cloned());
                 let files = image(&all, &mut rng);
                 let twice = at.join("twice");
                 store(&files, &before, &twice);
+
                 let least = crate::common::power::acked(&second[..cut]).max(end);
                 check(
                     &twice,
@@ -123,6 +131,7 @@ fn images_recover(seed: u64) {
                 )
                 .await;
             }
+
             // A background write of the list may make the removal fail.
             let _ = fs::remove_dir_all(&at);
         }
@@ -137,6 +146,7 @@ fn records_visible_after_a_restart_survive_a_power_cut() {
         let events = Recorder::start(&live);
         let sent = work(&live, &events, 0, 24).await;
         fault::clear();
+
         let recorded = events.events.borrow().clone();
         let mut rng = seeded_rng(0x0f0f_1e1e_2d2d_3c3d);
         for n in 0..images(300) {
@@ -144,15 +154,18 @@ fn records_visible_after_a_restart_survive_a_power_cut() {
             let dead = root.join(format!("dead-{n}"));
             fs::create_dir_all(dead.join("partitions/t7-p3-e1")).unwrap();
             store(&everything(&recorded[..cut]), &live, &dead);
+
             let after = Recorder::start(&dead);
             let (log, _) = Log::open(&dead, copy(1), &small()).await.unwrap();
             fault::clear();
             let seen = log.hwm().0;
+
             let mut all = moved(&recorded[..cut], &live, &dead);
             all.extend(after.events.borrow().iter().cloned());
             let at = root.join(format!("image-{n}"));
             store(&image(&all, &mut rng), &dead, &at);
             check(&at, seen, sent, &format!("image {n}, killed at {cut}")).await;
+
             let _ = fs::remove_dir_all(&at);
             let _ = fs::remove_dir_all(&dead);
         }
@@ -183,6 +196,7 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
         fs::create_dir_all(&live).unwrap();
         let recorder = Recorder::start(&live);
         let (wal, _) = Wal::open(&live, &wal_options()).await.unwrap();
+
         let mut sent = 0;
         // The entries reported done, each with the number of events recorded at that time.
         let mut done: Vec<(usize, u64)> = Vec::new();
@@ -193,6 +207,7 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
                 .unwrap();
             sent += count;
             recorder.acked(sent);
+
             // Every third entry is never delivered.
             let seqs: Vec<_> = (sent - count..sent)
                 .filter(|n| n % 3 != 0)
@@ -207,6 +222,7 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
                 wal.checkpoint().await.unwrap();
             }
         }
+
         fault::clear();
         let recorded = recorder.events.borrow().clone();
         let mut rng = seeded_rng(0x1234_5678_9abc_def1);
@@ -216,11 +232,13 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
             let at = root.join(format!("image-{n}"));
             fs::create_dir_all(&at).unwrap();
             store(&files, &live, &at);
+
             let (wal, found) = Wal::open(&at, &wal_options()).await.unwrap();
             assert!(
                 found.report.damage.is_empty(),
                 "image {n} at {cut}: {found:?}"
             );
+
             let acked = acked(&recorded[..cut]);
             let gone: BTreeSet<u64> = done
                 .iter()
@@ -229,6 +247,7 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
                 .collect();
             let read = wal.read(WalSeq(0), 10_000, 10 << 20).await.unwrap();
             let got: BTreeSet<u64> = read.iter().map(|(s, _)| s.0 - 1).collect();
+
             for (seq, found) in &read {
                 assert_eq!(*found, entry(seq.0 - 1), "image {n} at {cut}");
             }
@@ -236,6 +255,7 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
                 assert!(got.contains(&want), "image {n} at {cut}: {want} is lost");
             }
             assert!(got.iter().all(|n| *n < sent), "image {n} at {cut}");
+
             // Sequences of acked entries are not given out again.
             let next = wal.append(vec![entry(0)]).await.unwrap();
             assert!(next.0 > acked, "image {n} at {cut}");
@@ -252,6 +272,7 @@ fn no_write_shares_a_physical_sector_with_acked_bytes() {
         fault::set_sector(SECTOR);
         let recorder = Recorder::start(&root);
         let next = work(&root, &recorder, 0, 15).await;
+
         // A torn group after the last acked one, which the next open clears.
         let last = segment_files(&root.join("partitions/t7-p3-e1"))
             .pop()
@@ -264,6 +285,7 @@ fn no_write_shares_a_physical_sector_with_acked_bytes() {
         );
         work(&root, &recorder, next, 15).await;
         fault::clear();
+
         let events = recorder.events.take();
         let mut used = BTreeSet::new();
         for event in &events {
@@ -273,6 +295,7 @@ fn no_write_shares_a_physical_sector_with_acked_bytes() {
             if path.extension().is_none_or(|end| end != "seg") {
                 continue;
             }
+
             assert_eq!(
                 (pos % SECTOR, bytes.len() as u64 % SECTOR),
                 (0, 0),
@@ -285,6 +308,7 @@ fn no_write_shares_a_physical_sector_with_acked_bytes() {
                 }
             }
         }
+
         assert!(used.len() >= 30);
     });
 }

@@ -99,9 +99,11 @@ async fn move_into(
     staging.sync().await.unwrap();
     recorder.acked(STAGED);
     let synced = staging.progress();
+
     // A short tail lands in these zeros, and a long one goes beyond them.
     staging.expect_tail(1);
     staging.prepare_install(copy(2), live, early).await.unwrap();
+
     // Followed bytes arrive before and after the rename, and stop inside frames.
     let staged_bytes = early.total_bytes();
     let end_bytes = capture.total_bytes();
@@ -109,9 +111,11 @@ async fn move_into(
     pass(log, &mut staging, &cut_to_bytes(capture, followed_bytes)).await;
     staging.install(live, copy(2)).await.unwrap();
     recorder.acked(INSTALLED);
+
     pass(log, &mut staging, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();
     recorder.acked(FINISHED);
+
     // The flip is refused for good.
     let (installed, _) = Log::open(live, copy(2), &small()).await.unwrap();
     installed.close().await.unwrap();
@@ -202,16 +206,19 @@ fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usi
         let (log, early) = source(&root.join("source"), tail).await;
         let capture = log.manifest();
         assert!(capture.segments.len() > 2, "{capture:?}");
+
         let live = root.join("live");
         fs::create_dir_all(&live).unwrap();
         let events = Recorder::start(&live);
         let synced = move_into(&live, &log, &early, &capture, &events).await;
         fault::clear();
+
         let recorded = events.events.borrow().clone();
         let mut rng = seeded_rng(0x6a09_e667_f3bc_c908);
         let mut real = 0;
         let mut staged = 0;
         let mut torn = 0;
+
         for n in 0..images {
             let cut = rng.random_range(window(&recorded));
             let stage = acked(&recorded[..cut]);
@@ -222,6 +229,7 @@ fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usi
                 "image {n}, cut at {cut} of {}, stage {stage}",
                 recorded.len()
             );
+
             let found = layout::scan(&at).await.unwrap();
             let copies = found.copies.len();
             let stagings = found.stagings.len();
@@ -232,6 +240,7 @@ fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usi
                 STAGED | ROLLING_BACK => assert_eq!(copies + stagings, 1, "{case}: {found:?}"),
                 _ => assert_eq!(copies, 0, "{case}: {found:?}"),
             }
+
             let captured = found
                 .copies
                 .iter()
@@ -255,8 +264,10 @@ fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usi
                 };
                 resume_move(&at, &log, &capture, least, &case).await;
             }
+
             let _ = fs::remove_dir_all(&at);
         }
+
         // The cuts have produced both outcomes.
         assert!(
             real > images / 20 && staged > images / 20,

@@ -33,6 +33,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
     };
     let mut out = header.encode().to_vec();
     out.resize(512, 0);
+
     let mut base = 10;
     let mut durable = 10;
     for (count, len, fresh) in frames {
@@ -40,6 +41,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
             out.resize(out.len().next_multiple_of(512), 0);
             durable = base;
         }
+
         let batch = stamped(base..base + u64::from(*count), (*len).into());
         let payload = batch.payload();
         let encoding = batch.encoding();
@@ -57,12 +59,14 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
             has_due_stamp: encoding.has_extras,
             has_ids: batch.has_ids(),
         };
+
         let end = out.len() + frame_len(payload.len());
         out.extend_from_slice(&header.encode(seed));
         out.extend_from_slice(payload);
         out.resize(end, 0);
         base += u64::from(*count);
     }
+
     out.resize(out.len().next_multiple_of(512), 0);
     out
 }
@@ -122,9 +126,11 @@ proptest! {
                 bad[at + i] = *byte;
             }
         }
+
         let (before, ..) = scan(&good, &[]);
         let (after, totals, _) = scan(&bad, &[]);
         prop_assert_eq!(&scan(&bad, &pieces).0, &after);
+
         let place = |e: &ScanEvent| match e {
             ScanEvent::Frame { pos, header, .. } => Some((*pos, *header)),
             _ => None,
@@ -134,6 +140,7 @@ proptest! {
         for frame in &seen {
             prop_assert!(known.contains(frame), "invented {:?}", frame);
         }
+
         for (pos, header) in &known {
             let range = *pos as usize..(*pos + header.total_len()) as usize;
             // Damage to padding between frames loses no frame.

@@ -76,11 +76,13 @@ fn a_torn_tail_is_cut_wherever_it_is_torn() {
             let file = crashed(&root, 20).await;
             // Only a part of the last frame reached the disk.
             patch(&file, at(19) + keep, &vec![0; (BLOCK - keep) as usize]);
+
             let checked = offline::verify(&root).unwrap();
             assert!(
                 checked.is_clean() && checked.logs[0].torn_bytes > 0,
                 "{checked:?}"
             );
+
             let (log, report) = open(&root).await;
             assert_eq!(report.damage, []);
             assert_eq!(report.cut.map(|c| c.end), Some(Offset(19)));
@@ -105,6 +107,7 @@ fn a_group_of_which_only_later_frames_survived_is_cut_for_good() {
             .collect();
         // The first append is written alone, and the others share a group.
         futures::future::join_all(group).await;
+
         copy_tree(&live.join("partitions"), &root.join("partitions"));
         let file = segment_files(&root.join("partitions/t7-p3-e1"))[0].clone();
         let bytes = fs::read(&file).unwrap();
@@ -114,11 +117,13 @@ fn a_group_of_which_only_later_frames_survived_is_cut_for_good() {
             .collect();
         assert_eq!(frames.len(), 9);
         patch(&file, frames[2] as u64, &[0; 500]);
+
         let (log, report) = open(&root).await;
         assert_eq!(report.damage, []);
         assert_eq!(report.cut.map(|c| c.end), Some(Offset(2)));
         let (got, _) = read_all(&log).await;
         assert_eq!(got.len(), 2);
+
         // The frames after the hole must not reappear after new appends.
         log.append(records(2, 1, 1000), None).await.unwrap();
         copy_tree(&root.join("partitions"), &root.join("again/partitions"));
@@ -192,6 +197,7 @@ fn garbage_and_stale_frames_behind_the_end_are_never_shown() {
     run("rec-stale", |root| async move {
         let file = crashed(&root, 20).await;
         let bytes = fs::read(&file).unwrap();
+
         // Frames of another segment, as a reused block may hold them.
         let other = root.join("other");
         let log = Log::create(&other, copy(2), &big()).await.unwrap();
@@ -200,10 +206,12 @@ fn garbage_and_stale_frames_behind_the_end_are_never_shown() {
         }
         let theirs = fs::read(&segment_files(log.dir())[0]).unwrap();
         patch(&file, at(20), &theirs[at(20) as usize..at(21) as usize]);
+
         let (log, report) = open(&root).await;
         assert_eq!(report.cut.map(|c| c.end), Some(Offset(20)));
         assert_eq!(report.damage, []);
         log.close().await.unwrap();
+
         // A frame of this very segment, a second time.
         patch(&file, at(20), &bytes[at(3) as usize..at(4) as usize]);
         let (log, report) = open(&root).await;
@@ -255,6 +263,7 @@ fn list_meta_and_slots_may_be_missing_or_torn() {
         log.set_frontier(Offset(44));
         log.persist_meta().await.unwrap();
         log.close().await.unwrap();
+
         type Corruption = fn(&Path);
         let cases: [(&str, Corruption, u64); 6] = [
             (
@@ -293,10 +302,12 @@ fn list_meta_and_slots_may_be_missing_or_torn() {
                 44,
             ),
         ];
+
         for (name, corrupt, frontier) in cases {
             let at = root.join(name.replace(' ', "-"));
             copy_tree(&root.join("live/partitions"), &at.join("partitions"));
             corrupt(&at.join("partitions/t7-p3-e1"));
+
             let (log, report) = Log::open(&at, copy(1), &options()).await.unwrap();
             assert_eq!(report.damage, [], "{name}");
             assert_eq!((log.end(), log.hwm()), (Offset(200), Offset(200)), "{name}");
@@ -340,6 +351,7 @@ fn foreign_and_newer_files_are_refused_and_unknown_ones_left_alone() {
         assert!(report.notes.iter().any(|n| n.contains("notes.txt")));
         drop(log);
         assert!(file.with_file_name("notes.txt").exists());
+
         // The same directory under another topic's name.
         let other = root.join("o");
         copy_tree(
@@ -353,6 +365,7 @@ fn foreign_and_newer_files_are_refused_and_unknown_ones_left_alone() {
             matches!(refused, Err(StorageError::Foreign { .. })),
             "{refused:?}"
         );
+
         let newer = root.join("n");
         copy_tree(&root.join("partitions"), &newer.join("partitions"));
         let dir = newer.join("partitions/t7-p3-e1");
@@ -367,6 +380,7 @@ fn foreign_and_newer_files_are_refused_and_unknown_ones_left_alone() {
             matches!(refused, Err(StorageError::NewerVersion { found: 4, .. })),
             "{refused:?}"
         );
+
         let missing = Log::open(&root, copy(9), &big()).await;
         assert!(matches!(missing, Err(StorageError::NoSuchCopy { .. })));
     });
@@ -382,6 +396,7 @@ fn opening_reads_the_active_segment_only() {
             let sealed = log.stats().segments as u64 - 1;
             // Wait until the list names the sealed segments.
             wait_len(&log.dir().join("segments.list"), 64 + 96 * sealed).await;
+
             let crash = root.join(name).join("crash");
             copy_tree(&live.join("partitions"), &crash.join("partitions"));
             let (log, report) = Log::open(&crash, copy(1), &options()).await.unwrap();
@@ -393,11 +408,13 @@ fn opening_reads_the_active_segment_only() {
                 "{report:?}"
             );
             reads.push(report.scanned_segments);
+
             // A clean close leaves nothing to read.
             log.close().await.unwrap();
             let (_, report) = Log::open(&crash, copy(1), &options()).await.unwrap();
             assert!(report.bytes_read <= 4096, "{report:?}");
         }
+
         assert_eq!(reads[0], reads[1]);
     });
 }
@@ -409,6 +426,7 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
         for sealed in [1, 100] {
             let live = root.join(sealed.to_string()).join("live");
             let log = Log::create(&live, copy(1), &options()).await.unwrap();
+
             let mut n = 0;
             let mut active = 0;
             while log.stats().segments <= sealed || active < 20 {
@@ -425,6 +443,7 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
                     }
                 }
             }
+
             let crash = root.join(sealed.to_string()).join("crash");
             copy_tree(&live.join("partitions"), &crash.join("partitions"));
             let (log, report) = Log::open(&crash, copy(1), &options()).await.unwrap();
@@ -432,6 +451,7 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
             assert!(report.bytes_read > 0, "{report:?}");
             reports.push((report.bytes_read, report.scanned_segments));
         }
+
         assert_eq!(reports[0], reports[1]);
     });
 }
@@ -464,18 +484,22 @@ fn dump_and_verify_describe_the_files() {
         let path = log.segment_path(log.manifest().segments[0].id).unwrap();
         let home = log.dir().to_path_buf();
         log.close().await.unwrap();
+
         let report = offline::verify(&root).unwrap();
         assert!(report.is_clean(), "{report:?}");
         assert_eq!((report.logs.len(), report.logs[0].records), (1, 100));
         assert_eq!(report.logs[0].frontier, 33);
+
         let mut text = Vec::new();
         for file in [path, home.join("meta"), home.join("segments.list")] {
             offline::dump(&file, &mut text).unwrap();
         }
+
         let other = root.join("notes.txt");
         std::fs::write(&other, "not a file of a node").unwrap();
         let error = offline::dump(&other, &mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains("no segment"), "{error}");
+
         let text = String::from_utf8(text).unwrap();
         for want in ["record 7 ", "frontier", "sealed", "WAL 0000000000000005"] {
             assert!(text.contains(want), "{want}");
@@ -490,6 +514,7 @@ fn a_scrub_finds_corruption_and_updates_the_totals() {
         let clean = log.scrub(1 << 30).await.unwrap();
         assert_eq!((clean.changed.len(), clean.damage.len()), (0, 0));
         assert_eq!(clean.segments, log.stats().segments - 1);
+
         let bad = log.manifest().segments[1];
         patch(&log.segment_path(bad.id).unwrap(), 9000, &[0xdd; 8]);
         let found = log.scrub(1 << 30).await.unwrap();
@@ -499,6 +524,7 @@ fn a_scrub_finds_corruption_and_updates_the_totals() {
             "{found:?}"
         );
         assert_eq!(log.stats().missing, 1);
+
         let bytes = fs::read(log.segment_path(bad.id).unwrap()).unwrap();
         let now = log.manifest().segments[1];
         assert_eq!(
@@ -506,6 +532,7 @@ fn a_scrub_finds_corruption_and_updates_the_totals() {
             crc32c::crc32c(&bytes[..now.durable_len as usize])
         );
         assert_eq!(log.scrub(1 << 30).await.unwrap().changed, []);
+
         log.close().await.unwrap();
         let (log, _) = Log::open(&root, copy(1), &options()).await.unwrap();
         assert_eq!(log.manifest().segments[1], now);

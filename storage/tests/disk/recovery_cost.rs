@@ -60,9 +60,11 @@ fn frame(base: u64, durable: u64) -> Vec<u8> {
             epoch: Epoch(1),
         },
     };
+
     let sample: Record = record(base, 600);
     let mut payload = Vec::new();
     narad_storage::format::record::encode(sample.as_ref(), sample.time, &mut payload);
+
     let header = FrameHeader {
         payload_len: payload.len() as u32,
         payload_crc: crc32c::crc32c_append(ident.seed(), &payload),

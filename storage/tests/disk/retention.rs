@@ -46,8 +46,10 @@ fn whole_segments_expire_by_their_store_time() {
         let log = filled(&root, 60).await;
         let before = bases(&log);
         assert!(before.len() > 4, "{before:?}");
+
         // Record n was stored at 1,000,000 + n: nothing is older than the first.
         assert_eq!(log.retain(Some(WallMs(1_000_000)), None).await.unwrap(), 0);
+
         // A segment stays while one record in it is young enough.
         let third = before[2];
         let min = WallMs(1_000_000 + third + 1);
@@ -57,6 +59,7 @@ fn whole_segments_expire_by_their_store_time() {
             (Offset(third), before[2..].to_vec())
         );
         expect_numbers(&log, third..60, LEN).await;
+
         // The frontier is not below the start, and a restart brings no deleted record back.
         assert!(log.frontier() >= log.start());
         drop(log);
@@ -67,6 +70,7 @@ fn whole_segments_expire_by_their_store_time() {
             "{report:?}"
         );
         expect_numbers(&log, third..60, LEN).await;
+
         // The active segment is deleted too once all of it has expired; offsets continue.
         log.stamp(WallMs(1_500_000));
         let gone = log.retain(Some(WallMs(2_000_000)), None).await.unwrap();
@@ -75,6 +79,7 @@ fn whole_segments_expire_by_their_store_time() {
             log.append(records(60, 1, LEN), None).await.unwrap().base,
             Offset(60)
         );
+
         log.close().await.unwrap();
         let (log, _) = Log::open(&root, copy(1), &small()).await.unwrap();
         expect_numbers(&log, 60..61, LEN).await;
@@ -148,13 +153,16 @@ fn a_cut_keeps_the_records_that_fill_the_limit_and_the_log_reopens_inside_its_se
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
         log.append(records(0, 1_000, 1_000), None).await.unwrap();
+
         let pin = log.pin(Offset(999));
         assert_eq!(log.cut_to_limit(SizeLimit(1)).await.unwrap(), None);
         drop(pin);
+
         for limit in [600_000, 200_000] {
             log.cut_to_limit(SizeLimit(limit)).await.unwrap().unwrap();
             assert!((limit..limit + 15_000).contains(&log.stats().bytes));
         }
+
         log.close().await.unwrap();
         assert!(narad_storage::offline::verify(&root).unwrap().is_clean());
         let (log, _) = Log::open(&root, copy(1), &options).await.unwrap();
@@ -358,11 +366,13 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
         for n in 0..300 {
             log.append(records(n, 1, 900), None).await.unwrap();
         }
+
         // At this rate the scrub takes a second or more.
         let reading = log.clone();
         let scrub = glommio::spawn_local(async move { reading.scrub(128 << 10).await });
         glommio::timer::sleep(Duration::from_millis(5)).await;
         log.close().await.unwrap();
+
         // Truncate the files, as the removal of a copy does.
         let place = narad_storage::layout::partition_dir(&root, copy(1));
         let list = std::fs::read(place.join("segments.list")).unwrap();
@@ -370,6 +380,7 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
             let file = std::fs::OpenOptions::new().write(true).open(file);
             file.unwrap().set_len(0).unwrap();
         }
+
         let outcome = scrub.await;
         assert!(
             matches!(outcome, Err(StorageError::Closed { .. })),
@@ -383,6 +394,7 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
 fn a_closed_log_deletes_nothing() {
     run("ret-closed", |root| async move {
         let log = filled(&root, 60).await;
+
         // The close waits for a running retention; a later retention finds the log closed.
         let first = log.clone();
         let first = glommio::spawn_local(async move { first.retain(None, Some(16 << 10)).await });
@@ -392,11 +404,13 @@ fn a_closed_log_deletes_nothing() {
         glommio::timer::sleep(Duration::ZERO).await;
         let late = glommio::spawn_local(async move { late.retain(None, Some(0)).await });
         closed.await.unwrap();
+
         let place = narad_storage::layout::partition_dir(&root, copy(1));
         let files = segment_files(&place).len();
         let list = std::fs::read(place.join("segments.list")).unwrap();
         let (again, _) = Log::open(&root, copy(1), &small()).await.unwrap();
         let start = again.start();
+
         // Only the reopened log may write the files.
         let meta = std::fs::read(place.join("meta")).unwrap();
         let outcome = old.persist_meta().await;
@@ -405,17 +419,20 @@ fn a_closed_log_deletes_nothing() {
             "{outcome:?}"
         );
         assert_eq!(std::fs::read(place.join("meta")).unwrap(), meta);
+
         let outcome = late.await;
         assert!(
             matches!(outcome, Err(StorageError::Closed { .. })),
             "{outcome:?}"
         );
+
         // The first retention either finished before the close or was refused; its result must
         // match the disk.
         match first.await {
             Ok(gone) => assert_eq!(gone, start.0),
             Err(error) => assert!(matches!(error, StorageError::Closed { .. }), "{error}"),
         }
+
         assert_eq!(segment_files(&place).len(), files);
         assert_eq!(std::fs::read(place.join("segments.list")).unwrap(), list);
         expect_numbers(&again, start.0..60, LEN).await;

@@ -22,6 +22,7 @@ fn a_gap_between_segments_is_reported_even_without_a_list() {
         for n in 0..40 {
             log.append(records(n, 1, LEN), None).await.unwrap();
         }
+
         let files = segment_files(log.dir());
         let base = |n: usize| files[n].file_name().unwrap().to_str().unwrap()[..20].parse::<u64>();
         let from = base(1).unwrap();
@@ -30,6 +31,7 @@ fn a_gap_between_segments_is_reported_even_without_a_list() {
         log.close().await.unwrap();
         fs::remove_file(&files[1]).unwrap();
         fs::remove_file(list).unwrap();
+
         for _ in 0..2 {
             // The second open finds the gap in the list.
             let (log, report) = Log::open(&root, copy(1), &small()).await.unwrap();

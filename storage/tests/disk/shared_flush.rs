@@ -48,6 +48,7 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
         let live = root.join("live");
         let logs = create(&live).await;
         let recorder = Recorder::start(&live);
+
         join_all((0..).zip(&logs).map(async |(number, log): (u64, _)| {
             for n in 0..RECORDS {
                 log.append(records(n, 1, LEN), None).await.unwrap();
@@ -56,6 +57,7 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
         }))
         .await;
         fault::clear();
+
         let events = recorder.events.borrow().clone();
         let shared: u64 = logs.iter().map(|log| log.stats().shared_syncs).sum();
         let flushes = recorder.flushes.get();
@@ -64,11 +66,13 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
             can_share(&live),
             "{flushes} flushes for {shared} groups"
         );
+
         let mut rng = seeded_rng(0x3c6e_f372_fe94_f82b);
         for n in 0..images(150) {
             let cut = &events[..rng.random_range(0..=events.len())];
             let at = root.join(format!("image-{n}"));
             store(&image(cut, &mut rng), &live, &at);
+
             for number in 0..LOGS {
                 let is_its = |e: &&Event| matches!(e, Event::Acked(n) if n / RECORDS == number);
                 let acked = cut.iter().filter(is_its).count() as u64;
@@ -82,6 +86,7 @@ fn no_log_loses_an_acked_record_wherever_the_power_goes() {
                 expect_numbers(&log, 0..log.end().0, LEN).await;
                 log.close().await.unwrap();
             }
+
             fs::remove_dir_all(&at).unwrap();
         }
     });
@@ -120,8 +125,10 @@ fn a_failed_flush_stops_the_logs_that_waited_for_it_and_a_log_on_its_own_needs_n
                 }
             }
         };
+
         fill(&logs[0]).await;
         assert_eq!((logs[0].end().0, failed.get()), (RECORDS, 0));
+
         join_all(logs.iter().map(fill)).await;
         let stopped = logs.iter().filter(|log| log.failed().is_some()).count() as u64;
         assert!(

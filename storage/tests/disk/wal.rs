@@ -51,18 +51,22 @@ fn pending_entries_survive_a_crash() {
         assert_eq!(wal.append(entries(0, 50)).await.unwrap(), WalSeq(1));
         assert_eq!(wal.append(entries(50, 10)).await.unwrap(), WalSeq(51));
         assert_eq!(all(&wal).await, (1..61).collect::<Vec<_>>());
+
         wal.done(&seqs(1..21));
         wal.done(&seqs([30, 32]));
         let left: Vec<_> = (21..61).filter(|s| ![30, 32].contains(s)).collect();
         assert_eq!(all(&wal).await, left);
         assert_eq!(wal.pending().records, 38);
         assert_eq!(wal.pending().oldest, Some(WalSeq(21)));
+
         crash(&wal, &root.join("before"));
         wal.checkpoint().await.unwrap();
         crash(&wal, &root.join("after"));
+
         let (before, _) = Wal::open(&root.join("before"), &small()).await.unwrap();
         assert_eq!(before.id(), wal.id());
         assert_eq!(all(&before).await, (1..61).collect::<Vec<_>>());
+
         let (after, _) = Wal::open(&root.join("after"), &small()).await.unwrap();
         assert_eq!(all(&after).await, (21..61).collect::<Vec<_>>());
         assert_eq!(after.append(entries(60, 1)).await.unwrap(), WalSeq(61));
@@ -80,21 +84,25 @@ fn finished_segments_go_wherever_they_stand_and_sequences_are_never_used_again()
         }
         let files = segment_files(&wal.dir()).len();
         assert!(files >= 3, "{files}");
+
         // One entry cannot be delivered; everything else is.
         wal.done(&seqs((1..601).filter(|s| *s != 5)));
         wal.checkpoint().await.unwrap();
         assert_eq!(all(&wal).await, [5]);
         let left = segment_files(&wal.dir()).len();
         assert!(left <= 2, "{left}");
+
         crash(&wal, &root.join("crash"));
         let (back, found) = Wal::open(&root.join("crash"), &small()).await.unwrap();
         assert!(found.report.damage.is_empty(), "{found:?}");
         let waiting = all(&back).await;
         assert!(waiting.contains(&5));
+
         wal.done(&seqs([5]));
         wal.checkpoint().await.unwrap();
         assert_eq!(wal.pending().records, 0);
         wal.close().await.unwrap();
+
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         assert_eq!(all(&wal).await, [0; 0]);
         assert_eq!(wal.append(entries(600, 1)).await.unwrap(), WalSeq(601));
@@ -135,6 +143,7 @@ fn one_entry_that_waits_makes_the_wal_forget_no_delivery() {
             record: record(n, 1),
             ..entry(0)
         };
+
         // More than fit in the WAL at once, and more than a million above the one that waits.
         for batch in 0..17 {
             let from = batch * BATCH;
@@ -145,11 +154,13 @@ fn one_entry_that_waits_makes_the_wal_forget_no_delivery() {
             wal.done(&seqs((from + 1..from + BATCH + 1).filter(|s| *s != 5)));
             wal.checkpoint().await.unwrap();
         }
+
         let pending = wal.pending();
         assert_eq!((pending.records, pending.oldest), (1, Some(WalSeq(5))));
         assert!(segment_files(&wal.dir()).len() <= 2);
         let left = wal.read(WalSeq(0), 10, 1 << 20).await.unwrap();
         assert_eq!(left, [(WalSeq(5), tiny(4))]);
+
         wal.done(&seqs([5]));
         assert_eq!(wal.pending().records, 0);
     });
@@ -164,6 +175,7 @@ fn a_full_wal_has_room_for_its_own_records_on_their_way_to_another_partition() {
         while wal.append(entries(n, 10)).await.is_ok() {
             n += 10;
         }
+
         // Nothing can be delivered: every entry goes elsewhere once, oldest first.
         for from in (0..n).step_by(10) {
             let first = wal.append_rerouted(entries(n + from, 10)).await.unwrap();
@@ -172,6 +184,7 @@ fn a_full_wal_has_room_for_its_own_records_on_their_way_to_another_partition() {
             wal.checkpoint().await.unwrap();
         }
         assert_eq!(all(&wal).await, (n + 1..2 * n + 1).collect::<Vec<_>>());
+
         let most = options.cap_bytes + options.reroute_bytes;
         let full = loop {
             match wal.append_rerouted(entries(2 * n, 10)).await {
@@ -233,6 +246,7 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
         let path = wal.dir();
         let got = all(&wal).await;
         assert_eq!((got.len(), wal.pending().lost), (COUNT as usize - 1, 1));
+
         // The checkpoint passes the lost entry, and the process restarts before the rest is done.
         let (most, rest) = got.split_at(200);
         wal.done(&seqs(most.to_vec()));
@@ -240,6 +254,7 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
         wal = Wal::open(&path, &small()).await.unwrap().0;
         wal.done(&seqs(rest.to_vec()));
         wal.close().await.unwrap();
+
         let kept = segment_files(&path.join("damaged"));
         assert_eq!(kept.len(), 1, "{kept:?}");
         let report = narad_storage::offline::verify(&root).unwrap();
@@ -248,6 +263,7 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
             damage.len() == 1 && damage[0].contains("damaged"),
             "{damage:?}"
         );
+
         // The WAL still takes appends.
         let (wal, recovery) = Wal::open(&path, &small()).await.unwrap();
         assert_eq!(recovery.pending.records, 0);
@@ -287,6 +303,7 @@ fn sequences_of_a_damaged_last_group_are_not_used_again() {
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         wal.append(entries(0, 2)).await.unwrap();
         let used = wal.append(entries(2, 1)).await.unwrap();
+
         crash(&wal, &root.join("damaged"));
         let file = &segment_files(&root.join("damaged"))[0];
         let last = std::fs::read(file)
@@ -295,17 +312,20 @@ fn sequences_of_a_damaged_last_group_are_not_used_again() {
             .rposition(|bytes| bytes == b"NRF1")
             .unwrap();
         patch(file, last as u64 + 100, b"decay");
+
         let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
         // The second start sees no trace of the group.
         wal.close().await.unwrap();
         let verified = narad_storage::offline::verify(&root.join("damaged")).unwrap();
         assert!(verified.is_clean(), "{verified:?}");
+
         let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
         let next = wal.append(entries(3, 1)).await.unwrap();
         assert!(
             next > used,
             "a partition would drop {next:?} as a duplicate"
         );
+
         let read = wal.read(WalSeq(0), 10, 1 << 20).await.unwrap();
         assert_eq!(
             read,
@@ -315,6 +335,7 @@ fn sequences_of_a_damaged_last_group_are_not_used_again() {
                 (next, entry(3))
             ]
         );
+
         wal.done(&seqs([1, 2, next.0]));
         assert_eq!((wal.pending().records, wal.pending().lost), (0, 0));
     });
