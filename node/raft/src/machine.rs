@@ -153,9 +153,12 @@ impl RaftStateMachine<TypeConfig> for MachineAdaptor {
                         .membership_changed(&MembershipView::from(&self.membership));
                 }
             }
+
             self.last_applied = Some(id);
             answers.extend(responder.map(|responder| (responder, answer)));
         }
+
+        // Published first, so that whoever gets an answer finds its entry applied.
         self.publish();
         for (responder, answer) in answers {
             responder.send(answer);
@@ -178,6 +181,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdaptor {
     ) -> Result<(), io::Error> {
         // Durable before it is visible: Raft purges the log behind it.
         self.file.save(meta, &snapshot).await?;
+
         let restored = self.machine.borrow_mut().restore(&snapshot);
         restored
             .map_err(|why| io::Error::other(format!("the snapshot cannot be restored: {why}")))?;
@@ -187,6 +191,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdaptor {
             .borrow_mut()
             .membership_changed(&MembershipView::from(&self.membership));
         self.publish();
+
         let index = meta.last_log_id.as_ref().map(|id| id.index);
         tracing::info!(
             index,

@@ -222,6 +222,7 @@ impl RaftNode {
         if to == self.id() || !self.membership().voters.contains_key(to) {
             return Err(TransferError::NotVoter(to.to_owned()));
         }
+
         let until = std::time::Instant::now() + limit;
         let mut watch = self.watch();
         while self.lag(to) != Some(0) {
@@ -236,12 +237,14 @@ impl RaftNode {
                 });
             }
         }
+
         let told = self
             .raft()
             .trigger()
             .transfer_leader(RaftNodeId::from(to))
             .await;
         told.map_err(|error| TransferError::Fatal(error.to_string()))?;
+
         let taking = async {
             let mut known = self.id().to_owned();
             while let Some((leader, _)) = self.wait_leader_change(Some(&known)).await {

@@ -168,6 +168,7 @@ impl PeerClient {
             ))
             .into());
         }
+
         let Shared {
             transport, book, ..
         } = &*self.shared;
@@ -177,6 +178,7 @@ impl PeerClient {
         let answer = GlommioRuntime::timeout(deadline, call)
             .await
             .unwrap_or(Err(TransportError::Timeout));
+
         answer.map_err(|error| match error {
             TransportError::Timeout => {
                 let id = self.shared.node_id.clone();
@@ -216,6 +218,7 @@ impl PeerClient {
             }
             answer
         });
+
         async move {
             let answer = call.await.map_err(NetworkError::from_string)??;
             from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
@@ -246,6 +249,7 @@ impl PeerClient {
             total: data.len() as u64,
             crc: crc32c::crc32c(data),
         };
+
         loop {
             let at = header.offset as usize;
             let piece = &data[at..data.len().min(at + SNAPSHOT_CHUNK_BYTES)];
@@ -258,6 +262,7 @@ impl PeerClient {
                     deadline,
                 )
                 .await?;
+
             match from_bytes(&answer)
                 .map_err(|error| RPCError::Network(NetworkError::new(&error)))?
             {

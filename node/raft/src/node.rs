@@ -246,6 +246,7 @@ impl RaftNode {
         let opened = store::open(&options.dir, &options.node_id).await?;
         let (progress, applied) = watch::channel(None);
         let adaptor = MachineAdaptor::new(machine.clone(), opened.snapshot, progress);
+
         let id = RaftNodeId(options.node_id.clone());
         let book = AddressBook::default();
         let answers = Rc::<PeerAnswers>::default();
@@ -256,12 +257,14 @@ impl RaftNode {
             book.clone(),
             answers.clone(),
         );
+
         let log = opened.log.clone();
         let raft = Raft::new(id, config, network, opened.log, adaptor).await;
         let raft = raft.map_err(|error| StartError::Raft {
             dir: options.dir.clone(),
             why: error.to_string(),
         })?;
+
         let node = RaftNode {
             inner: Rc::new(Inner {
                 options,
@@ -276,6 +279,7 @@ impl RaftNode {
                 unfit: RefCell::default(),
             }),
         };
+
         node.follow_addresses(book);
         node.elect_if_alone().await;
         Ok(node)
@@ -342,6 +346,7 @@ impl RaftNode {
                 "a node id has 1 to {MAX_NODE_ID_BYTES} bytes: {id:?}"
             )));
         }
+
         let members: BTreeMap<RaftNodeId, RaftPeer> = members
             .into_iter()
             .map(|(id, peer)| (RaftNodeId(id), peer))
@@ -400,6 +405,7 @@ impl RaftNode {
         }
         let room = self.inner.log.admit(proposal.len()).await;
         let _room = room.map_err(|error| ProposeError::NoRoom(error.to_string()))?;
+
         let writing = self.inner.raft.client_write(Proposal(proposal));
         let Ok(outcome) = GlommioRuntime::timeout(limit, writing).await else {
             return Err(ProposeError::Unknown(format!(
@@ -407,6 +413,7 @@ impl RaftNode {
                 limit.as_millis()
             )));
         };
+
         match outcome {
             Ok(done) => Ok((done.log_id.index, done.data.0)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {

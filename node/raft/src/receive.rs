@@ -62,6 +62,7 @@ impl RaftNode {
                     &request.vote,
                     request.prev_log_id.into_iter().chain(entries),
                 )?;
+
                 let turn = self.inner.append_turn.lock().await;
                 let room = match request.entries.is_empty() {
                     true => None,
@@ -70,6 +71,7 @@ impl RaftNode {
                 let _room = room
                     .transpose()
                     .map_err(|error| RaftHandleError::NoRoom(error.to_string()))?;
+
                 // The next append runs only after this one has entered Raft's queue: nothing waits
                 // in between.
                 drop(turn);
@@ -113,6 +115,7 @@ impl RaftNode {
         if let Some(unfit) = &*self.inner.unfit.borrow() {
             return Err(unfit.clone());
         }
+
         let (known, committed) = {
             let metrics = self.raft().metrics();
             let metrics = metrics.borrow_watched();
@@ -122,6 +125,7 @@ impl RaftNode {
         let Some(committed) = committed.filter(|_| known <= *vote) else {
             return Ok(());
         };
+
         for id in theirs.take_while(|id| id.index <= committed.index) {
             let ours = self.inner.log.log_id_at(id.index);
             // Terms never fall along a log, which tells about entries too that are purged here.
@@ -160,6 +164,7 @@ impl RaftNode {
             self.arriving().take();
             return Ok(ChunkReply::Done(SnapshotResponse::<TypeConfig>::new(known)));
         }
+
         {
             let mut slot = self.arriving();
             if header.offset == 0 {
@@ -174,6 +179,7 @@ impl RaftNode {
             else {
                 return Ok(ChunkReply::Restart);
             };
+
             let have = arriving.data.len() as u64;
             if header.offset > have {
                 return Ok(ChunkReply::Restart);
@@ -181,11 +187,13 @@ impl RaftNode {
             if header.offset == have {
                 arriving.data.extend_from_slice(data);
             }
+
             let have = arriving.data.len() as u64;
             if have < header.total {
                 return Ok(ChunkReply::Next(have));
             }
         }
+
         let Some(arrived) = self.arriving().take() else {
             return Ok(ChunkReply::Restart);
         };
@@ -196,6 +204,7 @@ impl RaftNode {
                 sent: header.crc,
             });
         }
+
         self.check_committed(&header.vote, header.meta.last_log_id.into_iter())?;
         let applied = self.raft().metrics().borrow_watched().last_applied;
         let applied = applied.map_or((0, 0), |id| (term_of(&id), id.index));
@@ -204,6 +213,7 @@ impl RaftNode {
             .borrow()
             .check_snapshot(&arrived.data, applied);
         checked.map_err(|unfit| self.unfit(unfit))?;
+
         let snapshot = Snapshot {
             meta: header.meta,
             snapshot: arrived.data,

@@ -165,8 +165,10 @@ pub async fn replace_by_snapshot(
         if !before.members.contains(node_id) {
             return Err(RescueError::NotMember(node_id.to_owned()));
         }
+
         let contents = read_contents(&mut opened).await?;
         let snapshot = rewrite(&before, &contents).map_err(RescueError::Unreadable)?;
+
         // The original has used the next terms, and another restore of this copy may have: equal
         // ones would hide from a learner that its entries are others.
         let terms_ahead = rand::random_range(1 << 16..1 << 30);
@@ -178,10 +180,14 @@ pub async fn replace_by_snapshot(
             last_log_id: Some(last),
             last_membership: StoredMembership::new(Some(last), membership),
         };
+
+        // The snapshot is durable before the purge: recovery refuses a log that is purged beyond
+        // its snapshot.
         opened.snapshot.save(&meta, &snapshot).await?;
         Ok(opened.log.purge(last).await?)
     }
     .await;
+
     opened.log.close().await?;
     done
 }
@@ -218,6 +224,7 @@ async fn add_entries(
         .peer(node_id)
         .ok_or_else(|| RescueError::NotMember(node_id.to_owned()))?
         .clone();
+
     let term = vote_for_self(opened, node_id, &before, 1).await?;
     let at = |index| LogId::new_term_index(term, index);
     // The note comes first, so a node that has applied any new entry knows of the replacement.
@@ -226,6 +233,7 @@ async fn add_entries(
         EntryPayload::Normal(Proposal(note(&before))),
     );
     let membership = Entry::new_membership(at(before.last_index + 2), alone(node_id, peer));
+
     opened
         .log
         .blocking_append([note, membership])

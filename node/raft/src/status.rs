@@ -226,6 +226,7 @@ impl RaftNode {
                 Ok(Err(error)) => error,
                 Err(_) => BarrierError::Unconfirmed("the leader did not answer in time".to_owned()),
             };
+
             if let BarrierError::NotLeader { leader } = &error {
                 hint = leader.clone();
             }
@@ -245,6 +246,7 @@ impl RaftNode {
         let Some((id, addr)) = leader.filter(|(id, _)| id != self.id()) else {
             return self.leader_read_index().await;
         };
+
         let request = RaftMessage {
             kind: RaftMessageKind::ReadIndex,
             body: Vec::new(),
@@ -258,6 +260,7 @@ impl RaftNode {
                 BarrierError::Unconfirmed(format!("{id} at {addr} did not answer in time"))
             }
         })?;
+
         match from_bytes(&answer)
             .map_err(|error| BarrierError::Unconfirmed(format!("{id} at {addr}: {error}")))?
         {

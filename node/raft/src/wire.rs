@@ -203,9 +203,11 @@ mod tests {
             total: 5,
             crc: 0,
         };
+
         let good = encode_chunk(&header, b"abc");
         let (read, data) = decode_chunk(&good).unwrap();
         assert_eq!((read.offset, data), (2, &b"abc"[..]));
+
         for len in 0..good.len() - 3 {
             assert!(decode_chunk(&good[..len]).is_err(), "{len} bytes");
         }
@@ -213,6 +215,7 @@ mod tests {
             decode_chunk(&encode_chunk(&header, b"abcd")).is_err(),
             "past the end"
         );
+
         let far = ChunkHeader {
             offset: u64::MAX,
             ..header

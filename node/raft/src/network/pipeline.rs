@@ -56,6 +56,7 @@ impl Append {
             shortened = true;
             body = to_bytes(&request);
         }
+
         Append {
             request,
             number: client.shared.answers.next_number(),
@@ -81,6 +82,7 @@ impl Append {
         if answer.is_conflict() && self.request.prev_log_id.is_none() {
             return Err(NetworkError::from_string("a conflict before the first entry").into());
         }
+
         let answers = &client.shared.answers;
         let node = &client.target;
         if answer.is_conflict() && answers.has_lost_its_log(node, &self.request) {
@@ -92,12 +94,14 @@ impl Append {
             let lost = format!("{node} lost Raft entries that it had confirmed");
             return Err(RPCError::Unreachable(Unreachable::from_string(lost)));
         }
+
         let answer = match answer {
             Response::Success if self.shortened => {
                 Response::PartialSuccess(last_log_id(&self.request))
             }
             answer => answer,
         };
+
         let confirmed = match answer {
             Response::Success => last_log_id(&self.request),
             Response::PartialSuccess(upto) => upto,
@@ -151,10 +155,12 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
                     continue;
                 }
             };
+
             if matches!(answer, Ok(Response::Conflict)) && self.in_flight[0].overlaps {
                 self.send_again();
                 continue;
             }
+
             let append = self.in_flight.pop_front()?;
             let answer = answer.and_then(|answer| append.check(self.client, answer));
             if matches!(answer, Ok(Response::Success)) {
@@ -167,6 +173,7 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
                 self.requests = None;
                 self.in_flight.clear();
             }
+
             let prev = append.request.prev_log_id;
             let last = last_log_id(&append.request);
             return Some(answer.map(|answer| answer.into_stream_result(prev, last)));

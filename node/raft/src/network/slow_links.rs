@@ -45,6 +45,7 @@ impl SlowLinks {
             self.late.remove(peer);
             return None;
         }
+
         let late = self.late.entry(peer.clone()).or_insert(LateCalls {
             since: now,
             count: 0,
@@ -55,12 +56,14 @@ impl SlowLinks {
         if late.count < SLOW_LINK_CALLS || now - late.since < 2 * self.election_min {
             return None;
         }
+
         let fastest = self.late.remove(peer)?.fastest;
         self.warned
             .retain(|_, at| now - *at < SLOW_LINK_WARNING_PAUSE);
         if self.warned.contains_key(peer) {
             return None;
         }
+
         self.warned.insert(peer.clone(), now);
         Some(self.warning(peer, fastest))
     }

@@ -74,6 +74,7 @@ pub(super) async fn write_all(
             )));
         }
         assert!(written <= len, "the kernel wrote more than it was given");
+
         at += written as u64;
         bytes = rest[written..].to_vec();
     }

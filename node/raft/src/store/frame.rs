@@ -196,10 +196,12 @@ pub(super) fn scan(
         at = next;
         index = index.and_then(|index| index.checked_add(1));
     }
+
     let rest = bytes.get(at..).unwrap_or_default();
     if rest.iter().all(|byte| *byte == 0) {
         return (at, ScanEnd::Clean);
     }
+
     let mut probe = at + FRAME_ALIGN;
     while probe < bytes.len() {
         if let Some(frame) = frame_at(bytes, probe, header.segment_id)

@@ -27,6 +27,7 @@ fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut out = bytes.to_vec();
     let crc = header_crc(&out[..HEADER_BYTES]);
     put(&mut out, 12, crc);
+
     let word = |out: &[u8], at: usize| {
         out[at..]
             .first_chunk()
@@ -47,6 +48,7 @@ fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
             at += FRAME_ALIGN;
             continue;
         }
+
         let payload = payload.to_vec();
         out[at + 8..at + 16].copy_from_slice(&index.to_le_bytes());
         let crc = frame_crc(id, len, &out[at + 8..from], &payload);
@@ -62,11 +64,13 @@ fn check_segment(bytes: &[u8]) {
         return;
     };
     assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
+
     let mut behind = HEADER_BYTES;
     let mut next = Some(header.first_index);
     let (end, how) = scan(bytes, header, |at, frame| {
         assert_eq!((at, Some(frame.index)), (behind, next));
         next = frame.index.checked_add(1);
+
         let mut again = Vec::new();
         push_frame(
             &mut again,
@@ -80,6 +84,7 @@ fn check_segment(bytes: &[u8]) {
         assert_eq!(bytes.get(at..at + whole), Some(&again[..whole]));
         behind = at + again.len();
     });
+
     assert_eq!(end, behind);
     match how {
         ScanEnd::Clean => assert!(bytes.iter().skip(end).all(|b| *b == 0)),

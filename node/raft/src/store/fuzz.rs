@@ -83,6 +83,7 @@ fn a_directory_with_any_harm_is_recovered_or_refused() {
         })
         .collect();
     assert!(files.len() >= 3, "{files:?}");
+
     let rng = &mut StdRng::seed_from_u64(0x5eed_0002);
     let mut opened = 0;
     let mut refused = 0;
@@ -93,11 +94,13 @@ fn a_directory_with_any_harm_is_recovered_or_refused() {
             let [target, other] = [(); 2].map(|()| rng.random_range(0..files.len()));
             mutate(&mut changed[target].1, &files[other].1, rng);
         }
+
         let dir = bad.path().join(round.to_string());
         fs::create_dir_all(&dir).unwrap();
         for (name, bytes) in &changed {
             fs::write(dir.join(name), bytes).unwrap();
         }
+
         let outcome = || {
             let found = recover::recover(&dir, "n1");
             found.map(|f| f.entries.len()).map_err(|e| e.to_string())
@@ -111,6 +114,7 @@ fn a_directory_with_any_harm_is_recovered_or_refused() {
             }
             Err(_) => refused += 1,
         }
+
         fs::remove_dir_all(&dir).unwrap();
     }
     assert!(opened > 0 && refused > 0, "{opened} {refused}");

@@ -79,9 +79,11 @@ impl LogStore {
                 entry: Some(entry),
             });
         }
+
         memory.cached_from = memory.first();
         memory.synced_next = memory.next();
         memory.evict();
+
         let disk = Disk {
             segments: Segments::open(dir, found.segments, closing.clone()).await?,
             purged: SlotFile::open(&dir.join("purged"), found.purged_sequence).await?,
@@ -91,6 +93,7 @@ impl LogStore {
             file: SlotFile::open(&dir.join("committed"), found.committed_sequence).await?,
             written: found.committed,
         };
+
         Ok(LogStore {
             memory: Rc::new(RefCell::new(memory)),
             room: disk.segments.room.clone(),
@@ -167,6 +170,7 @@ impl LogStore {
                 return Err(error);
             }
         };
+
         {
             let mut memory = self.memory.borrow_mut();
             for (index, place) in places {
@@ -178,6 +182,7 @@ impl LogStore {
             }
             memory.evict();
         }
+
         for batch in batches {
             batch.done.io_completed(Ok(()));
         }
@@ -243,6 +248,7 @@ impl LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
+
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut index = from.max(self.memory.borrow().first());
@@ -258,6 +264,7 @@ impl LogStore {
             if bytes > max_bytes && !found.is_empty() {
                 break;
             }
+
             found.push(match (entry, place) {
                 (Some(entry), _) => entry,
                 (None, Some(place)) => match self.read_entry(index, place, len).await? {
@@ -306,6 +313,7 @@ impl LogStore {
     ) -> Result<(Vec<Record>, Vec<Encoded>), StoreError> {
         let memory = self.memory.borrow();
         memory.check()?;
+
         let mut next = (!memory.records.is_empty()).then(|| memory.next());
         let mut records = Vec::new();
         let mut jsons = Vec::new();
@@ -328,6 +336,7 @@ impl LogStore {
                     got: id.index,
                 });
             }
+
             next = Some(id.index + 1);
             records.push(Record {
                 id,
@@ -351,6 +360,7 @@ impl LogStore {
             done.io_completed(Ok(()));
             return Ok(());
         };
+
         {
             let mut memory = self.memory.borrow_mut();
             if memory.records.is_empty() {
@@ -364,6 +374,7 @@ impl LogStore {
             memory.records.extend(records);
             memory.waiting.push(Batch { entries, done });
         }
+
         self.start_flusher();
         Ok(())
     }
@@ -372,6 +383,7 @@ impl LogStore {
         let from = keep.map_or(0, |id| id.index + 1);
         let mut disk = self.disk.lock().await;
         self.flush_locked(&mut disk).await?;
+
         let place = {
             let mut memory = self.memory.borrow_mut();
             let from = from.max(memory.first());
@@ -390,6 +402,7 @@ impl LogStore {
             memory.cached_from = memory.cached_from.min(from);
             place
         };
+
         let cut = disk.segments.cut(place).await;
         self.or_stop(cut)
     }
@@ -406,9 +419,11 @@ impl LogStore {
         {
             return Ok(());
         }
+
         // The mark first: segments behind it may then be there or not.
         let marked = disk.purged.save_synced(&upto).await;
         self.or_stop(marked)?;
+
         let keep_from = upto.index + 1;
         let empty = {
             let mut memory = self.memory.borrow_mut();
@@ -425,6 +440,7 @@ impl LogStore {
             memory.synced_next = memory.synced_next.max(keep_from);
             memory.records.is_empty()
         };
+
         let removed = disk.segments.remove_below(keep_from, empty).await;
         self.or_stop(removed)
     }
@@ -445,6 +461,7 @@ impl LogStore {
         let Some(mut id) = committed else {
             return Ok(());
         };
+
         {
             let mut memory = self.memory.borrow_mut();
             memory.check()?;
@@ -458,6 +475,7 @@ impl LogStore {
                     None => return Ok(()),
                 }
             }
+
             if memory
                 .committed
                 .as_ref()
@@ -465,11 +483,13 @@ impl LogStore {
             {
                 return Ok(());
             }
+
             memory.committed = Some(id);
             if std::mem::replace(&mut memory.marking, true) {
                 return Ok(());
             }
         }
+
         let log = self.clone();
         cold::spawn(async move {
             // A failure has stopped the log, which the next call says.

@@ -109,12 +109,14 @@ fn segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StoreError> {
 pub(super) fn recover(dir: &Path, node_id: &str) -> Result<Recovered, StoreError> {
     create_dirs(dir)?;
     check_identity(dir, node_id)?;
+
     let vote = slots::read::<Vote>(&dir.join("vote"))?;
     let purged = slots::read::<LogId>(&dir.join("purged"))?;
     let committed = slots::read::<LogId>(&dir.join("committed")).unwrap_or_else(|error| {
         tracing::warn!(%error, "the commit mark is unreadable; it is a hint only and starts anew");
         None
     });
+
     let mut found = Recovered {
         segments: Vec::new(),
         entries: Vec::new(),
@@ -126,6 +128,7 @@ pub(super) fn recover(dir: &Path, node_id: &str) -> Result<Recovered, StoreError
         committed: committed.map(|slot| slot.value),
         snapshot: snapshot::check(dir)?,
     };
+
     read_segments(dir, &mut found)?;
     check_whole(dir, &found)?;
     Ok(found)
@@ -185,6 +188,7 @@ fn read_segment(
         }
         Err(HeaderError::Damaged(problem)) => return Err(StoreError::corrupt(path, 0, problem)),
     };
+
     let before = found.entries.len();
     let mut unreadable = None;
     let (end, how) = frame::scan(
@@ -213,6 +217,7 @@ fn read_segment(
     if let Some((offset, problem)) = unreadable {
         return Err(StoreError::corrupt(path, offset as u64, problem));
     }
+
     let last = first.saturating_add((found.entries.len() - before) as u64);
     let mut capacity = bytes.len() as u64;
     match (how, next_first) {
@@ -238,11 +243,13 @@ fn read_segment(
         }
         (ScanEnd::Clean | ScanEnd::Torn, _) => {}
     }
+
     let purged_here = (keep_from.saturating_sub(first) as usize).min(found.entries.len() - before);
     found.entries.drain(before..before + purged_here);
     if last <= keep_from && next_first.is_none() && keep_from > first {
         return remove(path);
     }
+
     found.segments.push(FoundSegment {
         path: path.to_owned(),
         header,
@@ -289,6 +296,7 @@ fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
             ),
         ));
     }
+
     let snapshot_end = found
         .snapshot
         .as_ref()
@@ -303,6 +311,7 @@ fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
         );
         return Err(StoreError::corrupt(&dir.join("snapshot"), 0, problem));
     }
+
     let next = found.entries.last().map_or(keep_from, |located| {
         located.entry.log_id.index.saturating_add(1)
     });
@@ -323,6 +332,7 @@ fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
             ),
         ));
     }
+
     if found.vote.is_none() && next > 1 {
         return Err(StoreError::corrupt(
             &dir.join("vote"),

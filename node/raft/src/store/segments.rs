@@ -91,6 +91,7 @@ async fn new_segment(dir: &Path, room: &Room, first_index: u64) -> Result<Segmen
     };
     room.take_spare(&path).await?;
     let file = open_file(&path).await?;
+
     // Zeros to the end: a sync behind an append then writes the appended block and nothing else.
     // Into space that is only reserved, each one would have the file system record as well what is
     // written by now.
@@ -101,6 +102,7 @@ async fn new_segment(dir: &Path, room: &Room, first_index: u64) -> Result<Segmen
         .await
         .map_err(StoreError::io(&path, "sync"))?;
     sync_dir(dir).await?;
+
     let out = writer::open(&path).map_err(StoreError::io(&path, "open"))?;
     Ok(Segment {
         header,
@@ -137,6 +139,7 @@ impl Segments {
                     tracing::warn!(%error, file = %path.display(), "the last log segment could not be allocated");
                 }
             }
+
             let out = writer::open(&path).map_err(StoreError::io(&path, "open"))?;
             list.push_back(Segment {
                 header,
@@ -146,6 +149,7 @@ impl Segments {
                 end,
             });
         }
+
         let segments = Segments {
             dir: dir.to_owned(),
             list,
@@ -209,6 +213,7 @@ impl Segments {
         let mut places = Vec::new();
         let mut group = Vec::new();
         let mut entries = entries.peekable();
+
         while let Some((index, json)) = entries.next() {
             let full = |segment: &Segment, group: &Vec<u8>| {
                 segment.end + (group.len() + frame::frame_bytes(json.len())) as u64 > SEGMENT_BYTES
@@ -217,6 +222,7 @@ impl Segments {
                 self.write_group(&mut group).await?;
                 self.create(*index).await?;
             }
+
             let segment = self.list.back().expect("one was just made");
             let offset = segment.end + group.len() as u64;
             places.push((
@@ -226,6 +232,7 @@ impl Segments {
                     offset,
                 },
             ));
+
             let is_last = entries.peek().is_none();
             let padded = is_last.then(|| frame::padded(json, offset as usize));
             frame::push_frame(
@@ -236,6 +243,7 @@ impl Segments {
                 padded.as_ref().unwrap_or(json),
             );
         }
+
         self.write_group(&mut group).await?;
         Ok(places)
     }
@@ -264,11 +272,13 @@ impl Segments {
             let segment = self.list.pop_back().expect("just seen");
             remove(segment, &self.dir).await?;
         }
+
         let segment = self.list.back_mut().expect("a place is in a segment");
         assert_eq!(
             segment.header.first_index, from.segment,
             "a place is in a segment that exists"
         );
+
         // Shrunk and grown again, so that what was behind the cut reads as zeros and can never be
         // taken for entries.
         segment
@@ -286,6 +296,7 @@ impl Segments {
             .pre_allocate(SEGMENT_BYTES, false)
             .await
             .map_err(StoreError::io(&segment.path, "allocate"))?;
+
         segment.end = from.offset;
         self.tell_room();
         Ok(())

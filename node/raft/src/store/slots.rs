@@ -42,12 +42,14 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<Slot<T>>, 
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StoreError::io(path, "read")(error)),
     };
+
     let slots = FORMAT.decode_file(&bytes, |(sequence, _, json)| Ok((sequence, json)));
     let mut slots = slots.map_err(|found| StoreError::NewerFormat {
         path: path.to_owned(),
         found,
         supported: FORMAT.version,
     })?;
+
     match (slots.newest, slots.damaged.pop()) {
         (Some((sequence, json)), damage) => {
             if let Some((number, what)) = damage {

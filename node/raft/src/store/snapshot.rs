@@ -48,6 +48,7 @@ impl Header {
         if bytes.len() < HEADER_BYTES || bytes[..8] != MAGIC {
             return bad("no snapshot header");
         }
+
         let word =
             |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
         if word(8) > VERSION {
@@ -60,6 +61,7 @@ impl Header {
         if word(12) != header_crc(&bytes[..HEADER_BYTES]) {
             return bad("the snapshot header's checksum is wrong");
         }
+
         let data_len = u64::from_le_bytes(bytes[24..32].try_into().expect("eight bytes"));
         Ok(Header {
             meta_len: word(16),
@@ -85,6 +87,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
             "the snapshot has another length than its header says",
         ));
     }
+
     let meta = &bytes[HEADER_BYTES..meta_end];
     let data = &bytes[meta_end..];
     if crc32c::crc32c(meta) != header.meta_crc {
@@ -101,6 +104,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
             "the checksum of the snapshot's content is wrong",
         ));
     }
+
     let meta = serde_json::from_slice(meta).map_err(|error| {
         StoreError::corrupt(
             path,
@@ -197,6 +201,7 @@ impl SnapshotFile {
                     max: MAX_SNAPSHOT_BYTES,
                 });
             }
+
             let _alone = self.busy.lock().await;
             if self
                 .current
@@ -206,6 +211,7 @@ impl SnapshotFile {
             {
                 return Ok(());
             }
+
             let json = serde_json::to_vec(meta).expect("plain data serialises");
             let header = Header {
                 meta_len: json.len() as u32,
@@ -214,6 +220,7 @@ impl SnapshotFile {
                 data_crc: crc32c::crc32c(data),
             };
             let head = [&header.encode()[..], &json].concat();
+
             wait_for_room(&self.closing, async || {
                 write_file(&unfinished, &head, data).await
             })
@@ -222,6 +229,7 @@ impl SnapshotFile {
                 .await
                 .map_err(StoreError::io(&path, "rename"))?;
             sync_dir(&self.dir).await?;
+
             *self.current.borrow_mut() = Some(meta.clone());
             Ok(())
         })
@@ -233,6 +241,7 @@ impl SnapshotFile {
         if self.current.borrow().is_none() {
             return Ok(None);
         }
+
         let path = self.dir.join("snapshot");
         let file = OpenOptions::new().read(true).buffered_open(&path).await;
         let file = file.map_err(StoreError::io(&path, "open"))?;
@@ -240,6 +249,7 @@ impl SnapshotFile {
             .file_size()
             .await
             .map_err(StoreError::io(&path, "measure"))?;
+
         let mut bytes = Vec::with_capacity(size as usize);
         while (bytes.len() as u64) < size {
             let piece = file
@@ -251,6 +261,7 @@ impl SnapshotFile {
             }
             bytes.extend_from_slice(&piece);
         }
+
         file.close().await.map_err(StoreError::io(&path, "close"))?;
         decode(&path, &bytes).map(Some)
     }

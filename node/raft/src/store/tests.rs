@@ -152,6 +152,7 @@ fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
             log.save_committed(Some(id(1, 3))).await.unwrap();
             log.close().await.unwrap();
         }
+
         let mut log = open(dir.path()).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2, 3, 4]);
         assert_eq!(log.read_vote().await.unwrap(), Some(vote));
@@ -160,6 +161,7 @@ fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
             log.try_get_log_entries(2..3).await.unwrap(),
             [entry(1, 2, 100)]
         );
+
         log.blocking_append([entry(2, 5, 7)]).await.unwrap();
         drop(log);
         assert_eq!(
@@ -299,6 +301,7 @@ fn segments_roll_and_purging_removes_whole_ones() {
         }
         log.flush().await.unwrap();
         assert_eq!(segments(dir.path()).len(), 3);
+
         // Half of it has left the cache: it is read from disk.
         assert_eq!(
             log.try_get_log_entries(0..1).await.unwrap(),
@@ -306,9 +309,11 @@ fn segments_roll_and_purging_removes_whole_ones() {
         );
         let few = log.limited_get_log_entries(0, 60).await.unwrap();
         assert_eq!(few.len(), 4, "bounded by bytes");
+
         log.purge(id(1, 45)).await.unwrap();
         assert_eq!(segments(dir.path()).len(), 1);
         assert_eq!(indexes(&mut log).await, (46..60).collect::<Vec<_>>());
+
         log.truncate_after(Some(id(1, 46))).await.unwrap();
         log.purge(id(1, 46)).await.unwrap();
         assert_eq!(segments(dir.path()).len(), 0);
@@ -338,6 +343,7 @@ fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
         let vote = Vote::new(9, RaftNodeId::from("n2"));
         filled(dir.path(), 3).await.save_vote(&vote).await.unwrap();
         let path = dir.path().join("vote");
+
         for slot in [0, 4096] {
             flip(&path, slot + 40);
             assert_eq!(
@@ -346,12 +352,14 @@ fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
             );
             flip(&path, slot + 40);
         }
+
         flip(&path, 40);
         flip(&path, 4096 + 40);
         assert!(matches!(
             open(dir.path()).await,
             Err(StoreError::Corrupt { .. })
         ));
+
         fs::remove_file(&path).unwrap();
         assert!(
             matches!(open(dir.path()).await, Err(StoreError::Corrupt { .. })),
@@ -365,6 +373,7 @@ fn another_nodes_directory_and_newer_formats_are_refused() {
     GlommioRuntime::run(async {
         let dir = scratch("refuse");
         drop(filled(dir.path(), 2).await);
+
         let Err(error) = super::open(dir.path(), "n2").await else {
             panic!("it started")
         };
@@ -372,6 +381,7 @@ fn another_nodes_directory_and_newer_formats_are_refused() {
             matches!(&error, StoreError::WrongNode { found, .. } if found == "n1"),
             "{error}"
         );
+
         let segment = segments(dir.path()).remove(0);
         let file = fs::OpenOptions::new().write(true).open(&segment).unwrap();
         file.write_all_at(&7u32.to_le_bytes(), 8).unwrap();
@@ -424,6 +434,7 @@ fn a_missing_segment_is_noticed() {
         }
         log.flush().await.unwrap();
         drop(log);
+
         for gone in 0..2 {
             let path = segments(dir.path()).remove(gone);
             let bytes = fs::read(&path).unwrap();
@@ -434,6 +445,7 @@ fn a_missing_segment_is_noticed() {
             );
             fs::write(&path, bytes).unwrap();
         }
+
         assert_eq!(
             indexes(&mut open(dir.path()).await.unwrap()).await.len(),
             60

@@ -148,6 +148,7 @@ fn a_node_comes_back_from_its_directory_with_the_same_log() {
             write(&nodes, &format!("one{number}")).await;
         }
         converge(&nodes).await;
+
         let lead = leader(&nodes).await.id().to_owned();
         let at = nodes.iter().position(|node| node.id() != lead).unwrap();
         let gone = nodes.remove(at);
@@ -157,6 +158,7 @@ fn a_node_comes_back_from_its_directory_with_the_same_log() {
         for number in 0..20 {
             write(&nodes, &format!("two{number}")).await;
         }
+
         cluster.cut(&id);
         let back = cluster.start(&id).await;
         assert!(
@@ -164,6 +166,7 @@ fn a_node_comes_back_from_its_directory_with_the_same_log() {
             "what it knew to be committed is applied before it hears anyone"
         );
         assert_eq!(texts(&back), kept[..texts(&back).len()]);
+
         cluster.heal();
         nodes.push(back);
         assert_eq!(converge(&nodes).await.len(), 40);
@@ -202,6 +205,7 @@ fn leadership_goes_where_it_is_sent() {
         let cluster = Cluster::new("transfer");
         let nodes = cluster.found(&THREE).await;
         write(&nodes, "x").await;
+
         for _ in 0..3 {
             let old = leader(&nodes).await;
             let to = nodes.iter().find(|node| node.id() != old.id()).unwrap();
@@ -209,6 +213,7 @@ fn leadership_goes_where_it_is_sent() {
             assert_eq!(leader(&nodes).await.id(), to.id());
             write(&nodes, "y").await;
         }
+
         let lead = leader(&nodes).await;
         assert!(matches!(
             lead.transfer_leader(lead.id(), HANG).await,
@@ -218,6 +223,7 @@ fn leadership_goes_where_it_is_sent() {
             lead.transfer_leader("nobody", HANG).await,
             Err(TransferError::NotVoter(_))
         ));
+
         let to = nodes
             .iter()
             .find(|node| node.id() != lead.id())

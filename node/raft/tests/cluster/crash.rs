@@ -101,6 +101,7 @@ fn child_whose_disk_stops_taking_writes() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else {
         return;
     };
+
     // SAFETY: ignoring a signal installs no handler.
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.unwrap();
     let cluster = cluster_in(&dir);
@@ -112,6 +113,7 @@ fn child_whose_disk_stops_taking_writes() {
                 .await
                 .unwrap();
         }
+
         setrlimit(Resource::RLIMIT_FSIZE, 1, 1).unwrap();
         for number in 0..3 {
             let error = lead
@@ -120,6 +122,7 @@ fn child_whose_disk_stops_taking_writes() {
                 .unwrap_err();
             assert!(error.is_unknown(), "{error}");
         }
+
         until("Raft has stopped", || lead.fatal().is_some()).await;
         assert!(lead.confirm_leadership().await.is_err());
         lead.shutdown().await;
@@ -142,10 +145,12 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
             .any(|line| line.contains("stopped as it should")),
         "{lines:?}"
     );
+
     let cluster = cluster_in(dir.path());
     run(async {
         let node = cluster.start("solo").await;
         barrier(&node).await;
+
         let good: Vec<_> = texts(&node)
             .into_iter()
             .filter(|text| text.starts_with("good"))
@@ -156,6 +161,7 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
                 .map(|number| format!("good {number}"))
                 .collect::<Vec<_>>()
         );
+
         node.propose(b"again".to_vec()).await.unwrap();
         cluster.stop(node).await;
     });
@@ -169,14 +175,17 @@ fn a_full_disk_refuses_entries_before_raft_sees_them_as_root() {
     let filler = disk.join("filler");
     let mut cluster = cluster_in(&disk.join("solo-cluster"));
     cluster.snapshot_every = 100_000;
+
     run(async {
         let nodes = cluster.found(&["solo"]).await;
         let lead = leader(&nodes).await;
         lead.propose(b"before".to_vec()).await.unwrap();
+
         let mut file = std::fs::File::create(&filler).unwrap();
         while file.write_all(&[1; 4096]).is_ok() {}
         file.sync_all().unwrap();
         drop(file);
+
         // The segment in use and the spare have their room; the next one has none.
         let mut taken = 0;
         let refused = loop {
@@ -192,6 +201,7 @@ fn a_full_disk_refuses_entries_before_raft_sees_them_as_root() {
         assert!(taken * 200_000 > 4 << 20, "the spare was not used: {taken}");
         assert_eq!(lead.fatal(), None);
         assert!(lead.confirm_leadership().await.is_ok());
+
         std::fs::remove_file(&filler).unwrap();
         lead.propose_within(b"after".to_vec(), HANG).await.unwrap();
         assert_eq!(texts(&lead).last().unwrap(), "after");

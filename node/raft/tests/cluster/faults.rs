@@ -32,6 +32,7 @@ async fn keep_writing(nodes: Nodes, written: Rc<RefCell<Written>>, stop: Rc<Cell
             .filter(|node| node.is_leader())
             .cloned()
             .collect();
+
         for node in leads {
             number += 1;
             let text = format!("w{number}");
@@ -46,6 +47,7 @@ async fn keep_writing(nodes: Nodes, written: Rc<RefCell<Written>>, stop: Rc<Cell
                 Err(error) => assert!(error.is_unknown(), "{error}"),
             }
         }
+
         glommio::timer::sleep(Duration::from_millis(3)).await;
     }
 }
@@ -53,6 +55,7 @@ async fn keep_writing(nodes: Nodes, written: Rc<RefCell<Written>>, stop: Rc<Cell
 async fn one_fault(cluster: &Cluster, nodes: &Nodes, random: &mut StdRng) {
     let victim = random.random_range(0..THREE.len());
     let pause = Duration::from_millis(random.random_range(50..1_500));
+
     match random.random_range(0..4) {
         0 => {
             cluster.cut(nodes.borrow()[victim].id());
@@ -76,6 +79,7 @@ async fn one_fault(cluster: &Cluster, nodes: &Nodes, random: &mut StdRng) {
                 .await;
         }
     }
+
     glommio::timer::sleep(pause / 2).await;
 }
 

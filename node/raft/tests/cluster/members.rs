@@ -153,6 +153,7 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
         let cluster = Cluster::new("learner");
         let nodes = cluster.found(&THREE).await;
         let lead = leader(&nodes).await;
+
         lead.add_learner("d", peer("d"))
             .await
             .expect("a learner need not be up");
@@ -162,6 +163,7 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
         ));
         lead.remove_learner("d").await.unwrap();
         assert!(!lead.membership().contains("d"));
+
         for (id, address) in [("", "x:1"), ("e", "")] {
             let peer = narad_raft::RaftPeer {
                 addr: address.to_owned(),
@@ -171,6 +173,7 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
                 Err(MembershipError::Invalid(_))
             ));
         }
+
         lead.add_learner(
             "d",
             narad_raft::RaftPeer {
@@ -181,6 +184,7 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
         .unwrap();
         lead.set_address("d", peer("d")).await.unwrap();
         assert_eq!(lead.membership().peer("d"), Some(&peer("d")));
+
         let joiner = cluster.start("d").await;
         write(&nodes, "x").await;
         caught_up(&nodes, &joiner).await;
@@ -196,6 +200,7 @@ fn long_entries_to_a_follower_that_lags_stay_within_a_message() {
         cluster.slowness = 8;
         let mut nodes = cluster.found(&THREE).await;
         write(&nodes, "x").await;
+
         let lead = leader(&nodes).await;
         let at = nodes
             .iter()
@@ -204,6 +209,7 @@ fn long_entries_to_a_follower_that_lags_stay_within_a_message() {
         let gone = nodes.remove(at);
         let id = gone.id().to_owned();
         cluster.stop(gone).await;
+
         for number in 0..12u8 {
             // Worst case on the wire: every byte of it doubles.
             lead.propose(vec![
@@ -213,6 +219,7 @@ fn long_entries_to_a_follower_that_lags_stay_within_a_message() {
             .await
             .unwrap();
         }
+
         nodes.push(cluster.start(&id).await);
         let index = lead.read_barrier().await.unwrap();
         nodes
@@ -221,6 +228,7 @@ fn long_entries_to_a_follower_that_lags_stay_within_a_message() {
             .wait_applied(index, HANG)
             .await
             .unwrap();
+
         assert_eq!(
             nodes.last().unwrap().machine().borrow().applied,
             lead.machine().borrow().applied
@@ -236,10 +244,12 @@ fn a_removed_node_does_not_disturb_the_others() {
         let cluster = Cluster::new("removed");
         let nodes = cluster.found(&THREE).await;
         write(&nodes, "x").await;
+
         let lead = leader(&nodes).await;
         let leaves = nodes.iter().find(|node| node.id() != lead.id()).unwrap();
         lead.remove_voter(leaves.id()).await.unwrap();
         let term = lead.confirm_leadership().await.unwrap();
+
         // It never heard that it was removed; it keeps asking for votes for several election times.
         glommio::timer::sleep(std::time::Duration::from_secs(4)).await;
         let rest: Vec<_> = nodes
@@ -265,6 +275,7 @@ fn a_node_that_lost_its_directory_hurts_nobody_and_can_join_again() {
             write(&nodes, &number.to_string()).await;
         }
         converge(&nodes).await;
+
         let lead = leader(&nodes).await;
         let at = nodes
             .iter()
@@ -274,6 +285,7 @@ fn a_node_that_lost_its_directory_hurts_nobody_and_can_join_again() {
         let id = gone.id().to_owned();
         cluster.stop(gone).await;
         std::fs::remove_dir_all(cluster.options(&id).dir).unwrap();
+
         let empty = cluster.start(&id).await;
         for number in 20..40 {
             write(&nodes, &number.to_string()).await;
@@ -284,6 +296,7 @@ fn a_node_that_lost_its_directory_hurts_nobody_and_can_join_again() {
             0,
             "it is not fed as if nothing had happened"
         );
+
         lead.remove_voter(&id).await.unwrap();
         lead.add_learner(&id, peer(&id)).await.unwrap();
         caught_up(&nodes, &empty).await;
@@ -310,6 +323,7 @@ async fn survivors(cluster: &Cluster, behind: bool) -> Vec<String> {
         write(&nodes, &format!("early {number}")).await;
     }
     converge(&nodes).await;
+
     if behind {
         cluster.cut("d");
         nodes.retain(|node| node.id() != "d");
@@ -318,6 +332,7 @@ async fn survivors(cluster: &Cluster, behind: bool) -> Vec<String> {
         }
     }
     let kept = converge(&nodes).await;
+
     if behind {
         let d = cluster.net_node("d");
         nodes.push(d);
@@ -354,15 +369,18 @@ fn a_survivor_that_had_more_than_the_chosen_one_takes_nothing_and_keeps_its_log(
         let had = rescue::look(&cluster.options("e").dir, "e").await.unwrap();
         let standing = only_voter(&cluster, "d").await;
         assert!(standing.last_index < had.last_index);
+
         let d = cluster.start("d").await;
         let e = cluster.start("e").await;
         // The commit mark on the disk may be a little behind.
         let known = texts(&e);
         assert!(known.len() > 5 && kept.starts_with(&known), "{known:?}");
+
         write(std::slice::from_ref(&d), "new").await;
         d.add_learner("e", peer("e")).await.unwrap();
         let leader = d.clone();
         until("it is told", || cluster.net.unfit.get() > 0).await;
+
         // However long the leader's log becomes.
         for number in 0..10 {
             write(std::slice::from_ref(&leader), &number.to_string()).await;
@@ -370,10 +388,12 @@ fn a_survivor_that_had_more_than_the_chosen_one_takes_nothing_and_keeps_its_log(
         let refused = cluster.net.unfit.get();
         until("it is asked again", || cluster.net.unfit.get() > refused).await;
         assert_eq!(texts(&e), known);
+
         // That it has what both had before may be known. Behind that are eleven notes and its own
         // admission.
         let lag = leader.lag("e");
         assert!(lag.is_none_or(|lag| lag >= 12), "{lag:?}");
+
         cluster.stop(e).await;
         let has = rescue::look(&cluster.options("e").dir, "e").await.unwrap();
         assert_eq!(

@@ -181,6 +181,7 @@ impl RaftTransport for Link {
                 request.kind,
                 request.body.len()
             );
+
             self.net
                 .largest
                 .set(self.net.largest.get().max(request.body.len()));
@@ -191,6 +192,7 @@ impl RaftTransport for Link {
                 }
                 _ => {}
             }
+
             let delays = self
                 .net
                 .shaper
@@ -199,10 +201,12 @@ impl RaftTransport for Link {
                 .map(|shaper| shaper(&request));
             let [there, back] = delays.unwrap_or_else(|| [(); 2].map(|()| async {}.boxed_local()));
             there.await;
+
             let node = self.net.nodes.borrow().get(to).cloned();
             let Some(node) = node.filter(|_| self.net.reaches(&self.from, target)) else {
                 return Err(TransportError::Unreachable("cut off".to_owned()));
             };
+
             let answer = node.handle(request).await;
             if let Err(RaftHandleError::Unfit(_)) = &answer {
                 self.net.unfit.set(self.net.unfit.get() + 1);
@@ -213,6 +217,7 @@ impl RaftTransport for Link {
             {
                 self.net.conflicts.update(|count| count + 1);
             }
+
             back.await;
             if !self.net.reaches(&self.from, target) {
                 return Err(TransportError::Timeout);
@@ -346,6 +351,7 @@ pub(crate) async fn converge(nodes: &[Node]) -> Vec<String> {
     for node in nodes {
         node.wait_applied(index, HANG).await.unwrap();
     }
+
     for node in nodes {
         let ours = node.machine().borrow();
         let theirs = nodes[0].machine().borrow();

@@ -205,16 +205,19 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         let gates = answers.clone();
         let sent = shape_appends(cluster, move |number| [at_once(), gates[number].passed()]);
         let mut proposals = propose_in_turn(lead, 2, &sent).await;
+
         // From here on nothing reaches the follower.
         let link = Gate::default();
         let gate = link.clone();
         cluster.net.shape(move |_| [gate.passed(), at_once()]);
+
         let node = lead.clone();
         let outcome = Rc::new(RefCell::new(None));
         let confirmed = outcome.clone();
         let confirming = glommio::spawn_local(async move {
             confirmed.replace(Some(node.confirm_leadership().await));
         });
+
         // The first commit is announced by an append without entries, which ends where the second
         // append does.
         for gate in answers {
@@ -224,6 +227,7 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         }
         sleep(SETTLE).await;
         assert_eq!(*outcome.borrow(), None);
+
         link.open();
         confirming.await;
         assert_eq!(*outcome.borrow(), Some(Ok(lead.term())));
@@ -240,6 +244,7 @@ fn no_append_overtakes_one_that_waits_for_room_in_the_log() {
         std::fs::create_dir_all(&spare).unwrap();
         let node = cluster.start("b").await;
         std::fs::remove_dir(&spare).unwrap();
+
         let append = |prev_log_id, entries| {
             let request = AppendEntriesRequest::<TypeConfig> {
                 vote: Vote::new_committed(1, "a".into()),
@@ -252,6 +257,7 @@ fn no_append_overtakes_one_that_waits_for_room_in_the_log() {
                 body: serde_json::to_vec(&request).unwrap(),
             })
         };
+
         let id = LogId::new(LeaderId::new(1), 0);
         let appends = [
             append(None, vec![Entry::new_blank(id)]),
@@ -295,12 +301,14 @@ fn proposals_in_quick_succession_share_appends() {
             [at_once(), async { sleep(4 * SETTLE).await }.boxed_local()]
         });
         lead.propose(b"measured".to_vec()).await.unwrap();
+
         let began = Instant::now();
         let mut proposals = Vec::new();
         for number in 0..50 {
             proposals.push(propose(lead, number));
             sleep(Duration::from_millis(2)).await;
         }
+
         let pauses = began
             .elapsed()
             .div_duration_f64(4 * SETTLE / APPENDS_PER_ROUND_TRIP);
