@@ -204,6 +204,7 @@ impl ControlCalls {
         {
             self.sender.check_claimed_id(&named)?;
         }
+
         let request = |answer| ControlPlaneRequest::Raft {
             sender: self.sender.clone(),
             kind: params.get_kind(),
@@ -230,14 +231,17 @@ impl ControlCalls {
                 "the other node may run a newer version; upgrade this one",
             )
         })?;
+
         if let Some(named) = command.required_sender_node() {
             self.sender.check_claimed_id(named.as_str())?;
         } else if let Some(id) = &self.sender.certified {
             // The sender may have been removed from the cluster since it connected.
             refuse_removed(&self.ctx, id)?;
         }
+
         let request = |answer| ControlPlaneRequest::ProposeHere { command, answer };
         let (index, reply) = self.ctx.control.send_and_await_reply(request).await??;
+
         let reply = serde_json::to_vec(&reply).map_err(|e| faults::internal("propose", e))?;
         results.get().set_index(index.0);
         results.get().set_reply(&reply);
@@ -344,6 +348,7 @@ macro_rules! control_methods {
 
 fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault> {
     let beat = params.get().and_then(|p| p.get_beat())?;
+
     let partitions = beat.get_partition_bytes()?;
     check_size_limit(
         "partitions in a heartbeat",
@@ -359,6 +364,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
             spared_bytes: partition.get_spared_bytes(),
         });
     }
+
     let waiting = beat.get_waiting_for()?;
     check_size_limit(
         "nodes in a heartbeat",
@@ -372,6 +378,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
             backlog.get_records(),
         ));
     }
+
     let warning = beat.get_disk_warning()?.to_str()?.chars();
     let warning = String::from_iter(warning.take(DISK_WARNING_MAX_CHARS));
     Ok(NodeHeartbeat {
@@ -467,16 +474,19 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
         let memory_slot = narad_base::memory::ConnectionMemorySlot::default();
+
         let served = async {
             let negotiated =
                 accept::negotiate_tls(&ctx, "control", stream, memory_slot.credit.clone());
             let Some((stream, caller)) = negotiated.await else {
                 return;
             };
+
             // Only cluster nodes may use the control endpoint.
             if caller.is_granted(&ctx, Operation::Peer, "") {
                 memory_slot.connection.set_unauthenticated_byte_limit(None);
             }
+
             let bootstrap = narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),

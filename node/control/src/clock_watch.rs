@@ -60,6 +60,7 @@ async fn first_verdict(core: &ControlCore, boot_id: &str) {
     let clock = &core.ctx.clock;
     let noted = noted_before(core, boot_id);
     let mut told = false;
+
     // An operator may confirm the clock meanwhile.
     while clock.trusted_boot_time() == BootTime::UNKNOWN {
         let state = core.state();
@@ -69,6 +70,7 @@ async fn first_verdict(core: &ControlCore, boot_id: &str) {
                 noted.map(|(noted, same_boot)| trusted_boot_time_at_start(noted, same_boot, now));
             return clock.set_trusted_boot_time(trusted.unwrap_or(now));
         }
+
         match ask_others(core, now).await {
             ClockVerdict::Trusted => return clock.set_trusted_boot_time(now),
             ClockVerdict::Doubted => return,
@@ -78,6 +80,7 @@ async fn first_verdict(core: &ControlCore, boot_id: &str) {
                 core.id()
             ),
         }
+
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
     }
 }
@@ -87,6 +90,7 @@ async fn watch(core: &ControlCore) {
     let dir = &core.ctx.config.data_dir;
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     first_verdict(core, &boot_id).await;
+
     let mut noted = None::<SavedClockState>;
     let mut warned = None::<Instant>;
     loop {
@@ -106,6 +110,7 @@ async fn watch(core: &ControlCore) {
                 core.id()
             );
         }
+
         core.ctx.metrics.clock_doubted.set(doubted.into());
         let is = SavedClockState {
             trusted: clock.trusted_boot_time(),
@@ -124,6 +129,7 @@ async fn watch(core: &ControlCore) {
                 .ok()
                 .map(|()| is);
         }
+
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
     }
 }

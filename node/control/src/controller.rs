@@ -28,6 +28,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
     let leads = || core.leads() && core.raft.term() == term;
+
     while leads() {
         meta.mark_unchanged();
         // Retry without waiting for a metadata change: none signals that a failed barrier would now
@@ -35,6 +36,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
         let Some((plan, mut queue)) = pass(core).await else {
             continue;
         };
+
         let mut slept = pin!(glommio::timer::sleep(tick));
         loop {
             let changed = pin!(async {
@@ -51,6 +53,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
                 }
                 _ => break,
             }
+
             let state = core.state();
             let Some(steps) = queue
                 .as_mut()
@@ -58,6 +61,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
             else {
                 break;
             };
+
             core.beats
                 .borrow_mut()
                 .cache_rebalance_plan(state.applied, &plan);
@@ -73,12 +77,14 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
 async fn watch_quotas(core: Rc<ControlCore>) {
     let mut meta = core.ctx.meta.clone();
     let has_quota = |state: &MetaState| !state.topics_of_kind(TopicKind::HasQuota).is_empty();
+
     loop {
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
         let state = meta.borrow_and_update().clone();
         if !has_quota(&state) && meta.changed().await.is_err() {
             return;
         }
+
         let changes =
             state.byte_quota_update_commands(|key| core.beats.borrow().bytes_for_quota(key));
         for command in changes {
@@ -118,18 +124,22 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
         glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         return None;
     }
+
     core.ctx.metrics.controller_passes.inc();
     let state = core.state();
     if state.cluster.is_none() {
         identify(core).await;
     }
+
     let group = core.reconcile_raft_membership(&state);
     group.await;
+
     let began = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
     core.beats
         .borrow_mut()
         .cache_rebalance_plan(state.applied, &plan);
+
     if plan.is_balanced() {
         // While many topics are created and opened, back-to-back passes with empty plans would use
         // a whole CPU.
@@ -138,6 +148,7 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
         )
         .await;
     }
+
     let queue = if carry_out(core, &plan).await {
         PendingMoveQueue::new(state, &plan)
     } else {

@@ -104,6 +104,7 @@ impl ControlCore {
             // membership is the same.
             return Some(Change::Finish);
         }
+
         for member in state.members.values().filter(|member| member.has_address()) {
             let id = member.id.clone();
             let addr = member.addr.clone();
@@ -114,6 +115,7 @@ impl ControlCore {
                 None | Some(_) => {}
             }
         }
+
         let known = membership.learners.keys().chain(membership.voters.keys());
         if let Some(gone) = known
             .map(|id| NodeId(id.clone()))
@@ -121,6 +123,7 @@ impl ControlCore {
         {
             return Some(Change::Expel(gone));
         }
+
         self.wanted_voter_change(state, &membership)
             .map(Change::Voters)
     }
@@ -172,6 +175,7 @@ impl ControlCore {
             Change::Expel(id) => self.remove_from_raft(id).await,
             Change::Finish => self.raft.finish_change().await,
         }?;
+
         self.replan.notify_one();
         Ok(())
     }

@@ -99,10 +99,12 @@ impl ControlCore {
                     }
                 }
             }
+
             // The counter limits the log lines above to one every few seconds.
             told += 1;
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
+
         let members: BTreeMap<String, RaftPeer> = founders
             .iter()
             .map(|(id, addr)| (id.0.clone(), RaftPeer { addr: addr.clone() }))
@@ -111,6 +113,7 @@ impl ControlCore {
             .initialize(members)
             .await
             .map_err(|error| FatalControlError::Refused(error.to_string()))?;
+
         self.open.set(true);
         tracing::info!(founders = founders.len(), "founding the cluster");
         Ok(BootstrapOutcome::Founded)
@@ -164,11 +167,13 @@ impl ControlCore {
                 *answers.entry(id.clone()).or_insert(FounderRaftState::Empty)
                     == FounderRaftState::Empty
             });
+
             let BootstrapDecision::Lost { at, empty, voters } =
                 self.judge_founders(founders, &answers)
             else {
                 return None;
             };
+
             let empty: Vec<&str> = empty.iter().map(NodeId::as_str).collect();
             lost = Some(FatalControlError::QuorumLost {
                 at: at.to_string(),
@@ -178,6 +183,7 @@ impl ControlCore {
             });
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
+
         // Announce this exit, so that other founders still count this disk as empty once the node
         // is gone.
         for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
@@ -200,6 +206,7 @@ impl ControlCore {
             tracing::warn!(%id, addr, %answered, "another node answers at a founder's address; check --peers");
             return None;
         }
+
         let answer = match self.send_bootstrap_query(id, addr, &[]).await {
             Ok(answer) => answer,
             Err(error) => {
@@ -207,6 +214,7 @@ impl ControlCore {
                 return None;
             }
         };
+
         match serde_json::from_slice(&answer) {
             Ok(Answer::Runs { voters }) => Some(FounderRaftState::Runs { voters }),
             Ok(Answer::Voted) => Some(FounderRaftState::Voted),

@@ -33,6 +33,7 @@ type Lease = Rc<RefCell<MoveWriteLease>>;
 pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     let lease: Lease = Rc::default();
     follow_applied(core.clone(), lease.clone());
+
     let summaries: Summaries = Rc::new(RefCell::new(vec![
         ShardHeartbeatSummary::default();
         core.ctx.shards.len()
@@ -41,16 +42,19 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     for shard in 0..core.ctx.shards.len() {
         follow_shard(core.clone(), shard, summaries.clone(), urgent.clone());
     }
+
     cold::spawn(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT_MAX));
         // Heartbeats are useless until this process has registered.
         let mut registered = core.registered.subscribe();
         let mut is_due = true;
+
         loop {
             if registered.wait_for(|is| *is).await.is_err() {
                 return;
             }
+
             if let Ok(permit) = in_flight.clone().try_acquire_owned() {
                 let core = core.clone();
                 let lease = lease.clone();
@@ -63,6 +67,7 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
             } else if is_due {
                 core.ctx.metrics.heartbeats_failed.inc();
             }
+
             let due = pin!(glommio::timer::sleep(every));
             let asked = pin!(urgent.notified());
             is_due = matches!(select(due, asked).await, Either::Left(_));
@@ -103,6 +108,7 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
             let asked = core.ctx.shards[shard]
                 .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer });
             let Ok(summary) = asked.await else { return };
+
             let beats = summary
                 .partition_bytes
                 .len()
@@ -110,6 +116,7 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
                 .max(1);
             summaries.borrow_mut()[shard] = summary;
             publish(&core, &summaries.borrow());
+
             // A heartbeat is only as fresh as the oldest shard summary in it.
             if is_urgent
                 && summaries
@@ -119,6 +126,7 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
             {
                 urgent.notify_one();
             }
+
             is_urgent = pause(&core, every * beats as u32, seen).await;
         }
     })
@@ -173,6 +181,7 @@ fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
 fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
     // A disk that does not tell its space is reported with no bytes at all.
     let space = core.ctx.disk_watch.space().unwrap_or_default();
+
     let mut partition_bytes: Vec<_> = summaries
         .iter()
         .flat_map(|summary| summary.partition_bytes.iter().copied())
@@ -185,16 +194,19 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         partition_bytes.rotate_left(first);
         partition_bytes.truncate(limits::HEARTBEAT_PARTITIONS_MAX);
     }
+
     let mut waiting_for: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (owner, records) in summaries.iter().flat_map(|summary| &summary.waiting_for) {
         *waiting_for.entry(owner.clone()).or_default() += records;
     }
+
     // A summary is valid only for the metadata index at which it was computed, so report the oldest
     // index.
     let applied = summaries
         .iter()
         .map(|summary| summary.applied)
         .fold(core.state().applied, RaftIndex::min);
+
     NodeHeartbeat {
         node: core.id().clone(),
         incarnation: core.ctx.incarnation,

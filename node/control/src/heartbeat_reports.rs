@@ -176,6 +176,7 @@ impl HeartbeatReports {
         self.reports.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
         self.forget_deleted_partitions(state);
+
         let drain = RemainingDataReport {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
@@ -195,6 +196,7 @@ impl HeartbeatReports {
                 failed_partitions: beat.failed_partitions,
             },
         );
+
         let mut news = News {
             for_planner: before
                 .as_ref()
@@ -205,6 +207,7 @@ impl HeartbeatReports {
                     || before.applied != beat.applied
             }),
         };
+
         let told = beat
             .partition_bytes
             .iter()
@@ -224,6 +227,7 @@ impl HeartbeatReports {
                 };
             }
         }
+
         if news.for_planner {
             self.found = None;
         }
@@ -339,6 +343,7 @@ impl ControlCore {
             clock.waiting.insert(id, answer);
             id
         };
+
         self.step_failure_detector(LivenessInput::Beat {
             beat: id,
             node: &beat.node,
@@ -349,6 +354,7 @@ impl ControlCore {
                 reason: "the node is shutting down".into(),
             })
         })?;
+
         if answer.registered {
             let state = self.state();
             let news = self.beats.borrow_mut().note(&beat, &state);
@@ -529,6 +535,7 @@ mod tests {
             version: "1".into(),
         };
         state.apply(RaftIndex(1), &register);
+
         let beat = |disk_free_bytes| NodeHeartbeat {
             node: n1.clone(),
             incarnation: NodeIncarnation(1),
@@ -546,6 +553,7 @@ mod tests {
         };
         let plan = Rc::new(RebalancePlan::default());
         let mut beats = HeartbeatReports::default();
+
         let news: [fn(&mut HeartbeatReports); 3] = [
             HeartbeatReports::clear,
             |beats| beats.record_new_empty_partition(key(1)),
@@ -561,6 +569,7 @@ mod tests {
             news(&mut beats);
             assert!(beats.cached_rebalance_plan(RaftIndex(7)).is_none());
         }
+
         beats.cache_rebalance_plan(RaftIndex(7), &plan);
         beats.note(&beat(1 << 30), &state);
         let heard = "its room was not known";
@@ -568,6 +577,7 @@ mod tests {
             beats.cached_rebalance_plan(RaftIndex(7)).is_none(),
             "{heard}"
         );
+
         beats.cache_rebalance_plan(RaftIndex(7), &plan);
         beats.note(&beat(3 << 28), &state);
         assert!(

@@ -79,10 +79,12 @@ impl ControlCore {
             let why = "the cluster is being founded, and has no identity yet";
             return Err(WireFault::new(ErrorCode::Unavailable, why));
         }
+
         self.refuse_stranger(&request)?;
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
         self.part_with_old_disk(&request).await?;
+
         let (index, reply) = self
             .propose_as_leader(&register(&request))
             .await
@@ -92,6 +94,7 @@ impl ControlCore {
             Reply::Refused { refusal: why } => return Err(refusal(&self.state(), &request, &why)),
         }
         self.admit(&request.node.0, &request.addr).await?;
+
         tracing::info!(
             node = %request.node,
             addr = request.addr,
@@ -113,6 +116,7 @@ impl ControlCore {
         let Err(stranger) = checked else {
             return Ok(());
         };
+
         let (detail, hint) = match stranger {
             ProvenanceMismatch::OtherCluster { .. } | ProvenanceMismatch::NeverMember => (
                 refused::REASON_WRONG_CLUSTER,
@@ -124,6 +128,7 @@ impl ControlCore {
             }
             ProvenanceMismatch::Diverged => (refused::REASON_METADATA_DIVERGED, DIVERGED_HINT),
         };
+
         let text = format!("{} is refused: {stranger}", request.node);
         tracing::warn!(addr = request.addr, "{text}");
         Err(WireFault::new(ErrorCode::Refused, text)
@@ -182,6 +187,7 @@ impl ControlCore {
         let Some(known) = state.members.get(&request.node) else {
             return Ok(());
         };
+
         let id = request.node.as_str();
         let membership = self.raft.membership();
         if known.disk == request.disk || !membership.contains(id) {
@@ -190,6 +196,7 @@ impl ControlCore {
         if !state.partition_counts(&request.node).is_empty() {
             return Err(refusal(&state, request, &Refusal::OtherDisk));
         }
+
         let changed = if membership.voters.contains_key(id) {
             if membership.voters.len() <= self.ctx.config.min_voters {
                 return Err(WireFault::new(

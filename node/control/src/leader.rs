@@ -36,6 +36,7 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
                 );
                 return;
             }
+
             let leads = (status.role == RaftRole::Leader).then_some(status.term);
             if leads != leading {
                 leading = leads;
@@ -48,10 +49,12 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
                     }
                 }
             }
+
             show(&core, &status);
             if leads.is_some() && core.is_voter_change_due() {
                 core.replan.notify_one();
             }
+
             if !watch.changed().await {
                 return;
             }
@@ -82,11 +85,13 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
         };
         let copied = core.ctx.metrics.copied_bytes.get_or_create_owned(&label);
         let mut counted = 0;
+
         while !*stop.borrow_and_update() {
             glommio::timer::sleep(every).await;
             let sent = bulk.stats().sent_bytes;
             copied.inc_by(sent - counted);
             counted = sent;
+
             if core.leads() {
                 core.step_failure_detector(LivenessInput::Tick);
                 // Refresh the leader gauge here, since losing the other voters triggers no status

@@ -237,6 +237,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     narad_storage::prepare_executor(&ctx.config.data_dir)
         .await
         .map_err(|error| FatalControlError::Raft(error.to_string()))?;
+
     let machine = Rc::new(RefCell::new(MetadataStateMachine::new(meta)));
     let pool = ctx.new_peer_pool(Endpoint::Shard);
     let peers = ctx.new_peer_pool(Endpoint::Control);
@@ -246,6 +247,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         peers.clone(),
         reach.clone(),
     ));
+
     let called = std::cell::Cell::default();
     let (part, remembered) = futures::select_biased! {
         entered = restore::prepare_raft_dir(&ctx, &peers, &called).fuse() => match entered? {
@@ -255,6 +257,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         () = requests::refuse_until_raft_starts(&mut requests, &called).fuse() => return Ok(()),
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
+
     let options = RaftOptions {
         stands: part.may_vote(),
         ..raft_options(&ctx)
@@ -262,9 +265,11 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     let raft = RaftNode::start(options, machine.clone(), transport)
         .await
         .map_err(|error| FatalControlError::Raft(error.to_string()))?;
+
     let links = PeerLinks { pool, peers, reach };
     let (core, mut fatal) =
         ControlCore::new(ctx, raft, machine, links, part, remembered, confirmed);
+
     reach::spawn_peer_address_search(core.clone());
     requests::spawn_control_request_dispatcher(core.clone(), requests);
     registration::spawn_registration_loop(core.clone());
@@ -274,6 +279,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     leaderless::spawn_leaderless_report(core.clone());
     pacing::spawn_copy_throttle_updater(core.clone(), bulk.clone());
     leader::spawn_leadership_watchers(core.clone(), bulk);
+
     let ended = {
         let asked = std::pin::pin!(async {
             // A closed channel means that the main thread is gone: stop as well.
@@ -285,6 +291,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
             Either::Right((error, _)) => error,
         }
     };
+
     let servers = registration::leader_candidate_addresses(&core);
     let has_log = core.heritage().has_log;
     core.raft.shutdown().await;
@@ -310,6 +317,7 @@ fn outcome(
         // This is the only place that sets the cell, so it cannot fail.
         let _ = ctx.pending_salvage.set(PendingSalvage { scope, servers });
     }
+
     match ended {
         None => Ok(()),
         Some(left @ FatalControlError::Decommissioned(_)) => {
@@ -485,6 +493,7 @@ impl ControlCore {
             }
             None => {}
         }
+
         // Several tasks may learn the cluster id at once; only one writes the file.
         if self.is_saving_cluster_id.replace(true) {
             return;
@@ -493,6 +502,7 @@ impl ControlCore {
         let noting = move || narad_base::data_dir::save_cluster_id(&dir, cluster);
         let noted = narad_wire::runtime::wakers::blocking(noting).await;
         self.is_saving_cluster_id.set(false);
+
         match noted {
             Ok(()) => {
                 self.ctx.cluster.set(cluster);

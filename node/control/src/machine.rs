@@ -157,8 +157,10 @@ mod tests {
         let latest_recovery = |contents: &Contents| {
             rebuild_metadata_from_log(contents).map(|state| state.latest_quorum_recovery())
         };
+
         let mut contents = Contents::default();
         assert_eq!(latest_recovery(&contents), Ok(None));
+
         let mut state = MetaState::default();
         for (index, id) in [(5, 7), (9, 8)] {
             state.apply(RaftIndex(index), &recovered(id, index - 1));
@@ -169,10 +171,12 @@ mod tests {
             .proposals
             .push((5, encode_raft_command(&recovered(7, 4))));
         assert_eq!(latest_recovery(&contents), Ok(Some(RecoveryId(8))));
+
         contents
             .proposals
             .push((21, encode_raft_command(&recovered(9, 20))));
         assert_eq!(latest_recovery(&contents), Ok(Some(RecoveryId(9))));
+
         contents.proposals.push((22, b"{\"Unheard\":1}".to_vec()));
         assert!(latest_recovery(&contents).is_err());
     }
@@ -244,6 +248,7 @@ mod tests {
         let mut machine = MetadataStateMachine::new(sender);
         machine.apply(2, 1, &register("a")).unwrap();
         let before = machine.state.clone();
+
         let known = String::from_utf8(register("a")).unwrap();
         let field = known.replacen('{', "{\"of_the_future\":1,", 1);
         for proposal in ["{\"command\":\"of_the_future\"}", &field] {
@@ -251,6 +256,7 @@ mod tests {
             assert!(why.contains("upgrade this node"), "{why}");
             assert_eq!(machine.state, before, "{proposal}");
         }
+
         assert!(machine.restore(b"not json").is_err());
         let snapshot = String::from_utf8(machine.snapshot()).unwrap();
         assert_eq!(machine.check_snapshot(snapshot.as_bytes(), (1, 2)), Ok(()));
@@ -269,6 +275,7 @@ mod tests {
         let (sender, _receiver) = watch::channel(Arc::new(MetaState::default()));
         let mut machine = MetadataStateMachine::new(sender);
         machine.apply(2, 1, &register("a")).unwrap();
+
         let mut theirs = machine.state.clone();
         theirs.apply(
             RaftIndex(9),
@@ -283,9 +290,11 @@ mod tests {
             },
         );
         let snapshot = serde_json::to_vec(&theirs).unwrap();
+
         assert_eq!(machine.check_snapshot(&snapshot, (1, 7)), Ok(()));
         let refused = machine.check_snapshot(&snapshot, (1, 8));
         assert!(matches!(refused, Err(Unfit::Diverged(_))), "{refused:?}");
+
         machine.restore(&snapshot).unwrap();
         assert_eq!(
             machine.check_snapshot(&snapshot, (2, 90)),

@@ -29,6 +29,7 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
         let mut windows = Windows::new();
         let mut adaptive = CopyThrottleLimits::UNTHROTTLED;
         let mut before = None;
+
         while !*stop.borrow_and_update() {
             let (set, applied) = {
                 let state = meta.borrow_and_update();
@@ -41,6 +42,7 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
                 since.store(applied.0, Ordering::Relaxed);
                 before = core.ctx.confirmed.borrow().then_some(set);
             }
+
             if windows.left().is_zero() || windows.are_met(&core, &bulk) {
                 // The adaptive throttle keeps measuring while a fixed limit is set.
                 adaptive = windows.end(&core, &bulk, set);
@@ -54,10 +56,12 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
                 None => adaptive,
             };
             apply(&core, &bulk, limits);
+
             // File deletion follows the adaptive limit, even if copies have a fixed one.
             narad_storage::set_low_priority_removal(CopyThrottleLimits::yields_to_client_io(
                 adaptive.in_flight_max_bytes,
             ));
+
             // A new fixed limit applies at once, but does not end the measurement window: the
             // metadata changes constantly during moves, and a window of a few milliseconds is too
             // noisy.
@@ -151,16 +155,19 @@ impl Windows {
                 .max(pace.longest_range_bytes.swap(0, Ordering::Relaxed)),
             removing: removed_bytes != self.removed_before,
         };
+
         self.began = Instant::now();
         self.before = now;
         self.removed_before = removed_bytes;
         self.copying = window.copied_bytes > 0;
+
         let limits = match set {
             None => self.machine.compute_next_limits(window),
             Some(limit) => self
                 .machine
                 .record_overridden_window(window, limit == UNLIMITED_COPY_RATE),
         };
+
         if window.copied_bytes > 0 {
             let baseline_us = self.machine.baseline_p99_us();
             tracing::debug!(?window, ?limits, baseline_us, "copies and what others bear");

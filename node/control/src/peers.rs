@@ -247,6 +247,7 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     builder.set_disk_free_bytes(beat.disk_free_bytes);
     builder.set_disk_used_bytes(beat.disk_used_bytes);
     builder.set_cluster(beat.cluster.map_or(0, |cluster| cluster.0));
+
     let mut list = builder
         .reborrow()
         .init_waiting_for(convert::list_len(beat.waiting_for.len()));
@@ -255,6 +256,7 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         entry.set_node(owner.as_str());
         entry.set_records(*records);
     }
+
     let mut list = builder.init_partition_bytes(convert::list_len(beat.partition_bytes.len()));
     for (slot, size) in (0..).zip(&beat.partition_bytes) {
         let mut entry = list.reborrow().get(slot);

@@ -45,6 +45,7 @@ impl ControlCore {
         let plan = self.preview_drain(&state, node);
         let beats = self.beats.borrow();
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
+
         let totals = DrainTotals::new(&state, node, &plan, beats.partition_sizes());
         view.total_steps = totals.partitions as u64;
         view.total_bytes = totals.bytes;
@@ -56,6 +57,7 @@ impl ControlCore {
             view.notes
                 .push(PlanNote::Unreported { node, partitions }.to_string());
         }
+
         let mut drained = (*state).clone();
         if let Some(member) = drained.members.get_mut(node) {
             Arc::make_mut(member).draining = true;
@@ -69,9 +71,11 @@ impl ControlCore {
             Some(&plan),
             group.as_borrowed_view(),
         );
+
         let blocks = blockers_needing_operator(&drained, node, &holds, group.as_borrowed_view());
         view.blocked
             .extend(blocks.iter().map(|block| format!("{node} {block}")));
+
         // Drop the blockers that the plan's notes already mention.
         holds.retain(|hold| {
             !matches!(
@@ -110,6 +114,7 @@ pub(super) fn move_plan_to_view(
         });
         shown.collect::<Vec<PlanStepView>>()
     };
+
     let mut notes: Vec<String> = plan.notes.iter().map(|n| note(state, n)).collect();
     for cancel in &plan.cancels {
         notes.push(format!(
@@ -119,6 +124,7 @@ pub(super) fn move_plan_to_view(
             cancel.reason
         ));
     }
+
     let worked_out = plan.steps.len() + plan.later.len();
     if worked_out > limits::PLAN_LISTED_MOVES_MAX {
         let more = worked_out - limits::PLAN_LISTED_MOVES_MAX;
@@ -127,6 +133,7 @@ pub(super) fn move_plan_to_view(
             count_with_noun(more, "more step is", "more steps are")
         ));
     }
+
     let untold = plan.notes.iter().map(|note| match note {
         PlanNote::Unreported { partitions, .. } => *partitions,
         _ => 0,
@@ -212,9 +219,11 @@ mod tests {
             }],
             ..RebalancePlan::default()
         };
+
         let all = plan.steps.iter().chain(&plan.later);
         let sizes = all.map(|step| (step.key, 10)).collect();
         let view = move_plan_to_view(&MetaState::default(), &plan, &sizes);
+
         assert_eq!((view.steps.len(), view.later.len()), (8, 992));
         assert_eq!((view.total_steps, view.total_bytes), (5_007, 50_000));
         assert_eq!(view.later[0].bytes, 10);

@@ -94,6 +94,7 @@ impl ControlCore {
                 Err(ProposeError::Unknown { reason }) => Err(Attempt::Unknown(reason)),
             };
         }
+
         let Some((leader, addr)) = hint
             .or_else(|| self.leader())
             .filter(|(id, _)| id != self.id())
@@ -103,6 +104,7 @@ impl ControlCore {
                 leader: None,
             });
         };
+
         self.send_proposal_to_leader(&leader, &addr, command)
             .await
             .map_err(|error| self.classify(&leader, &addr, error))
@@ -128,10 +130,12 @@ impl ControlCore {
             | WireError::Disconnected { .. }
             | WireError::Protocol { .. } => false,
         };
+
         let reason = format!("the leader {leader} at {addr}: {error}");
         if !not_proposed {
             return Attempt::Unknown(reason);
         }
+
         let told = error.fault().map_or("", |fault| fault.node.as_str());
         Attempt::NotProposed {
             reason,
@@ -161,6 +165,7 @@ impl ControlCore {
                 });
             }
         };
+
         self.update_disk_usage(command);
         match self
             .raft

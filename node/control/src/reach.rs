@@ -77,6 +77,7 @@ impl ControlCore {
         let mut addrs: BTreeSet<&str> = offered.values().map(String::as_str).collect();
         addrs.extend(self.ctx.config.start.addresses());
         addrs.remove(self.ctx.config.addr.as_str());
+
         let asked = addrs.into_iter().map(async |addr| {
             Some((
                 crate::peers::connect_and_identify(&self.peers, addr)
@@ -87,6 +88,7 @@ impl ControlCore {
             ))
         });
         let answers = cold::join_all(asked).await;
+
         let mut detours = self.reach.detours.borrow_mut();
         for (id, registered) in self.reach.missed.take() {
             let answering = answers.iter().flatten().filter(|(who, _)| *who == id);
@@ -123,6 +125,7 @@ impl ControlCore {
         let timings = &self.ctx.config.timings;
         // A living process sends a heartbeat or asks for votes within this time.
         let quiet = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);
+
         let mut speakers = self.reach.speakers.borrow_mut();
         let speaker = speakers
             .get(&sender.node)
@@ -136,6 +139,7 @@ impl ControlCore {
         if !accepts_raft_sender(sender.incarnation, speaker, registered) {
             return false;
         }
+
         if speakers
             .insert(
                 sender.node.clone(),

@@ -40,6 +40,7 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError
             }
             other => other?,
         };
+
         tracing::debug!(%index, "registered");
         core.registered.send_replace(true);
         if !confirm(core, index).await {
@@ -48,6 +49,7 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
             continue;
         }
+
         // A heartbeat response may say that the leader does not know this process, which must then
         // register again.
         if registered.wait_for(|is| !is).await.is_err() {
@@ -120,9 +122,11 @@ async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, Fa
                 }
                 Err(error) => error,
             };
+
             if let Some(fatal) = error.fault().and_then(|fault| verdict(core, fault)) {
                 return Err(fatal);
             }
+
             let text = error.to_string();
             if text == last_told {
                 tracing::debug!(error = text, "not registered yet");
@@ -137,10 +141,12 @@ async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, Fa
                 tracing::info!(error = text, "not registered yet; trying again");
                 last_told = text;
             }
+
             if !retry.wait_before_retry().await {
                 break;
             }
         }
+
         if let (true, BootstrapMode::Found(founders)) = (founder, &core.ctx.config.start)
             && let Some(lost) = core.detect_lost_quorum(founders).await
         {
@@ -154,6 +160,7 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
     if core.leads() {
         return Ok(core.handle_join(request.clone()).await?);
     }
+
     let mut last = WireError::Fault(WireFault::new(
         ErrorCode::Unavailable,
         "no leader is known; a majority of the voters must run",
@@ -162,6 +169,7 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
         // This node is about to elect itself. Any other leader belongs to a second cluster.
         return Err(last);
     }
+
     let mut asked = BTreeSet::new();
     let mut refusal = None;
     for addr in leader_candidate_addresses(core) {
@@ -182,6 +190,7 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
                     if fault.is_some_and(|fault| verdict(core, fault).is_some()) {
                         return Err(error);
                     }
+
                     next = fault
                         .map(|f| f.node.clone())
                         .filter(|node| !node.is_empty());
@@ -194,6 +203,7 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
             }
         }
     }
+
     Err(refusal.unwrap_or(last))
 }
 

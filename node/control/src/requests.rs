@@ -24,6 +24,7 @@ pub(super) fn spawn_control_request_dispatcher(
 ) {
     let raft_calls = Arc::new(Semaphore::new(limits::RAFT_MESSAGES_IN_FLIGHT_MAX));
     let calls = Arc::new(Semaphore::new(limits::CONCURRENT_CONTROL_REQUESTS_MAX));
+
     cold::spawn(async move {
         while let Some(request) = requests.recv().await {
             let bound = match &request {
@@ -42,10 +43,12 @@ pub(super) fn spawn_control_request_dispatcher(
                 | ControlPlaneRequest::TransferLeader { .. }
                 | ControlPlaneRequest::Connection { .. } => &calls,
             };
+
             let Ok(permit) = bound.clone().try_acquire_owned() else {
                 refuse(request, "has too much to do");
                 continue;
             };
+
             let core = core.clone();
             cold::spawn(async move {
                 answer(&core, request).await;
@@ -91,6 +94,7 @@ fn refuse(request: ControlPlaneRequest, why: &str) {
     let overloaded = || ProposeError::Unavailable {
         reason: reason.clone(),
     };
+
     match request {
         ControlPlaneRequest::Raft { answer, .. } => send(answer, Err(busy())),
         ControlPlaneRequest::Propose { answer, .. }

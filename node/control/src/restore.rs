@@ -57,12 +57,14 @@ pub(super) async fn prepare_raft_dir(
     if !ctx.restored && !recovered {
         return Ok(whole);
     }
+
     if ctx.restored {
         if other_leader::is_own_address(peers, &ctx.config.addr).await == Some(false) {
             return Err(FatalControlError::AddressTaken(ctx.config.addr.clone()));
         }
         put_back(root).map_err(failed)?;
     }
+
     let saved = match rescue::look(&root.join("raft"), id).await {
         Ok(standing) => standing.members,
         // Only addresses are needed from the log, and the `peers` or `join` setting has those too.
@@ -71,6 +73,7 @@ pub(super) async fn prepare_raft_dir(
         }
         Err(error) => return Err(failed(error)),
     };
+
     let startup = DataDirStartupState {
         restored: ctx.restored,
         sole_voter: saved.voters.keys().eq([id]),
@@ -80,6 +83,7 @@ pub(super) async fn prepare_raft_dir(
         true => listen(ctx, peers, called).await,
         false => None,
     };
+
     match startup.raft_start_mode(
         leader
             .as_ref()
@@ -97,6 +101,7 @@ pub(super) async fn prepare_raft_dir(
             .map_err(failed)?,
         RaftStartMode::Resume => {}
     }
+
     restored::set_quorum_recovered(root, false).map_err(failed)?;
     Ok(whole)
 }
@@ -154,6 +159,7 @@ async fn rejoin(
 ) -> Result<StartupMembership, FatalControlError> {
     let root = &ctx.config.data_dir;
     let id = ctx.id.as_str();
+
     let named = ctx.config.start.addresses().into_iter();
     let mut addrs: BTreeSet<String> = named.map(String::from).collect();
     let in_place = saved.peer(id).is_some_and(|me| me.addr == ctx.config.addr);
@@ -164,6 +170,7 @@ async fn rejoin(
             .map(|peer| peer.addr.clone())
             .collect()
     };
+
     let taken_out = be_taken_out(ctx, peers, &mut addrs, more).await;
     addrs.remove(&ctx.config.addr);
     let addrs = addrs.into_iter().collect();
@@ -173,11 +180,13 @@ async fn rejoin(
         }
         other => other?,
     };
+
     restored::set_quorum_recovered(root, false).map_err(failed)?;
     std::fs::rename(root.join("raft"), root.join(OLD_RAFT_DIR)).map_err(failed)?;
     rescue::begin_empty(&root.join("raft"), id, term, leader.as_str())
         .await
         .map_err(failed)?;
+
     tracing::info!(%leader, "the restored node was taken out of Raft and joins it anew");
     Ok(StartupMembership::Member(
         RaftParticipation::Learning,
@@ -209,10 +218,12 @@ async fn be_taken_out(
     tracing::info!(
         "the restored node waits for a leader among the other voters, and for its original to be silent"
     );
+
     // Allow time for an election, and for the new leader to notice that the node which this backup
     // replaces is silent.
     let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
     let mut warned = false;
+
     loop {
         addrs.extend(more());
         let mut refusal = None;
@@ -220,6 +231,7 @@ async fn be_taken_out(
             .iter()
             .filter(|addr| **addr != ctx.config.addr)
             .map(|addr| ask(peers, addr, ctx.disk));
+
         for answer in cold::join_all(asked).await {
             match answer.map_err(WireError::into_fault) {
                 Ok(leader) => return Ok(leader),
@@ -256,6 +268,7 @@ async fn be_taken_out(
                 Err(fault) => tracing::debug!(%fault, "the restored node is not taken out yet"),
             }
         }
+
         if Instant::now() >= until {
             return Err(refusal.map_or_else(
                 || FatalControlError::RestoredAlone(ctx.config.data_dir.clone()),
@@ -293,6 +306,7 @@ impl ControlCore {
         let refuse = |why: String| Err(WireFault::new(ErrorCode::Refused, why));
         let unconfirmed = |error| proposal_error_to_fault(self.map_barrier_error(error));
         self.raft.read_barrier().await.map_err(unconfirmed)?;
+
         match self.state().members.get(id) {
             Some(member) if member.disk != disk => {
                 return refuse(format!("this is a copy of an earlier disk of {id}"));
@@ -302,6 +316,7 @@ impl ControlCore {
             }
             _ => {}
         }
+
         let running = WireFault::new(
             ErrorCode::Refused,
             format!("this is a copy of {id}, whose original is running"),
@@ -310,17 +325,20 @@ impl ControlCore {
         if id == self.id() || self.is_registered_process_reachable(id).await {
             return Err(running.detail(refused::REASON_ORIGINAL_STILL_RUNNING));
         }
+
         // If the original node is alive but silent for this long, its lease to append to moving
         // partitions has expired.
         let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
         if silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms) {
             return Err(running);
         }
+
         // Do this even if the node is already removed: only a completed change proves that no other
         // is half done.
         self.remove_from_raft(id)
             .await
             .map_err(|error| membership_change_fault(&error))?;
+
         tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
         self.raft.confirm_leadership().await.map_err(unconfirmed)
     }

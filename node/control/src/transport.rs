@@ -37,17 +37,20 @@ impl RaftPeerTransport {
         deadline: Duration,
     ) -> Result<Vec<u8>, WireError> {
         let peer = self.pool.peer(&NodeId(target.to_owned()), addr).await?;
+
         let room = records_message_bytes(0, request.body.len());
         let mut call = with_message_capacity(room, || peer.raft_request());
         call.get().set_kind(request.kind.number());
         call.get().set_body(&request.body);
         call.get()
             .set_cluster(self.ctx.known_cluster_id().map_or(0, |id| id.0));
+
         let answer = rpc::call(deadline, call.send(), |results| {
             check(results.has_error(), results.get_error())?;
             Ok(results.get_body()?.to_vec())
         })
         .await;
+
         if answer.as_ref().is_err_and(WireError::connection_lost) {
             self.pool.failed(addr);
         }

@@ -49,6 +49,7 @@ impl ControlCore {
         let Some((leader, _forwarded)) = self.whom_to_ask() else {
             return Ok(self.members_view(true));
         };
+
         match self.fetch_members_from_peer(&leader).await {
             Ok(mut view) => {
                 // A leader before release 0.16.0 passes on no warnings, and one before 0.17.0 no
@@ -99,6 +100,7 @@ impl ControlCore {
         } else {
             leader
         };
+
         let drains = state.members.values().any(|member| member.draining);
         let plan = (drains && self.leads()).then(|| self.cached_or_new_plan(&state));
         let members = state
@@ -111,6 +113,7 @@ impl ControlCore {
                 view.owned = count(held.owned);
                 view.inbound = count(held.inbound);
                 view.outbound = count(held.outbound);
+
                 view.role = if member.id.as_str() == leader {
                     "leader"
                 } else if status.membership.voters.contains_key(member.id.as_str()) {
@@ -121,12 +124,14 @@ impl ControlCore {
                     "none"
                 }
                 .to_owned();
+
                 let mut view = FullMemberView::from(view);
                 view.disk_warning = self.disk_warning(&state, &member.id);
                 view.disk_hung = self.has_hung_disk(&state, &member.id);
                 view
             })
             .collect();
+
         let mut view = FullMembersView::default();
         view.members = members;
         view.leader = leader;
@@ -171,6 +176,7 @@ impl ControlCore {
             true => self.node_removal_blockers(state, &member.id, plan),
             false => Vec::new(),
         };
+
         MemberView {
             disk_free_bytes: told.map(|told| told.disk_free_bytes),
             disk_used_bytes: told.map(|told| told.disk_used_bytes),
@@ -191,15 +197,18 @@ impl ControlCore {
         if let Some(node) = &draining {
             require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
+
         if let Some((leader, _forwarded)) = self.whom_to_ask() {
             let asked = self.fetch_rebalance_plan(&leader, draining.as_ref()).await;
             return asked.map_err(plans::plan_request_fault);
         }
+
         // Check leadership twice: to fail fast, and because the barrier may have gone through a new
         // leader.
         if !self.leads() || !self.confirmed().await || !self.leads() {
             return Err(plans::no_leader_fault());
         }
+
         Ok(match &draining {
             Some(node) => self.drain_plan_view(node),
             None => {
@@ -220,11 +229,13 @@ impl ControlCore {
             let asked = self.fetch_data_loss_preview(&leader, &node).await;
             return asked.map_err(narad_wire::error::WireError::into_fault);
         }
+
         require_member(&self.ctx, &node, self.raft_read_barrier()).await?;
         let state = self.state();
         let beats = self.beats.borrow();
         let told = beats.latest_report(&node, &state);
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+
         let partitions = state
             .partitions_owned_by(&node)
             .map(|(key, a)| LostPartitionView {
@@ -238,6 +249,7 @@ impl ControlCore {
                     .map_or_else(String::new, |t| t.node.0.clone()),
             });
         let partitions: Vec<LostPartitionView> = partitions.collect();
+
         let holdings = state.partition_counts(&node);
         Ok(LossView {
             copies: lost_copies(&state, &node),
@@ -328,6 +340,7 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
             "{node} is alive: decommission it instead, which loses nothing"
         ));
     }
+
     let copied = lost
         .iter()
         .filter(|partition| !partition.target.is_empty())
@@ -338,6 +351,7 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
              itself after a while (narad cluster moves shows it); giving the node up now gives those copies \
              up too", count_with_noun(copied, "of its partitions was", "of its partitions were")));
     }
+
     if !lost.is_empty()
         && !state
             .members
@@ -346,6 +360,7 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     {
         notes.push("no other member can take its partitions: start a node first".to_owned());
     }
+
     notes.extend(explain_unassignable_partitions(state, node));
     notes
 }
