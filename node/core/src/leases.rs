@@ -335,6 +335,7 @@ impl LeaseTable {
     ) -> Vec<OffsetRange> {
         self.expire(now);
         let max = max.min(self.rate_allowance(now));
+
         let mut retries = Vec::new();
         while retries.len() < max
             && let Some(job) = self.next_retry(now)
@@ -343,16 +344,19 @@ impl LeaseTable {
                 self.mark_exhausted(job);
                 continue;
             }
+
             let alone = self.policy.needs_isolated_delivery(&job);
             if alone && !(is_empty && retries.is_empty()) {
                 break;
             }
+
             self.reserve_waiting(job);
             retries.push(job.offset);
             if alone {
                 return OffsetRange::from_sorted_offsets(retries);
             }
         }
+
         self.fill_with_fresh(retries, now, hwm, max)
     }
 
@@ -373,6 +377,7 @@ impl LeaseTable {
         let mut left = (max - reserved.len()) as u64;
         reserved.sort_unstable();
         let mut runs = OffsetRange::from_sorted_offsets(reserved);
+
         while let Some(run) = self.next_fresh(hwm, left) {
             self.unseen.remove(run);
             self.keys.remove_from_deliverable(run);
@@ -383,6 +388,7 @@ impl LeaseTable {
             left -= run.records();
             runs.push(run);
         }
+
         runs.sort_unstable();
         runs.dedup_by(|next, run| (run.to == next.from).then(|| run.to = next.to).is_some());
         runs
@@ -418,20 +424,24 @@ impl LeaseTable {
             self.release_reservation(offset, now);
             return None;
         }
+
         let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
         assert!(held.since.is_none(), "offset {offset} is not reserved");
+
         let grant = GrantedLease {
             nonce: holder.make_lease_nonce(self.next_nonce),
             deliveries: held.job.deliveries.saturating_add(1),
             until: now.plus_ms(visibility_ms.max(1)),
             alone: self.policy.needs_isolated_delivery(&held.job),
         };
+
         if let Some(bucket) = &mut self.bucket
             && !bucket.spend(grant.nonce, now)
         {
             self.release_reservation(offset, now);
             return None;
         }
+
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
         held.job = Job {
@@ -441,6 +451,7 @@ impl LeaseTable {
             deliveries: grant.deliveries,
             ..held.job
         };
+
         self.expiry.insert((grant.until, offset));
         self.mark_changed(OffsetRange::single_offset(offset));
         Some(grant)
@@ -557,12 +568,14 @@ impl LeaseTable {
                 .next_deliverable(hwm, max)
                 .filter(|_| self.is_in_charge());
         }
+
         if self.closed
             || self.out_of_memory
             || (self.policy.counts_retries_as_leases() && !self.is_in_charge())
         {
             return None;
         }
+
         let room = self
             .fresh_room()
             .min(WAITING_RECORDS_MAX.saturating_sub(self.tracked_job_count()));

@@ -173,16 +173,19 @@ impl LeaseTable {
         let last_dues =
             [&self.waiting, &self.scheduled, &self.later].map(WaitingJobs::last_due_time);
         let last_due = last_dues.into_iter().flatten().max().unwrap_or(now);
+
         let first_dues = [&self.waiting, &self.scheduled].map(WaitingJobs::first_due_time);
         let first_due = first_dues
             .into_iter()
             .flatten()
             .filter(|due| *due != UNKNOWN_DUE_TIME)
             .min();
+
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
         let behind_key = self.keys.blocked_record_count() + self.behind.len() as u64
             - self.later.count_not_due(now, self.keys.indexed_end());
+
         let mut backlog = Backlog {
             acked_ahead: self.done_count_above_frontier(),
             in_flight: self.expiry.len() as u64,
@@ -199,6 +202,7 @@ impl LeaseTable {
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
+
         let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
         let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
         let due = (unseen + jobs as u64).saturating_sub(delayed);
@@ -215,6 +219,7 @@ impl LeaseTable {
                 false => Block::Handover,
             });
         }
+
         backlog
     }
 

@@ -115,7 +115,9 @@ impl LeaseTable {
             let from = from.max(frontier).min(to);
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
+
         tracker.sort_and_merge_ranges();
+
         // If the owner dies, the receiver must not have a key's later ack without the earlier one,
         // or the older record would run last. So changes beyond the scan are left to the scan,
         // which sends them in order.
@@ -125,6 +127,7 @@ impl LeaseTable {
                 run.from < run.to
             });
         }
+
         let mut sent = Vec::new();
         tracker.dirty.retain_mut(|run| {
             let from = run.from;
@@ -134,10 +137,12 @@ impl LeaseTable {
             to < run.to
         });
         tracker.sent = (sent, tracker.scan);
+
         let reached = tracker.scan.map(|from| describe(from, END));
         tracker.scan = reached.filter(|reached| *reached < END);
         let whole = tracker.scan.is_none() && self.uncertain_below.is_none();
         self.trackers[follower as usize] = Some(tracker);
+
         LeaseTableUpdate {
             frontier,
             whole,
@@ -158,6 +163,7 @@ impl LeaseTable {
     ) {
         let end = end.min(Offset(END.0 - 1));
         self.mark_done_below(update.frontier.min(end));
+
         for change in &update.changes {
             match change {
                 &JobStateChange::Done(OffsetRange { from, to }) => self.mark_done(OffsetRange {
@@ -237,6 +243,7 @@ impl LeaseTable {
         let held = self.held.range(at..);
         let held = held.map(|(_, held)| UnfinishedEntry::Job(&held.job, held.since));
         let waits = |job| UnfinishedEntry::Job(job, None);
+
         merge(
             merge(
                 merge(
@@ -268,10 +275,12 @@ impl LeaseTable {
         if at == run.to || *budget == 0 {
             return at;
         }
+
         for entry in self.unfinished_entries_from(at) {
             *budget -= 1;
             let to = entry.offset_range().from.min(run.to);
             out.extend((at < to).then_some(JobStateChange::Done(OffsetRange { from: at, to })));
+
             if let (UnfinishedEntry::Job(job, since), true) = (entry, to < run.to) {
                 out.push(JobStateChange::Job(job.to_snapshot(since, now)));
                 if let Some(reason) = self.exhausted_reasons.get(&job.offset) {
@@ -279,11 +288,13 @@ impl LeaseTable {
                     out.push(JobStateChange::Reason(job.offset, reason.clone()));
                 }
             }
+
             at = entry.offset_range().to.min(run.to);
             if at == run.to || *budget == 0 {
                 break;
             }
         }
+
         at
     }
 }

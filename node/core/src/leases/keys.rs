@@ -165,6 +165,7 @@ impl LeaseTable {
         if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
             return;
         }
+
         self.keys.end = offset.plus(1);
         let is_unseen = self.unseen.contains(offset);
         if !is_unseen
@@ -175,6 +176,7 @@ impl LeaseTable {
         {
             return;
         }
+
         if let Some(key) = key
             && let Some(queue) = self.keys.queues.get_mut(&key)
         {
@@ -191,6 +193,7 @@ impl LeaseTable {
             }
             return;
         }
+
         if let Some(key) = key {
             self.keys.queues.insert(key, VecDeque::new());
             self.keys.heads.insert(offset, key);
@@ -237,10 +240,12 @@ impl LeaseTable {
     pub(super) fn unblock_keys(&mut self, run: OffsetRange) {
         self.keys.remove_from_deliverable(run);
         self.keys.drop_followers(run);
+
         while let Some((&head, &key)) = self.keys.heads.range(run.from..run.to).next() {
             let keys = &mut self.keys;
             keys.heads.remove(&head);
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
+
             let mut popped =
                 core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
             // An operator's command, retention or damage may have removed some of the queued
@@ -254,10 +259,12 @@ impl LeaseTable {
                 keys.queues.remove(&key);
                 continue;
             };
+
             keys.heads.insert(next, key);
             if queue.capacity() > 4 * queue.len() + 4 {
                 queue.shrink_to(2 * queue.len());
             }
+
             if keys.followers.remove(&next).is_none() {
                 self.free(next);
             } else if let Some(job) = self.behind.remove(next) {

@@ -118,6 +118,7 @@ impl LeaseTable {
     ) -> impl Iterator<Item = UnfinishedJob> {
         let entries = self.unfinished_entries_due_by(within.from, by);
         let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
+
         entries.flat_map(move |entry| {
             let (job, unseen) = match entry {
                 UnfinishedEntry::Job(job, since) => (Some(self.listed(job, since, now)), 0..0),
@@ -129,6 +130,7 @@ impl LeaseTable {
                 true => (unseen, 0..0),
                 false => (0..0, unseen),
             };
+
             let fresh = fresh.map(Offset).map(move |offset| {
                 let noted = self.later.get(offset).copied();
                 noted.unwrap_or(Job::fresh(offset, now))
@@ -173,6 +175,7 @@ impl LeaseTable {
             self.accepts_operator_commands(),
             "another table may have the record"
         );
+
         let job = match (self.held.get(&offset), self.waiting.get(offset)) {
             (
                 Some(Held {
@@ -196,6 +199,7 @@ impl LeaseTable {
                 }));
             }
         };
+
         self.take_job(offset);
         self.wait(Job {
             due: now,

@@ -51,11 +51,13 @@ impl LeaseTable {
         if self.next_fresh(hwm, 1).is_some() {
             return (Readiness::Ready, None);
         }
+
         let dues = [&self.waiting, &self.scheduled].map(|set| set.first_due_time());
         let now = match dues {
             [None, None] => MonoMs(0),
             _ => now(),
         };
+
         let is_held_back = self.unseen.first_range().is_some_and(|run| run.from < hwm)
             || dues.iter().flatten().any(|due| *due <= now)
             || self.behind.len() + self.exhausted.len() > 0
@@ -63,6 +65,7 @@ impl LeaseTable {
             || self.reserved_count() > 0
             || self.review_from.is_some()
             || !self.is_in_charge();
+
         let readiness = if self.next_retry(now).is_some() {
             Readiness::Ready
         } else if self.next_key_index_offset(hwm, 1).is_some() {

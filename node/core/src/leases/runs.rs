@@ -23,6 +23,7 @@ impl LeaseTable {
         if !self.policy.runs {
             return self.reserve_for_delivery(now, hwm, max, is_empty);
         }
+
         let mut offsets = Vec::new();
         while offsets.len() < max
             && let Some(head) = self
@@ -36,10 +37,12 @@ impl LeaseTable {
             {
                 break;
             }
+
             let room = self.fresh_room().min(self.rate_allowance(now));
             let room = room.min(max - offsets.len());
             offsets.extend(self.reserve_followers(head.from, hwm, room, now));
         }
+
         offsets.sort_unstable();
         OffsetRange::from_sorted_offsets(offsets)
     }
@@ -56,6 +59,7 @@ impl LeaseTable {
         let Some((key, queue)) = self.keys.key_queue_behind(head) else {
             return Vec::new();
         };
+
         let is_ready = |job: &Job| {
             job.due <= now
                 && !self.policy.is_at_delivery_limit(job)
@@ -71,6 +75,7 @@ impl LeaseTable {
             }
         });
         let jobs: Vec<Job> = ready.take(max).collect();
+
         let mut before = head;
         for &job in &jobs {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
@@ -81,6 +86,7 @@ impl LeaseTable {
                 .add_batched_behind_head(job.offset, key, Some(before));
             before = job.offset;
         }
+
         jobs.iter().map(|job| job.offset).collect()
     }
 

@@ -94,6 +94,7 @@ impl LeaseTable {
             self.is_authoritative_for_offset(offset),
             "another table may have the lease"
         );
+
         let found = match self.held.get(&offset) {
             Some(Held { job, since }) => since.map(|since| (*job, since)),
             // The lease has expired, which already counted this delivery as unanswered.
@@ -103,24 +104,28 @@ impl LeaseTable {
                 .into_iter()
                 .find_map(|set| Some((*set.get(offset)?, now))),
         };
+
         let is_late = |job: &Job| how == Settle::AckInTime && job.due <= now;
         let is_its_lease = |job: &Job| {
             job.standing == Standing::Open && (job.nonce == nonce || job.nonce == uncounted(nonce))
         };
         let valid = found.filter(|(job, _)| is_its_lease(job) && !is_late(job));
         let (mut job, since) = valid.ok_or(StaleLease { offset })?;
+
         if job.nonce != nonce {
             // The consumer received the record after all, so its request decides whether the
             // delivery counts.
             job.nonce = nonce;
             job.deliveries = job.deliveries.saturating_add(1);
         }
+
         self.take_job(offset);
         // A record that comes back unread has not been tried again, so its last failure stands.
         if !matches!(how, Settle::Undeliver | Settle::Extend { .. }) {
             self.retry_reasons.release(core::mem::take(&mut job.reason));
         }
         self.mark_changed(OffsetRange::single_offset(offset));
+
         job.due = now;
         match how {
             Settle::Ack | Settle::AckInTime => self.finish(OffsetRange::single_offset(offset)),
@@ -140,8 +145,8 @@ impl LeaseTable {
             Settle::Postpone { delay_ms } => {
                 job.standing = Standing::Postponed;
                 job.deliveries = job.deliveries.saturating_sub(1);
-                // Like a nack, a postpone shows that the job has not killed its consumer.
                 job.due = now.plus_ms(delay_ms);
+                // Like a nack, a postpone shows that the job has not killed its consumer.
                 job.silences = 0;
                 self.wait(job);
             }

@@ -93,6 +93,7 @@ fn a_lease_counts_past_its_end_until_its_record_is_given_to_another() {
     t.settle(offset, first.nonce, extend(30), MonoMs(120))
         .unwrap();
     assert!(deliver(&mut t, 149, 1, 1).is_empty());
+
     let now = MonoMs(150);
     t.expire(now);
     assert!(
@@ -100,15 +101,18 @@ fn a_lease_counts_past_its_end_until_its_record_is_given_to_another() {
             .settle(offset, Nonce(7), Settle::Ack, now)
             .is_err()
     );
+
     let mut late = t.clone();
     late.settle(offset, first.nonce, Settle::Ack, now).unwrap();
     assert_eq!(late.ack_frontier(), Offset(1));
+
     let again = deliver(&mut t, 150, 9, 1);
     assert_eq!(again[0].0, offset, "before fresh ones");
     assert_eq!(again[0].1.deliveries, 2);
     for how in [Settle::Ack, nack(0), extend(9), Settle::Undeliver] {
         assert!(t.settle(offset, first.nonce, how, now).is_err(), "{how:?}");
     }
+
     t.settle(offset, again[0].1.nonce, nack(5), now).unwrap();
     assert!(
         t.settle(offset, again[0].1.nonce, Settle::Ack, now)
@@ -170,15 +174,18 @@ fn unreadable_records_are_passed_over() {
     assert_eq!(taken, [run(0, 5)]);
     t.mark_done(run(0, 3));
     assert_eq!(t.ack_frontier(), Offset(3));
+
     t.release_reservation(Offset(1), MonoMs(0));
     assert_eq!(
         t.tracked_job_count(),
         2,
         "a skipped record does not come back"
     );
+
     t.mark_done(run(6, 8));
     let rest = t.reserve_for_delivery(MonoMs(0), Offset(10), 10, true);
     assert_eq!(rest, [run(5, 6), run(8, 10)]);
+
     t.mark_done(run(0, 100));
     assert_eq!(
         (
@@ -206,6 +213,7 @@ fn retention_takes_leases_along() {
     let got = deliver(&mut t, 0, 10, 10);
     t.settle(got[1].0, got[1].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
+
     assert_eq!(t.mark_done_below(Offset(4)), 3, "one of four was acked");
     assert_eq!(t.ack_frontier(), Offset(4));
     assert!(
@@ -215,14 +223,17 @@ fn retention_takes_leases_along() {
     t.settle(got[4].0, got[4].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     assert_eq!(t.ack_frontier(), Offset(5));
+
     assert_eq!(t.mark_done_below(Offset(2)), 0);
     assert_eq!(t.ack_frontier(), Offset(5));
+
     t.settle(got[6].0, got[6].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     t.settle(got[7].0, got[7].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     t.settle(got[8].0, got[8].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
+
     // The new start cuts an acked range. Records that were never taken count as unacked.
     assert_eq!(t.mark_done_below(Offset(8)), 1);
     assert_eq!(t.mark_done_below(Offset(12)), 3);
@@ -245,11 +256,13 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
     let got = deliver(&mut t, 0, u64::MAX, usize::MAX);
     assert_eq!(got.len(), LEASES_MAX);
     assert!(deliver(&mut t, 0, u64::MAX, usize::MAX).is_empty());
+
     // The first is never acked.
     for (offset, grant) in &got[1..] {
         t.settle(*offset, grant.nonce, Settle::Ack, MonoMs(1))
             .unwrap();
     }
+
     let more = deliver(&mut t, 1, u64::MAX, usize::MAX);
     assert_eq!(more.len(), LEASES_MAX - 1);
     for (offset, grant) in &more {
@@ -260,6 +273,7 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
         deliver(&mut t, 1, u64::MAX, usize::MAX).len(),
         LEASES_MAX - 1
     );
+
     let backlog = t.backlog_breakdown(MonoMs(1), Offset(10_000));
     assert_eq!(
         (backlog.in_flight, backlog.in_flight_for_ms),
@@ -267,6 +281,7 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
     );
     assert_eq!((backlog.acked_ahead, backlog.blocked), (2_046, 6_930));
     assert_eq!(t.acked_ranges(), [run(1, 2_047)]);
+
     t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     assert_eq!(t.ack_frontier(), Offset(2 * LEASES_MAX as u64 - 1));
@@ -309,6 +324,7 @@ fn a_manifest_has_the_first_ranges_and_every_gap_between_them_is_delivered() {
         (saved.len(), t.done_ranges().count()),
         (ACKED_AHEAD_MAX, 2_000)
     );
+
     let mut t = table().with_acked_ranges(&saved);
     let mut delivered = 0;
     while let [(offset, grant)] = deliver(&mut t, 0, 9_001, 1)[..] {

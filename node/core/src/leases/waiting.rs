@@ -268,6 +268,7 @@ impl WaitingJobs {
                 return self.put_chunk(previous, joined);
             }
         }
+
         if jobs.len() > CHUNK_MAX {
             let upper = jobs.split_off(jobs.len() / 2);
             self.put_chunk(upper[0].offset, upper);
@@ -275,6 +276,7 @@ impl WaitingJobs {
         if jobs.capacity() > jobs.len() + jobs.len() / 8 + GROWTH {
             jobs.shrink_to_fit();
         }
+
         let times = || jobs.iter().map(|job| job.due);
         if let Some((first_due, last_due)) = times().min().zip(times().max()) {
             self.len += jobs.len();

@@ -217,6 +217,7 @@ fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_de
             queue_delay_ms: is_queue.then_some(50),
             ..DeliveryPolicy::default()
         });
+
         let rng = Rng::new(seed);
         let log = vec![];
         let now = 1_000;
@@ -226,6 +227,7 @@ fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_de
             log,
             now,
         };
+
         history.append();
         for _ in 0..300 {
             history.step();
@@ -233,6 +235,7 @@ fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_de
                 history.check();
             }
         }
+
         history.table.mark_done(run(0, history.hwm().0));
         assert_eq!(history.table.memory_bytes(), 0);
     }

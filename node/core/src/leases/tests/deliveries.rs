@@ -39,6 +39,7 @@ fn a_delivery_is_taken_off_at_most_once_in_every_order() {
     for number in 0..EVENTS.len().pow(LENGTH) {
         let digit = |place| EVENTS[number / EVENTS.len().pow(place) % EVENTS.len()];
         let events: Vec<_> = (0..LENGTH).map(digit).collect();
+
         let mut t = table();
         let mut now = 0;
         let at = Offset(0);
@@ -46,6 +47,7 @@ fn a_delivery_is_taken_off_at_most_once_in_every_order() {
             let nonce = deliver(&mut t, 0, 1, 1)[0].1.nonce;
             t.settle(at, nonce, nack(0), MonoMs(0)).unwrap();
         }
+
         let nonce = deliver(&mut t, 0, 1, 1)[0].1.nonce;
         let mut has_failed = false;
         for event in &events {
@@ -63,6 +65,7 @@ fn a_delivery_is_taken_off_at_most_once_in_every_order() {
                 Event::Restart => t = restored(&mut t, now),
             }
         }
+
         let next = deliver(&mut t, now + VISIBLE, 1, 1)[0].1.deliveries;
         let least = 3 + u32::from(has_failed);
         assert!((least..=4).contains(&next), "{next} after {events:?}");

@@ -53,6 +53,7 @@ fn records_come_at_their_times_whatever_the_table_remembers() {
     let moved = copy(&mut known.clone(), table());
     let lost = table();
     let wrong = scheduled(table(), &[1, 1, 1, 1]);
+
     for mut t in [known, moved, lost, wrong] {
         assert_eq!(consume(&mut t, &dues, clock(99)), [1]);
         assert_eq!(t.next_due_time(), Some(MonoMs(100)));
@@ -68,6 +69,7 @@ fn records_come_at_their_times_whatever_the_table_remembers() {
             ),
             (Offset(0), 1)
         );
+
         for (now, expected) in [(100, &[2][..]), (199, &[]), (300, &[0, 3])] {
             assert_eq!(consume(&mut t, &dues, clock(now)), expected);
         }
@@ -119,6 +121,7 @@ fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
         }
     }
     t.expire(MonoMs(VISIBLE));
+
     let mut restored = copy(&mut t, table());
     restored.set_policy(t.policy);
     for mut t in [t, restored] {
@@ -134,6 +137,7 @@ fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
                 .unwrap()
                 .contains("lease ended")
         );
+
         t.mark_done(run(0, 3));
         assert_eq!(t.memory_bytes(), 0);
     }

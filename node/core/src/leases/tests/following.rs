@@ -17,6 +17,7 @@ fn an_update_costs_what_has_changed() {
             .changes,
         []
     );
+
     for _ in 0..20 {
         for (offset, grant) in deliver(&mut t, 0, u64::MAX, 1_000) {
             t.settle(offset, grant.nonce, nack(9), NOW).unwrap();
@@ -36,6 +37,7 @@ fn an_update_costs_what_has_changed() {
             0
         ]
     );
+
     deliver(&mut t, 9, u64::MAX, 1);
     assert_eq!(
         t.next_sync_update(LeaseUpdateReceiver::Journal, NOW)
@@ -101,24 +103,28 @@ fn a_new_owner_delivers_only_new_records_until_the_handover() {
     let mut target = table();
     let mut stream = LeaseSyncCursor::new(9);
     let (offset, grant) = deliver(&mut source, 0, 3, 1)[0];
+
     target.suspend_until_handover(Offset(3));
     assert_eq!(deliver(&mut target, 0, 4, 9)[0].0, Offset(3));
     assert!(
         !target.is_authoritative_for_offset(offset)
             && target.is_authoritative_for_offset(Offset(3))
     );
+
     source.reserve_for_delivery(NOW, Offset(3), 1, true);
     let lost = stream.next_request(true);
     let call = stream.next_request(true);
     assert!(source.accept_sync_request(lost));
     source.next_sync_update(LeaseUpdateReceiver::Target, NOW);
     assert_eq!(source.grant(Offset(1), NOW, VISIBLE), None);
+
     assert!(
         source.accept_sync_request(call)
             && !source.accept_sync_request(lost)
             && !source.is_authoritative_for_offset(offset)
     );
     assert!(!stream.accept_response(lost) && stream.accept_response(call));
+
     target.apply_handover_update(
         &source.next_sync_update(LeaseUpdateReceiver::Target, NOW),
         NOW,

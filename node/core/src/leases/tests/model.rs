@@ -51,6 +51,7 @@ impl History {
             free.count().min(max),
             "everything due is found"
         );
+
         for offset in taken {
             let at = offset.0 as usize;
             assert!(self.available(at), "{offset} {:?}", self.model[at]);
@@ -60,6 +61,7 @@ impl History {
                 self.model[at].0 = Model::Free;
                 continue;
             }
+
             let grant = self.table.grant(offset, now, VISIBLE).unwrap();
             assert!(self.leases.iter().all(|(_, used)| *used != grant.nonce));
             self.model[at] = (
@@ -131,6 +133,7 @@ impl History {
                 .collect()
         };
         let leased = |state| matches!(state, Model::Leased(_, until) if until > now.0);
+
         let mut at = 0;
         let mut runs = Vec::new();
         while at < end {
@@ -144,9 +147,11 @@ impl History {
             offsets(&runs),
             records(&|state| state != Model::Done && !leased(state))
         );
+
         let open = records(&|state| state != Model::Done);
         let frontier = open.first().map_or(end, |first| first.0);
         assert_eq!(self.table.ack_frontier(), Offset(frontier));
+
         self.table.expire(now);
         let backlog = self.table.backlog_breakdown(now, Offset(end));
         let delayed = records(&|state| matches!(state, Model::Delayed(due) if due > now.0));
@@ -204,7 +209,9 @@ fn random_histories_agree_with_the_model_and_lose_nothing() {
         history
             .table
             .track_changes_for(LeaseUpdateReceiver::Journal);
+
         (0..steps).for_each(|_| history.step());
+
         history.now += 10_000;
         while history.table.ack_frontier().0 < history.model.len() as u64 {
             let known = history.leases.len();
@@ -219,6 +226,7 @@ fn random_histories_agree_with_the_model_and_lose_nothing() {
             history.now += 1;
             assert!(history.now < 1_000_000, "seed {seed} is stuck");
         }
+
         history.check();
         assert_eq!(
             (

@@ -42,6 +42,7 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
     t.settle(got[1].0, got[1].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     let reserved = t.reserve_for_delivery(MonoMs(1), Offset(6), 1, true)[0].from;
+
     let mut closed = t.clone();
     let mut arriving = t.clone();
     closed.close();
@@ -54,6 +55,7 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
         ],
         [None, None, Some(4)]
     );
+
     assert_eq!(t.grant(reserved, MonoMs(2), VISIBLE), None);
     assert_eq!(
         offsets(&t.reserve_for_delivery(MonoMs(1_000), Offset(6), 10, true)),
@@ -72,6 +74,7 @@ fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
             .nonce
     });
     assert_eq!(nonces.collect::<BTreeSet<_>>().len(), 2);
+
     let mut next = table();
     next.apply_sync_update(
         &t.next_sync_update(LeaseUpdateReceiver::Target, MonoMs(30)),
@@ -79,6 +82,7 @@ fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
         MonoMs(500),
         0,
     );
+
     let listed = next.list_unfinished_jobs(run(1, 3), true, MonoMs(500));
     let listed: Vec<_> = listed
         .map(|job| (job.state, job.holder, job.held_ms, job.due_in_ms))

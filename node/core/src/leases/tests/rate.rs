@@ -109,6 +109,7 @@ fn random_histories_stay_within_the_rate_and_the_burst() {
         let mut now = 0;
         let mut reserved = Vec::new();
         let mut started = Vec::new();
+
         for _ in 0..400 {
             match rng.below(5) {
                 0 => now += rng.below(120) as u64,
@@ -133,6 +134,7 @@ fn random_histories_stay_within_the_rate_and_the_burst() {
                 }
             }
         }
+
         for (first, (from, ..)) in started.iter().enumerate() {
             for (count, (to, ..)) in (1..).zip(&started[first..]) {
                 assert!(count <= per_s * (to - from) / 1_000 + burst, "seed {seed}");

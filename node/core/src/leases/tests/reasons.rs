@@ -65,11 +65,13 @@ fn beyond_the_bounds_reasons_are_not_kept_and_exhausted_records_still_have_their
         let mut t = table_with(LEASES_MAX, Some(9));
         let most = most as u64;
         let why = |at: u64| format!("{at:width$}");
+
         fail(&mut t, most + 1, why);
         fail(&mut t, most + 2, |_| why(0));
         let (offset, grant) = deliver(&mut t, 0, most + 3, 1)[0];
         t.settle(offset, grant.nonce, Settle::Reject, NOW).unwrap();
         t.record_failure_reason(offset, "for good");
+
         let (copy, _) = describe_to_new_table(&mut t);
         for t in [&t, &copy] {
             assert_eq!(
@@ -82,6 +84,7 @@ fn beyond_the_bounds_reasons_are_not_kept_and_exhausted_records_still_have_their
             );
             assert_eq!(t.last_failure(offset), Some((1, Some("for good"))));
         }
+
         // A finished record makes room, and a save has only what has changed.
         t.mark_done(run(1, 2));
         fail(&mut t, most + 4, |_| "new".into());
@@ -148,6 +151,7 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
         let mut t = table();
         let mut expected = vec![None; RECORDS as usize];
         let mut leases = Vec::new();
+
         for _ in 0..200 {
             let at = rng.below(RECORDS as usize);
             match rng.below(12) {
@@ -188,11 +192,13 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
                     t.next_nonce = next_nonce;
                 }
             }
+
             let found = (0..RECORDS).map(|at| t.failure_reason(Offset(at)));
             let mut shown = expected.clone();
             t.held.keys().for_each(|at| shown[at.0 as usize] = None);
             assert_eq!(found.collect::<Vec<_>>(), shown, "seed {seed}");
         }
+
         t.mark_done(run(0, RECORDS));
         assert_eq!(t.memory_bytes(), 0, "seed {seed}");
     }

@@ -45,15 +45,18 @@ fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
             nack(1 + at % 7_919)
         }
     });
+
     let backlog = t.backlog_breakdown(NOW, Offset(hwm));
     assert_eq!(
         (backlog.delayed, backlog.acked_ahead, backlog.blocked),
         (most, most - 1, 10)
     );
     assert!(t.is_at_waiting_limit() && t.waiting.memory_bytes() <= 48 * WAITING_RECORDS_MAX);
+
     let (offset, grant) = deliver(&mut t, 1, hwm, 1)[0];
     t.settle(offset, grant.nonce, Settle::Ack, NOW).unwrap();
     assert_eq!(deliver(&mut t, 0, hwm, 5)[0].0, Offset(2 * most));
+
     // Memory goes back as the jobs do, however they are scattered.
     (0..most / 20).for_each(|n| t.mark_done(run(40 * n, 40 * n + 38)));
     assert!(t.waiting.memory_bytes() <= 56 * t.waiting.len());
@@ -89,6 +92,7 @@ fn a_backoff_is_for_expiries_and_nacks_without_a_delay_but_not_for_the_last() {
         }),
         ..DeliveryPolicy::default()
     });
+
     let mut now = 0;
     for (how, wait_ms) in [
         (Some(Settle::Undeliver), 0),
@@ -104,6 +108,7 @@ fn a_backoff_is_for_expiries_and_nacks_without_a_delay_but_not_for_the_last() {
         now += wait_ms;
         assert_eq!(t.next_due_time(), Some(MonoMs(now)), "{how:?}");
     }
+
     deliver(&mut t, now, 1, 1);
     assert_eq!(
         t.reserve_for_dead_letter(MonoMs(now + VISIBLE), 9),
@@ -119,12 +124,14 @@ fn spent_records_hold_the_frontier_and_no_other_record() {
         100,
         |at| if at % 2 == 0 { nack(0) } else { Settle::Ack },
     );
+
     let backlog = t.backlog_breakdown(NOW, Offset(100));
     assert_eq!((backlog.spent, backlog.blocked), (50, 0));
     assert_eq!(
         (t.next_due_time(), t.next_dead_letter_time()),
         (None, Some(NOW))
     );
+
     assert_eq!(t.mark_done_below(Offset(3)), 2);
     let spent = t.reserve_for_dead_letter(NOW, 100);
     assert_eq!((spent.len(), t.ack_frontier()), (48, Offset(4)));
@@ -133,6 +140,7 @@ fn spent_records_hold_the_frontier_and_no_other_record() {
         spent,
         "until they are durable"
     );
+
     spent.into_iter().for_each(|run| t.mark_done(run));
     assert_eq!(t.ack_frontier(), Offset(100));
 }
@@ -165,6 +173,7 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
     {
         let mut t = table_with(LEASES_MAX, Some(max));
         let mut now = 0;
+
         while t.next_due_time().is_some() || now == 0 {
             let got = deliver(&mut t, now, 8, 8);
             assert!(got.len() == 1 || got.iter().all(|(_, grant)| !grant.alone));
@@ -176,6 +185,7 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
             now += VISIBLE;
             assert!(now < 100 * VISIBLE);
         }
+
         assert_eq!(
             t.reserve_for_dead_letter(MonoMs(now), 8),
             [run(poison, poison + 1)],

@@ -151,6 +151,7 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
                 .next()
                 .is_none()
         };
+
         for step in 0.. {
             assert!(step < 10_000, "seed {seed}: it does not end");
             match rng.random_range(0..12) {
@@ -197,6 +198,7 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
                 }
             }
         }
+
         assert_eq!(t.memory_bytes(), 0, "seed {seed}");
     }
 }
