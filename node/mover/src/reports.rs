@@ -96,3 +96,67 @@ impl SourceReports {
         report_file::delete_move_report_durably(&self.root, self.key, self.move_id).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use glommio::LocalExecutor;
+    use narad_core::ids::{Offset, PartitionIndex, TopicId};
+    use narad_core::manifest::Manifest;
+
+    const KEY: PartitionKey = PartitionKey {
+        topic: TopicId(1),
+        partition: PartitionIndex(0),
+    };
+    const MOVE: MoveId = MoveId(7);
+
+    fn report(hwm: u64) -> SourcePartitionReport {
+        let manifest = Manifest {
+            hwm: Offset(hwm),
+            ..Manifest::default()
+        };
+        SourcePartitionReport::new(MOVE, &manifest)
+    }
+
+    async fn after_restart(root: &Path) -> Option<SourcePartitionReport> {
+        let reports = SourceReports::new(root, KEY, MOVE);
+        reports.load().await;
+        reports.saved()
+    }
+
+    #[test]
+    fn a_report_counts_as_saved_only_when_a_restart_would_find_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let root = dir.path();
+        LocalExecutor::default().run(async {
+            let reports = SourceReports::new(root, KEY, MOVE);
+            reports.hear(&report(10));
+            assert!(!reports.is_saved());
+
+            reports.save().await.expect("saved");
+            assert!(reports.is_saved());
+
+            reports.hear(&report(20));
+            assert!(!reports.is_saved());
+            assert_eq!(after_restart(root).await, Some(report(10)));
+
+            reports.forget().await.expect("forgotten");
+            assert_eq!(reports.latest(), None);
+            assert_eq!(after_restart(root).await, None);
+        });
+    }
+
+    #[test]
+    fn a_report_stays_unsaved_when_its_save_fails() {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("moves"), "no directory").expect("written");
+        LocalExecutor::default().run(async {
+            let reports = SourceReports::new(dir.path(), KEY, MOVE);
+            reports.hear(&report(10));
+
+            assert!(reports.save().await.is_err());
+            assert!(!reports.is_saved());
+            assert_eq!(reports.saved(), None);
+        });
+    }
+}

@@ -173,4 +173,36 @@ mod tests {
             assert_eq!(streams.take_just_ended().is_some(), has_just_ended);
         }
     }
+
+    #[test]
+    fn a_tail_is_handed_out_only_if_it_has_all_of_the_last_range() {
+        let segment = |base| SegmentId {
+            base: Offset(base),
+            epoch: Epoch(1),
+        };
+        let tail = BufferedLogTail {
+            segment: segment(5),
+            from: 100,
+            bytes: vec![0; 50],
+        };
+
+        let streams = MoveStreams::default();
+        for (base, from, to, covers) in [
+            (5, 100, 150, true),
+            (5, 120, 150, true),
+            (5, 99, 150, false),
+            (5, 100, 149, false),
+            (5, 100, 151, false),
+            (6, 100, 150, false),
+        ] {
+            let range = SegmentByteRange {
+                segment: segment(base),
+                from,
+                to,
+            };
+            streams.keep_tail(Some(tail.clone()));
+            let taken = streams.take_tail_for(&[range]);
+            assert_eq!(taken.is_some(), covers, "{range:?}");
+        }
+    }
 }
