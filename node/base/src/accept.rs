@@ -224,15 +224,15 @@ async fn run_as_stranger(
 /// Leaves fewer than `most` strangers. If the oldest always went, connections that come faster than
 /// handshakes end would each be closed halfway, come again, and keep that up for ever.
 fn make_room(all: &mut VecDeque<Stranger>, most: usize) {
-    all.retain(|one| {
-        one.connection.unauthenticated_bytes_left().is_some() && !one.place.is_closed()
+    all.retain(|stranger| {
+        stranger.connection.unauthenticated_bytes_left().is_some() && !stranger.place.is_closed()
     });
     if all.len() < most {
         return;
     }
 
-    let is_newcomer = |one: &Stranger| !one.credit.has_had_turn.get();
-    let newcomers = all.iter().filter(|one| is_newcomer(one)).count();
+    let is_newcomer = |stranger: &Stranger| !stranger.credit.has_had_turn.get();
+    let newcomers = all.iter().filter(|stranger| is_newcomer(stranger)).count();
     match all.iter().position(is_newcomer) {
         Some(oldest) if newcomers > most / NEWCOMERS_ONE_IN => all.remove(oldest),
         _ => all.pop_front(),
@@ -368,7 +368,7 @@ mod tests {
         count: usize,
         has_had_turn: bool,
     ) -> Vec<oneshot::Receiver<()>> {
-        let one = |_| {
+        let arrival = |_| {
             let connection = ConnectionState::default();
             connection.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
             let credit = Rc::<ConnectionReadCredit>::default();
@@ -383,7 +383,7 @@ mod tests {
             });
             evicted
         };
-        (0..count).map(one).collect()
+        (0..count).map(arrival).collect()
     }
 
     fn kept(ends: &mut [oneshot::Receiver<()>]) -> usize {

@@ -138,7 +138,8 @@ impl TopicBoard {
     /// Wakes the consumer that `choose` takes from the waiters, in the name of the calling shard.
     fn wake(
         self: &Arc<Self>,
-        (at, caller): (waiters::Turn, ShardIndex),
+        at: waiters::Turn,
+        caller: ShardIndex,
         choose: impl FnOnce(&mut Waiters<oneshot::Sender<Turn>>) -> Option<Woken<oneshot::Sender<Turn>>>,
     ) {
         // Release the lock first: a turn that nobody receives is dropped, and so passed on.
@@ -176,7 +177,8 @@ impl Drop for Turn {
     fn drop(&mut self) {
         for _ in 0..self.successors {
             let at = self.at;
-            (self.board).wake((at, self.holder), |waiters| waiters.pass_on(at));
+            self.board
+                .wake(at, self.holder, |waiters| waiters.pass_on(at));
         }
     }
 }
@@ -216,10 +218,13 @@ impl ReadinessMark {
 
     /// Sets the shard's flag, and wakes a consumer if the partition has become ready.
     pub fn publish(&self, now: Readiness) {
-        let (before, at) = (self.published.replace(now), self.at);
+        let before = self.published.replace(now);
+        let at = self.at;
         let flagged = &self.board.shards[at.owner.0 as usize].flagged;
         match (before == Readiness::Empty, now == Readiness::Empty) {
-            (true, false) => drop(flagged.fetch_add(1, SeqCst)),
+            (true, false) => {
+                flagged.fetch_add(1, SeqCst);
+            }
             (false, true) => {
                 flagged.fetch_sub(1, SeqCst);
                 self.was_swept.set(false);
@@ -227,7 +232,9 @@ impl ReadinessMark {
             _ => {}
         }
         match (wakes_consumers(before), wakes_consumers(now)) {
-            (false, true) => (self.board).wake((at, at.owner), |waiters| waiters.set_ready(at)),
+            (false, true) => self
+                .board
+                .wake(at, at.owner, |waiters| waiters.set_ready(at)),
             (true, false) => lock(&self.board.waiters).clear_ready(at.partition),
             _ => {}
         }
@@ -239,7 +246,7 @@ impl ReadinessMark {
     pub fn sweep(&self) {
         let at = self.at;
         if self.published() != Readiness::Empty && self.was_swept.replace(true) {
-            (self.board).wake((at, at.owner), |waiters| waiters.wake(at));
+            self.board.wake(at, at.owner, |waiters| waiters.wake(at));
         }
     }
 }

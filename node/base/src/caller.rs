@@ -108,12 +108,12 @@ impl Caller {
             .denied
             .get_or_create(&[("reason", reason)])
             .inc();
-        let what = serde_json::json!({ "operation": operation, "name": name });
+        let details = serde_json::json!({ "operation": operation, "name": name });
         audit::log_event_unless_flooded(
             if enforced { "denied" } else { "would_deny" },
             &self.who,
             self.from,
-            what,
+            details,
             reason,
         );
         if enforced {

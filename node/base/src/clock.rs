@@ -50,7 +50,9 @@ impl JumpGuardedClock {
     /// The timestamp for a record: the later of the system time and the trusted time, so that a
     /// jump never shortens a delay.
     pub fn timestamp_for_record(&self) -> WallMs {
-        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
+        let now = wall_ms();
+        let mono = mono_ms();
+        let trusted = self.trusted_boot_time();
         if trusted.is_close_to(BootTime::from_clocks(now, mono)) {
             now
         } else {
@@ -67,7 +69,9 @@ impl JumpGuardedClock {
 
     /// The trusted time, in the form that a partition's table of consumer leases takes.
     pub fn time_for_lease_table(&self) -> ClockSnapshot {
-        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
+        let now = wall_ms();
+        let mono = mono_ms();
+        let trusted = self.trusted_boot_time();
         let is_trusted = trusted.is_close_to(BootTime::from_clocks(now, mono));
         let wall = match is_trusted || trusted == BootTime::UNKNOWN {
             true => now,

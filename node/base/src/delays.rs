@@ -50,7 +50,8 @@ impl PartitionsAtDelayLimit {
         key: PartitionKey,
         reached: Option<DelayedRecordsLimitCause>,
     ) -> bool {
-        let (now, mut notes) = (mono_ms(), self.notes());
+        let now = mono_ms();
+        let mut notes = self.notes();
         if reached.is_none() {
             notes.entry(key).and_modify(|(_, cause)| *cause = None);
             return false;

@@ -194,7 +194,8 @@ impl ConnectionReadCredit {
         if self.reader.replace(Some(cx.waker().clone())).is_none() {
             // Wait in a separate task, because a reader that is never polled again would hold the
             // user's round lock.
-            let (credit, user) = (self.clone(), user.clone());
+            let credit = self.clone();
+            let user = user.clone();
             crate::task::spawn("waiting for a turn", async move {
                 while credit.bytes.get() <= 0 {
                     user.take_round().await;
@@ -272,10 +273,8 @@ mod tests {
     #[test]
     fn users_get_equal_shares_however_many_connections_they_have() {
         LocalExecutor::default().run(async {
-            let (loud, quiet) = (
-                PerUserSchedulingState::new(false),
-                PerUserSchedulingState::new(false),
-            );
+            let loud = PerUserSchedulingState::new(false);
+            let quiet = PerUserSchedulingState::new(false);
             let reads = Rc::new(RefCell::new([0; 5]));
             let read = async |at: usize, user, reads: Rc<RefCell<[u32; 5]>>| {
                 let mut socket = CreditLimitedSocket(futures::io::repeat(0), credit(&user));
@@ -293,7 +292,7 @@ mod tests {
             let [loud @ .., quiet] = reads.take();
             assert!((300..500).contains(&quiet), "{loud:?} {quiet}");
             assert!(
-                loud.iter().all(|one| one.abs_diff(loud[0]) <= 1),
+                loud.iter().all(|count| count.abs_diff(loud[0]) <= 1),
                 "{loud:?}"
             );
         });

@@ -103,8 +103,8 @@ impl ShardMemory {
             crate::process::memory::warn_if_budget_too_large(config.memory_bytes);
         }
         let of_pool = MemoryShare::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
-        let each = of_pool.into_iter().chain([("caches", shares.caches)]);
-        let all = each.map(|(name, bytes)| (name, bytes * u64::from(config.shards)));
+        let per_shard = of_pool.into_iter().chain([("caches", shares.caches)]);
+        let all = per_shard.map(|(name, bytes)| (name, bytes * u64::from(config.shards)));
         for (name, bytes) in all.chain([("delivery", shares.delivery)]) {
             metrics
                 .limit_bytes
@@ -127,10 +127,8 @@ impl ShardMemory {
 
     /// Registers a new connection.
     pub fn register_connection(&self) -> Rc<ConnectionMemorySlot> {
-        let (memory_slot, mut memory_slots) = (
-            Rc::<ConnectionMemorySlot>::default(),
-            self.memory_slots.borrow_mut(),
-        );
+        let memory_slot = Rc::<ConnectionMemorySlot>::default();
+        let mut memory_slots = self.memory_slots.borrow_mut();
         if memory_slots.len() == memory_slots.capacity() {
             memory_slots.retain(|memory_slot| memory_slot.strong_count() > 0);
             let len = memory_slots.len();
@@ -152,7 +150,10 @@ impl ShardMemory {
     /// moves do not wait for the calls that it forwards.
     fn account_of(&self, ctx: &NodeContext, who: &Principal) -> Account {
         let (account, turns) = self.find_or_create_account(who);
-        let is_operator = (ctx.applied_metadata().authorize(who, Operation::Order, "")).is_ok();
+        let is_operator = ctx
+            .applied_metadata()
+            .authorize(who, Operation::Order, "")
+            .is_ok();
         account.is_privileged.set(is_operator);
         (account, turns)
     }
@@ -258,8 +259,8 @@ impl ShardMemory {
     /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled
     /// connections.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
-        let (mut looked_at, mut logged_at) =
-            (None::<Instant>, [None::<Instant>; MemoryShare::ALL.len()]);
+        let mut looked_at = None::<Instant>;
+        let mut logged_at = [None::<Instant>; MemoryShare::ALL.len()];
         let mut trimmed_at = Instant::now();
         loop {
             self.pool.short.notified().await;
@@ -303,7 +304,8 @@ impl ShardMemory {
         };
         let largest = self.memory_slots().into_iter().max_by_key(held);
         let holder = largest.as_deref().map(ConnectionMemorySlot::describe);
-        let (used_bytes, limit_bytes) = (self.pool.used(share), self.pool.limit(share));
+        let used_bytes = self.pool.used(share);
+        let limit_bytes = self.pool.limit(share);
         tracing::warn!(
             share = name,
             used_bytes,
@@ -410,7 +412,10 @@ impl ConnectionMemorySlot {
     fn close_if_login_ended(self: &Rc<Self>, ctx: &NodeContext) {
         let has_ended = |who: Principal| {
             who.user().is_some()
-                && (ctx.applied_metadata().authorize(&who, Operation::Look, "")).is_err()
+                && ctx
+                    .applied_metadata()
+                    .authorize(&who, Operation::Look, "")
+                    .is_err()
         };
         if ctx.config.security.access != AccessControlMode::Required
             || !self.charged_to().is_some_and(has_ended)

@@ -36,7 +36,8 @@ fn bucket(us: u64) -> usize {
 
 /// The upper bound of a latency histogram bucket, in microseconds.
 fn upper_us(bucket: usize) -> u64 {
-    let (doubling, step) = (bucket / SUB_BUCKETS, (bucket % SUB_BUCKETS) as u64);
+    let doubling = bucket / SUB_BUCKETS;
+    let step = (bucket % SUB_BUCKETS) as u64;
     ((SUB_BUCKETS as u64 + step + 1) << doubling) / SUB_BUCKETS as u64
 }
 

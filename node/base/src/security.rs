@@ -55,7 +55,8 @@ impl TlsAndLoginState {
         let Some(tls) = self.tls.clone() else {
             return Ok(());
         };
-        let (mut told, mut measured) = (None, None);
+        let mut told = None;
+        let mut measured = None;
         let follow = move || loop {
             let current = tls.current();
             if !measured

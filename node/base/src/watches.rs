@@ -74,7 +74,9 @@ impl WatchRunner {
     pub fn with<T>(&self, act: impl FnOnce(&mut Watcher<SubjectWaker>) -> T) -> T {
         let mut watches = self.watches.lock();
         let watch = watches.get_mut(&self.owner);
-        act(watch.and_then(|one| one.watcher.as_mut()).expect("it runs"))
+        act(watch
+            .and_then(|watch| watch.watcher.as_mut())
+            .expect("it runs"))
     }
 
     /// Wakes all consumers, and has them poll the owner until this runner is dropped.

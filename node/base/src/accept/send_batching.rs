@@ -45,9 +45,9 @@ struct Unsent {
 }
 
 fn send_batch(batch: &mut Vec<Rc<Unsent>>) {
-    batch.retain(|one| {
-        one.is_in_batch.set(false);
-        !one.bytes.borrow().is_empty()
+    batch.retain(|unsent| {
+        unsent.is_in_batch.set(false);
+        !unsent.bytes.borrow().is_empty()
     });
     if batch.len() > 1 {
         // An io_uring that has failed may still hold requests, so it must not be entered again.
@@ -60,9 +60,10 @@ fn send_batch(batch: &mut Vec<Rc<Unsent>>) {
 
 /// Removes from each buffer what its socket has taken.
 fn submit(ring: &mut IoUring, batch: &[Rc<Unsent>]) -> io::Result<()> {
-    for (at, one) in (0..).zip(batch) {
-        let bytes = one.bytes.borrow();
-        let request = opcode::Send::new(types::Fd(one.socket), bytes.as_ptr(), bytes.len() as u32);
+    for (at, unsent) in (0..).zip(batch) {
+        let bytes = unsent.bytes.borrow();
+        let request =
+            opcode::Send::new(types::Fd(unsent.socket), bytes.as_ptr(), bytes.len() as u32);
         let entry = request.flags(FLAGS.bits()).build().user_data(at);
         // SAFETY: a buffer is left alone until its completion, which this function waits for.
         unsafe { ring.submission().push(&entry) }.expect("the ring holds a batch");
@@ -134,7 +135,9 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
         while !bytes.is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(cx, &bytes))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => drop(bytes.drain(..written)),
+                written => {
+                    bytes.drain(..written);
+                }
             }
         }
         if bytes.capacity() > 0 {
@@ -255,7 +258,7 @@ mod tests {
             near[0].flush().await.unwrap();
             assert!(
                 near.drain(..)
-                    .all(|one| one.unsent.bytes.borrow().is_empty())
+                    .all(|stream| stream.unsent.bytes.borrow().is_empty())
             );
             for mut far in far {
                 let mut got = Vec::new();

@@ -100,7 +100,8 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
 fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<ServeArgs> {
     let name = path.display();
     let text = std::fs::File::open(path).and_then(|file| {
-        let (mut bytes, most) = (Vec::new(), limits::CONFIG_FILE_MAX_BYTES);
+        let mut bytes = Vec::new();
+        let most = limits::CONFIG_FILE_MAX_BYTES;
         if file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
             return Err(io::Error::other(format!(
                 "it is larger than {}",
@@ -129,7 +130,7 @@ fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<Serve
     let mut all = ServeArgs::default();
     for (key, value) in table {
         match setting(&key, value) {
-            Ok(one) => all = all.or(one),
+            Ok(given) => all = all.or(given),
             Err(why) => problems.add("--config", format!("{name}: {key}: {why}")),
         }
     }
@@ -167,8 +168,9 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
         (_, Some(text)) if value.is_integer() => text.into(),
         _ => value,
     };
-    let one = toml::Table::from_iter([(key.to_owned(), value)]);
-    one.try_into()
+    let table = toml::Table::from_iter([(key.to_owned(), value)]);
+    table
+        .try_into()
         .map_err(|error: toml::de::Error| error.message().to_owned())
 }
 
@@ -310,7 +312,9 @@ fn moves(
             .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),
         max_in: args.max_moves_in.unwrap_or(defaults::MAX_MOVES_IN),
         max_out: args.max_moves_out.unwrap_or(defaults::MAX_MOVES_OUT),
-        small_per_slot: match (args.max_in_flight_moves.or(args.max_moves_in))
+        small_per_slot: match args
+            .max_in_flight_moves
+            .or(args.max_moves_in)
             .or(args.max_moves_out)
         {
             Some(_) => 1,

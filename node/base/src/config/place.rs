@@ -180,7 +180,8 @@ pub(super) fn resolve_listen_addresses(
             );
         }
     }
-    let (listen, bulk) = (listen?, bulk?);
+    let listen = listen?;
+    let bulk = bulk?;
     problems.add_unless(listen != bulk, "--bulk", || {
         format!("{bulk} is the same as --listen")
     });

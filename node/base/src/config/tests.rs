@@ -271,7 +271,10 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     // Founding and joining exclude each other; the sample shows both.
     file.join = None;
     // Its certificates are not on this machine.
-    (file.certs_dir, file.tls, file.access, file.bulk_tls) = (None, None, None, None);
+    file.certs_dir = None;
+    file.tls = None;
+    file.access = None;
+    file.bulk_tls = None;
     let mut shown = Config::from_args_and_file(file).expect("the sample file is valid");
     // A limit that is set counts partitions, as the sample says.
     assert_eq!(shown.moves.small_per_slot, 1);

@@ -49,10 +49,8 @@ pub fn clear_backup_totals(dir: &Path) -> Result<(), DataDirError> {
 
 /// Describes the files missing from a backup. `None` if it is complete or has no stored totals.
 pub fn describe_missing_backup_files(dir: &Path) -> Option<String> {
-    let (noted, found) = (
-        read_node_file(dir).ok()?.backup?,
-        BackupFileTotals::of(dir).ok()?,
-    );
+    let noted = read_node_file(dir).ok()?.backup?;
+    let found = BackupFileTotals::of(dir).ok()?;
     (found.files < noted.files || found.bytes < noted.bytes).then(|| {
         format!(
             "the backup is incomplete: it was made with {} of {} bytes, and has {} of {}",

@@ -95,7 +95,8 @@ impl DirectoryCopy {
 
     /// Finds out with a small file whether the file system clones between the two directories.
     fn try_clone(&self) -> io::Result<bool> {
-        let (small, trial) = (self.from.join(super::NODE), self.partial.join("clone"));
+        let small = self.from.join(super::NODE);
+        let trial = self.partial.join("clone");
         let from = File::open(&small).map_err(at(&small))?;
         let to = File::create_new(&trial).map_err(at(&self.to))?;
         // SAFETY: FICLONE takes two descriptors, which stay open, and touches no memory of this
@@ -177,10 +178,8 @@ impl DirectoryCopy {
     ) -> io::Result<()> {
         path.parent()
             .map_or(Ok(()), |dir| self.create_directory(dir))?;
-        let (from, mut to) = (
-            File::open(path).map_err(at(path))?,
-            File::create_new(self.place(path)?)?,
-        );
+        let from = File::open(path).map_err(at(path))?;
+        let mut to = File::create_new(self.place(path)?)?;
         while bytes > 0 {
             if !waits() {
                 return Err(io::ErrorKind::Interrupted.into());

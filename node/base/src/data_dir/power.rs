@@ -33,7 +33,8 @@ impl PowerLossRisk {
 
     fn judge(mount: &str, all_options: &str, has_cache: bool, lacks_journal: bool) -> Option<Self> {
         let mut fields = mount.split_once(" - ")?.1.split(' ');
-        let (kind, options) = (fields.next()?, fields.nth(1)?);
+        let kind = fields.next()?;
+        let options = fields.nth(1)?;
         let skips_flushes = |option: &&str| option.ends_with("nobarrier") || *option == "barrier=0";
         match (kind, options.split(',').find(skips_flushes)) {
             (_, Some(option)) if has_cache => Some(Self::NoBarriers {

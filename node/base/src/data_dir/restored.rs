@@ -134,7 +134,9 @@ pub fn set_quorum_recovered(dir: &Path, recovered: bool) -> Result<(), DataDirEr
 pub(super) fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
     let path = dir.join(name);
     match (path.exists(), set) {
-        (false, true) => drop(File::create(&path).map_err(io("create", &path))?),
+        (false, true) => {
+            File::create(&path).map_err(io("create", &path))?;
+        }
         (true, false) => fs::remove_file(&path).map_err(io("remove", &path))?,
         _ => return Ok(()),
     }
@@ -143,7 +145,8 @@ pub(super) fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirE
 
 /// Deletes the restored copy's old Raft directory, which makes the current one final.
 pub fn delete_old_raft_dir(dir: &Path) -> Result<(), DataDirError> {
-    let (aside, gone) = (dir.join(OLD_RAFT_DIR), dir.join("raft.gone"));
+    let aside = dir.join(OLD_RAFT_DIR);
+    let gone = dir.join("raft.gone");
     if !aside.exists() {
         return Ok(());
     }

@@ -6,7 +6,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 
 /// The refusal for a topic that has reached its quota; `None` if it has none.
 pub fn topic_at_quota(topic: &Topic) -> Option<WireFault> {
-    let (name, settings) = (&topic.name, &topic.settings);
+    let name = &topic.name;
+    let settings = &topic.settings;
     let quota = format_size(settings.quota_bytes?);
     let mut waits = Vec::new();
     if !topic.only_feeds_children() {

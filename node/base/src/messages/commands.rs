@@ -180,8 +180,8 @@ impl QueueCommandOutcome {
         for (holder, more) in other.held {
             self.add_consumer_lease_summary(holder, more);
         }
-        keep_first(&mut self.seen, |one| one.idle_ms);
-        keep_first(&mut self.held, |one| u64::MAX - one.oldest.0);
+        keep_first(&mut self.seen, |consumer| consumer.idle_ms);
+        keep_first(&mut self.held, |leases| u64::MAX - leases.oldest.0);
         self.jobs.extend(other.jobs);
         self.jobs
             .sort_by_key(|(partition, job)| (*partition, job.offset));
@@ -193,7 +193,7 @@ impl QueueCommandOutcome {
 }
 
 fn keep_first<T>(map: &mut BTreeMap<LeaseHolderHash, T>, rank: impl Fn(&T) -> u64) {
-    let mut ranks: Vec<_> = map.iter().map(|(key, one)| (rank(one), *key)).collect();
+    let mut ranks: Vec<_> = map.iter().map(|(key, value)| (rank(value), *key)).collect();
     ranks.sort_unstable();
     for (_, key) in ranks.iter().skip(TRACKED_CONSUMERS_MAX) {
         map.remove(key);

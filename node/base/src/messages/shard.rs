@@ -62,13 +62,16 @@ impl LeaseRequest {
     /// Subtracts delivered records from the request's count and byte limits. Returns whether more
     /// are wanted.
     pub fn subtract_delivered_from_limits(&mut self, delivered: &[DeliveredRecord]) -> bool {
-        let bytes = delivered.iter().map(|one| one.record.bytes()).sum();
+        let bytes = delivered
+            .iter()
+            .map(|delivery| delivery.record.bytes())
+            .sum();
         self.max_records = self.max_records.saturating_sub(delivered.len());
         self.max_bytes = self.max_bytes.saturating_sub(bytes);
         self.has_records |= !delivered.is_empty();
         self.max_records > 0
             && self.max_bytes > 0
-            && !delivered.first().is_some_and(|one| one.alone)
+            && !delivered.first().is_some_and(|delivery| delivery.alone)
     }
 }
 

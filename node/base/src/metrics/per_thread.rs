@@ -42,7 +42,7 @@ impl<T> PerThread<T> {
     }
 
     fn each(&self, cell: impl Fn(&T) -> &AtomicU64) -> impl Iterator<Item = u64> {
-        self.0.iter().map(move |one| cell(&one.0).load(Relaxed))
+        self.0.iter().map(move |slot| cell(&slot.0).load(Relaxed))
     }
 }
 
@@ -85,7 +85,8 @@ pub(super) type CallDurations = PerThread<DurationHistogramBuckets>;
 
 impl CallDurations {
     pub fn observe(&self, time: Duration) {
-        let (own, ns) = (self.own(), time.as_nanos() as u64);
+        let own = self.own();
+        let ns = time.as_nanos() as u64;
         let doublings = ns
             .div_ceil(FIRST_BUCKET_UPPER_BOUND.as_nanos() as u64)
             .next_power_of_two()
@@ -122,7 +123,8 @@ mod tests {
     use prometheus_client::registry::{Metric, Registry};
 
     fn lines(metric: impl Metric) -> Vec<String> {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register("m", "", metric);
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         text.lines().map(String::from).collect()
@@ -130,10 +132,13 @@ mod tests {
 
     #[test]
     fn durations_from_many_threads_read_as_those_of_the_librarys_histogram() {
-        let (ours, theirs) = (CallDurations::default(), crate::metrics::durations());
+        let ours = CallDurations::default();
+        let theirs = crate::metrics::durations();
         for us in [0, 100, 101, 200, 201, 499_398, 104_000_000, 500_000_000] {
             let time = Duration::from_micros(us);
-            std::thread::scope(|scope| drop(scope.spawn(|| ours.observe(time))));
+            std::thread::scope(|scope| {
+                scope.spawn(|| ours.observe(time));
+            });
             theirs.observe(time.as_secs_f64());
         }
         assert_eq!(lines(ours), lines(theirs));

@@ -52,73 +52,73 @@ const GAUGES: [DepthGauge; 14] = [
     (
         "topic_paused",
         "1 while the topic is paused",
-        |most, one| most.max(one.paused.into()),
+        |most, depth| most.max(depth.paused.into()),
     ),
     (
         "topic_at_quota",
         "1 while the topic has reached its quota and refuses produce",
-        |most, one| most.max(one.at_quota.into()),
+        |most, depth| most.max(depth.at_quota.into()),
     ),
     (
         "topic_waiting_records",
         "Records that are neither acked nor in flight: ready, scheduled, for a retry, blocked or exhausted",
-        |sum, one| sum + one.waiting,
+        |sum, depth| sum + depth.waiting,
     ),
     (
         "topic_ready_records",
         "Records that a consumer would get now",
-        |sum, one| sum + one.ready,
+        |sum, depth| sum + depth.ready,
     ),
     (
         "topic_retry_records",
         "Records whose retry is not due yet",
-        |sum, one| sum + one.backlog.retries(),
+        |sum, depth| sum + depth.backlog.retries(),
     ),
     (
         "topic_scheduled_records",
         "Records whose own due time has not come",
-        |sum, one| sum + one.backlog.scheduled,
+        |sum, depth| sum + depth.backlog.scheduled,
     ),
     (
         "topic_blocked_records",
         "Due records whose partition is paused, or at its rate, or at its limit of leases or of waiting records",
-        |sum, one| sum + one.backlog.blocked,
+        |sum, depth| sum + depth.backlog.blocked,
     ),
     (
         "topic_behind_key_records",
         "Blocked records that are known to wait for an earlier one of their key",
-        |sum, one| sum + one.backlog.behind_key,
+        |sum, depth| sum + depth.backlog.behind_key,
     ),
     (
         "topic_spent_records",
         "Records that have used up their deliveries and are not in the dead-letter topic yet",
-        |sum, one| sum + one.backlog.spent,
+        |sum, depth| sum + depth.backlog.spent,
     ),
     (
         "topic_in_flight_records",
         "Records that are out with consumers",
-        |sum, one| sum + one.backlog.in_flight,
+        |sum, depth| sum + depth.backlog.in_flight,
     ),
-    ("topic_size_bytes", "Size of the logs", |sum, one| {
-        sum + one.bytes
+    ("topic_size_bytes", "Size of the logs", |sum, depth| {
+        sum + depth.bytes
     }),
     (
         "topic_oldest_waiting_seconds",
         "How long the oldest record has been due without being delivered",
-        |most, one| most.max(one.backlog.oldest_ready_ms / 1_000),
+        |most, depth| most.max(depth.backlog.oldest_ready_ms / 1_000),
     ),
     (
         "topic_oldest_job_seconds",
         "As topic_oldest_waiting_seconds, but without dead-letter topics, whose records wait for a person",
-        |most, one| match one.holds_dead_letters {
+        |most, depth| match depth.holds_dead_letters {
             true => most,
-            false => most.max(one.backlog.oldest_ready_ms / 1_000),
+            false => most.max(depth.backlog.oldest_ready_ms / 1_000),
         },
     ),
     (
         "topic_oldest_lease_seconds",
         "How long the oldest lease has been held",
-        |most, one| most.max(one.backlog.oldest_lease_ms / 1_000),
+        |most, depth| most.max(depth.backlog.oldest_lease_ms / 1_000),
     ),
 ];
 const COUNTERS: [(&str, &str); 6] = [
@@ -196,10 +196,8 @@ impl TopicMetrics {
                 )
             })
             .collect();
-        let (mut labels, kept) = (
-            self.labels(),
-            chosen.values().collect::<std::collections::HashSet<_>>(),
-        );
+        let mut labels = self.labels();
+        let kept = chosen.values().collect::<std::collections::HashSet<_>>();
         for gone in labels.values().filter(|label| !kept.contains(label)) {
             for family in &self.gauges {
                 family.remove(gone);

@@ -13,14 +13,14 @@ use std::panic::PanicHookInfo;
 /// Installs the panic hook that aborts the process. Call it once, before any thread is spawned.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|info: &PanicHookInfo<'_>| {
-        let what = info.payload_as_str().unwrap_or("a panic without a message");
+        let message = info.payload_as_str().unwrap_or("a panic without a message");
         let file = info.location().map_or("", std::panic::Location::file);
-        if is_late_helper(file, what) {
+        if is_late_helper(file, message) {
             tracing::debug!("a helper thread has outlived its executor");
             return;
         }
         if narad_wire::rpc::panic_is_caught() {
-            tracing::debug!("the RPC library panicked at {file}: {what}");
+            tracing::debug!("the RPC library panicked at {file}: {message}");
             return;
         }
         let thread = std::thread::current();
@@ -30,9 +30,9 @@ pub fn abort_on_panic() {
             .map_or_else(String::new, |at| format!(" at {}:{}", at.file(), at.line()));
         tracing::error!(
             thread = name,
-            "{what}{place}; an invariant of this node is broken, so it ends now"
+            "{message}{place}; an invariant of this node is broken, so it ends now"
         );
-        eprintln!("narad: thread {name} panicked{place}: {what}");
+        eprintln!("narad: thread {name} panicked{place}: {message}");
         eprintln!(
             "narad: an invariant of this node is broken, so the process ends now; everything acked is durable"
         );
@@ -43,8 +43,8 @@ pub fn abort_on_panic() {
 
 /// Whether this is the panic of a helper thread whose executor has stopped. The thread has done
 /// what it was asked and ends; the executor, which would wait for the answer, is gone.
-fn is_late_helper(file: &str, what: &str) -> bool {
-    what == "failed to send response" && file.ends_with("src/sys/blocking.rs")
+fn is_late_helper(file: &str, message: &str) -> bool {
+    message == "failed to send response" && file.ends_with("src/sys/blocking.rs")
 }
 
 #[cfg(test)]
@@ -71,8 +71,8 @@ mod tests {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             let file = info.location().map_or("", std::panic::Location::file);
-            let what = info.payload_as_str().unwrap_or("");
-            let _ = tell.send((file.to_owned(), what.to_owned()));
+            let message = info.payload_as_str().unwrap_or("");
+            let _ = tell.send((file.to_owned(), message.to_owned()));
         }));
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
@@ -85,11 +85,11 @@ mod tests {
                 glommio::timer::sleep(Duration::from_millis(100)).await;
             });
         executor.expect("it starts").join().expect("it ends");
-        let (file, what) = told
+        let (file, message) = told
             .recv_timeout(Duration::from_secs(60))
             .expect("the helper panics; the exception in the hook is not needed any more");
         std::panic::set_hook(before);
-        assert!(is_late_helper(&file, &what), "{file}: {what}");
+        assert!(is_late_helper(&file, &message), "{file}: {message}");
         assert!(!is_late_helper(
             "node/shard/src/lib.rs",
             "failed to send response"

@@ -44,7 +44,8 @@ pub fn log_lease_holder_query(who: &Principal, from: SocketAddr, what: Value) {
 
 /// Counts an audit line, and returns whether it is within the per-second rate limit.
 fn has_room(count: &Cell<(u64, u32)>) -> bool {
-    let (second, (last, lines)) = (crate::clock::mono_ms().0 / 1_000, count.get());
+    let second = crate::clock::mono_ms().0 / 1_000;
+    let (last, lines) = count.get();
     let lines = if second == last { lines } else { 0 };
     count.set((second, lines.saturating_add(1)));
     lines < REFUSALS_PER_S

@@ -67,10 +67,8 @@ pub fn token_matches(token: &str, hash: &Secret) -> bool {
 /// no escape in a URL.
 pub fn new_access_key() -> (AccessKey, Secret) {
     let random = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
-    let (id, secret) = (
-        format!("NRD{}", random(17).to_ascii_uppercase()),
-        random(40),
-    );
+    let id = format!("NRD{}", random(17).to_ascii_uppercase());
+    let secret = random(40);
     let stored = Secret(format!("{KEY_PREFIX}{id}:{secret}"));
     (
         AccessKey {
@@ -208,7 +206,7 @@ impl PasswordHashThread {
     ) -> Result<bool, WireFault> {
         let user = crc32c::crc32c(name.as_bytes());
         let may_try = self.attempts(from, |all| {
-            let own = all.iter().filter(|one| **one == user).count();
+            let own = all.iter().filter(|tried| **tried == user).count();
             let may_try = own < ATTEMPTS_MAX as usize && all.len() < ADDRESS_ATTEMPTS_MAX as usize;
             all.extend(may_try.then_some(user));
             may_try
@@ -231,7 +229,7 @@ impl PasswordHashThread {
         // A password that found the queue full was not looked at, so it was no guess.
         if !matches!(right, Ok(false)) {
             self.attempts(from, |all| {
-                let at = all.iter().position(|one| *one == user);
+                let at = all.iter().position(|tried| *tried == user);
                 at.map(|at| all.swap_remove(at))
             });
         }
