@@ -34,7 +34,8 @@ impl Answer {
     /// Begins the answer to an action.
     #[must_use]
     pub fn begin(protocol: Protocol, action: Action) -> Self {
-        let (mut answer, name) = (Self::new(protocol), action.name());
+        let mut answer = Self::new(protocol);
+        let name = action.name();
         match protocol {
             Protocol::Json => answer.raw("{"),
             Protocol::Query => answer.print(format_args!(
@@ -121,11 +122,13 @@ impl Answer {
         // vectorised.
         let is_plain = |all, byte: u8| all & (byte >= b' ') & (byte != b'"') & (byte != b'\\');
         if self.protocol == Protocol::Json && text.bytes().fold(true, is_plain) {
-            return ["\"", text, "\""]
-                .into_iter()
-                .for_each(|part| self.raw(part));
+            for part in ["\"", text, "\""] {
+                self.raw(part);
+            }
+            return;
         } else if self.protocol == Protocol::Json {
-            return serde_json::to_writer(&mut self.bytes, text).expect("memory takes every write");
+            serde_json::to_writer(&mut self.bytes, text).expect("memory takes every write");
+            return;
         }
         let mut from = 0;
         for (at, c) in text.char_indices() {
@@ -236,8 +239,8 @@ impl Answer {
         items: impl IntoIterator<Item = T>,
         mut fields: impl FnMut(&mut Self, T),
     ) {
-        self.each(name, ["[", "]"], items, |list, one| {
-            list.element(item, |inner| fields(inner, one))
+        self.each(name, ["[", "]"], items, |list, value| {
+            list.element(item, |inner| fields(inner, value))
         });
     }
 

@@ -165,7 +165,8 @@ impl Draft {
     }
 
     fn set_one(&mut self, name: &str, text: &str) -> Result<()> {
-        let (settings, queue) = (&mut self.settings, &mut self.queue);
+        let settings = &mut self.settings;
+        let queue = &mut self.queue;
         let seconds = |range| number(name, text, range).map(|seconds| u64::from(seconds) * 1_000);
         match name {
             "VisibilityTimeout" => settings.visibility_ms = seconds(VISIBILITY_S)?.max(1),
@@ -311,7 +312,7 @@ impl Draft {
             let text = draft
                 .attributes(site)
                 .into_iter()
-                .find(|one| one.0 == name)?
+                .find(|attribute| attribute.0 == name)?
                 .1?;
             Some(serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text)))
         };

@@ -60,7 +60,8 @@ fn block(body: &[u8], index: usize) -> [u8; BLOCK_BYTES] {
 
 fn side_by_side(bodies: &[&[u8]], longest: usize) -> Vec<String> {
     let mut digests = vec![String::new(); bodies.len()];
-    let (mut state, mut words) = (START.map(|word| [word; LANES]), [[0; LANES]; 16]);
+    let mut state = START.map(|word| [word; LANES]);
+    let mut words = [[0; LANES]; 16];
     for index in 0..longest {
         for (lane, body) in (0..LANES).zip(bodies) {
             for (word, bytes) in words.iter_mut().zip(block(body, index).as_chunks().0) {
@@ -79,7 +80,8 @@ fn side_by_side(bodies: &[&[u8]], longest: usize) -> Vec<String> {
 }
 
 fn compress(state: &mut [Words; 4], words: &[Words; 16]) {
-    let (mut next, sines) = (*state, &*SINES);
+    let mut next = *state;
+    let sines = &*SINES;
     let input = |step: usize, word: usize| (sines[step], &words[word % 16]);
     round::<7, 12, 17, 22>(&mut next, |at| input(at, at), |b, c, d| d ^ (b & (c ^ d)));
     round::<5, 9, 14, 20>(

@@ -83,7 +83,8 @@ fn message(params: Params<'_>) {
     let Ok(message) = Message::read(params, &topic) else {
         return;
     };
-    let (id, action) = (crate::handles::uuid(1), Action::ReceiveMessage);
+    let id = crate::handles::uuid(1);
+    let action = Action::ReceiveMessage;
     let extras = message.extras(&id, None, None);
     let received = Received {
         record: message.record(&extras),

@@ -111,10 +111,8 @@ pub fn read_task_handle(handle: &str) -> Result<([u64; 2], String)> {
     }
     let read = || {
         let task: Task = serde_json::from_slice(&BASE64_STANDARD.decode(handle).ok()?).ok()?;
-        let (id, name) = (
-            read_uuid(&task.task_id)?,
-            names::in_arn("", &task.source_arn).ok()?,
-        );
+        let id = read_uuid(&task.task_id)?;
+        let name = names::in_arn("", &task.source_arn).ok()?;
         Some(([(id >> 64) as u64, id as u64], name.to_owned()))
     };
     read().ok_or_else(|| {

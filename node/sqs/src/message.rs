@@ -74,7 +74,7 @@ fn unbase64(text: &str) -> Option<Vec<u8>> {
 }
 
 impl<'a> Attribute<'a> {
-    fn read((name, params): (&'a str, Params<'a>)) -> Result<Self> {
+    fn read(name: &'a str, params: Params<'a>) -> Result<Self> {
         let invalid = |why: &str| {
             Kind::InvalidParameterValue
                 .says(format!("The message attribute {:?} {why}.", shown(name)))
@@ -127,15 +127,15 @@ impl<'a> Attribute<'a> {
 /// The digest of attributes that are in the order of their names.
 pub(crate) fn digest(attributes: &[Attribute<'_>]) -> Option<String> {
     let mut md5 = Md5::new();
-    for one in attributes {
+    for attribute in attributes {
         let length = |bytes: &[u8]| (bytes.len() as u32).to_be_bytes();
-        for part in [one.name.as_bytes(), one.data_type.as_bytes()] {
+        for part in [attribute.name.as_bytes(), attribute.data_type.as_bytes()] {
             md5.update(length(part));
             md5.update(part);
         }
-        md5.update([1 + u8::from(one.is_binary())]);
-        md5.update(length(&one.value));
-        md5.update(&one.value);
+        md5.update([1 + u8::from(attribute.is_binary())]);
+        md5.update(length(&attribute.value));
+        md5.update(&attribute.value);
     }
     (!attributes.is_empty()).then(|| hex(&md5.finalize()))
 }
@@ -207,7 +207,8 @@ impl<'a> Message<'a> {
                 "A body may have tab, line feed, carriage return and the characters from U+0020 on, but for U+FFFE and U+FFFF; send other bytes as base64.",
             ));
         }
-        let (is_fifo, queue) = (topic.settings.ordered, topic.queue.as_deref());
+        let is_fifo = topic.settings.ordered;
+        let queue = topic.queue.as_deref();
         let delay_s = match params.number("DelaySeconds", DELAY_S)? {
             Some(given @ 1..) if is_fifo => {
                 return Err(Error::invalid(
@@ -249,10 +250,9 @@ impl<'a> Message<'a> {
 
     /// The size that SQS limits.
     pub fn bytes(&self) -> usize {
-        let sizes = self
-            .attributes
-            .iter()
-            .map(|one| one.name.len() + one.data_type.len() + one.value.len());
+        let sizes = self.attributes.iter().map(|attribute| {
+            attribute.name.len() + attribute.data_type.len() + attribute.value.len()
+        });
         self.body.len() + sizes.sum::<usize>()
     }
 
@@ -274,8 +274,10 @@ impl<'a> Message<'a> {
         let typed = self
             .attributes
             .iter()
-            .filter(|one| one.data_type != "String");
-        let types: BTreeMap<_, _> = typed.map(|one| (one.name, &*one.data_type)).collect();
+            .filter(|attribute| attribute.data_type != "String");
+        let types: BTreeMap<_, _> = typed
+            .map(|attribute| (attribute.name, &*attribute.data_type))
+            .collect();
         let types =
             (!types.is_empty()).then(|| serde_json::to_vec(&types).expect("texts are JSON"));
         let own = [
@@ -302,7 +304,7 @@ impl<'a> Message<'a> {
             fields,
             self.attributes
                 .iter()
-                .map(|one| (one.name.as_bytes(), &*one.value))
+                .map(|attribute| (attribute.name.as_bytes(), &*attribute.value))
                 .chain(own),
         )
     }
@@ -347,9 +349,9 @@ fn read_attributes(params: Params<'_>) -> Result<Vec<Attribute<'_>>> {
     }
     let mut attributes = given
         .into_iter()
-        .map(Attribute::read)
+        .map(|(name, params)| Attribute::read(name, params))
         .collect::<Result<Vec<_>>>()?;
-    attributes.sort_unstable_by_key(|one| one.name);
+    attributes.sort_unstable_by_key(|attribute| attribute.name);
     match attributes
         .windows(2)
         .find(|pair| pair[0].name == pair[1].name)
@@ -365,7 +367,7 @@ fn read_attributes(params: Params<'_>) -> Result<Vec<Attribute<'_>>> {
 
 fn read_trace(params: Params<'_>) -> Result<Option<Attribute<'_>>> {
     let given = params.struct_map(["MessageSystemAttributes", "MessageSystemAttribute"])?;
-    let read = |(name, params)| match Attribute::read((name, params))? {
+    let read = |(name, params)| match Attribute::read(name, params)? {
         trace if name == TRACE && trace.data_type == "String" => Ok(trace),
         _ => Err(Error::invalid(
             "MessageSystemAttributes",

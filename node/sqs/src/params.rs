@@ -75,7 +75,7 @@ impl<'a> Params<'a> {
             Some(Value::List(items)) => items,
             Some(Value::Text(text)) if text.is_empty() => &[],
             Some(Value::Fields(fields)) if fields.is_empty() => &[],
-            Some(one) => std::slice::from_ref(one),
+            Some(item) => std::slice::from_ref(item),
         }
     }
 
@@ -130,7 +130,8 @@ impl<'a> Params<'a> {
 
     /// The entries of a batch, with their ids. `item` is what a form calls each.
     pub fn entries(self, item: &'static str) -> Result<Vec<(&'a str, Self)>> {
-        let (items, mut entries) = (self.list(["Entries", item]), Vec::new());
+        let items = self.list(["Entries", item]);
+        let mut entries = Vec::new();
         if items.is_empty() {
             return Err(Kind::EmptyBatchRequest.says(format!("A batch needs at least one {item}.")));
         } else if items.len() > BATCH_MAX {

@@ -116,8 +116,8 @@ pub fn write(
     answer.list(
         ["Messages", "Message"],
         all,
-        |fields, ((one, body), digest)| {
-            one.write(fields, (body, &digest), topic, wanted, site);
+        |fields, ((message, body), digest)| {
+            message.write(fields, body, &digest, topic, wanted, site);
         },
     );
 }
@@ -132,7 +132,8 @@ impl<'a> Received<'a> {
     fn write(
         &self,
         answer: &mut Answer,
-        (body, body_digest): (&str, &str),
+        body: &str,
+        body_digest: &str,
         topic: &Topic,
         wanted: &Wanted<'_>,
         site: &Site<'_>,
@@ -148,7 +149,7 @@ impl<'a> Received<'a> {
                 value: b"base64".into(),
             });
         }
-        attributes.sort_unstable_by_key(|one| one.name);
+        attributes.sort_unstable_by_key(|attribute| attribute.name);
         answer.text("MessageId", &id);
         answer.text("ReceiptHandle", &self.receipt.handle());
         answer.text("MD5OfBody", body_digest);
@@ -163,13 +164,15 @@ impl<'a> Received<'a> {
         answer.optional("MD5OfMessageAttributes", digest(&attributes));
         answer.struct_map(
             ATTRIBUTES,
-            attributes.iter().map(|one| (one.name, one)),
-            |value, one| {
-                match one.is_binary() {
-                    true => value.text("BinaryValue", &BASE64_STANDARD.encode(&one.value)),
-                    false => value.text("StringValue", &String::from_utf8_lossy(&one.value)),
+            attributes
+                .iter()
+                .map(|attribute| (attribute.name, attribute)),
+            |value, attribute| {
+                match attribute.is_binary() {
+                    true => value.text("BinaryValue", &BASE64_STANDARD.encode(&attribute.value)),
+                    false => value.text("StringValue", &String::from_utf8_lossy(&attribute.value)),
                 }
-                value.text("DataType", &one.data_type);
+                value.text("DataType", &attribute.data_type);
             },
         );
     }
@@ -215,7 +218,8 @@ impl<'a> Received<'a> {
         topic: &Topic,
         site: &Site<'_>,
     ) -> [(&'static str, Option<String>); 9] {
-        let (record, is_fifo) = (self.record, topic.settings.ordered);
+        let record = self.record;
+        let is_fifo = topic.settings.ordered;
         let count = self
             .deliveries
             .saturating_add(number(record, story::DELIVERIES).unwrap_or(0));
@@ -268,10 +272,11 @@ impl<'a> Received<'a> {
 /// Puts a FIFO queue's messages group by group. Groups that come again go last, since a worker may
 /// stop at a failure.
 pub fn sort_groups(messages: &mut [Received<'_>]) {
-    let rank = |one: &Received<'_>| {
-        let same =
-            |other: &&Received<'_>| one.record.key.is_some() && other.record.key == one.record.key;
-        let head = messages.iter().find(same).unwrap_or(one);
+    let rank = |message: &Received<'_>| {
+        let same = |other: &&Received<'_>| {
+            message.record.key.is_some() && other.record.key == message.record.key
+        };
+        let head = messages.iter().find(same).unwrap_or(message);
         (
             head.deliveries > 1,
             head.receipt.partition,
@@ -280,7 +285,12 @@ pub fn sort_groups(messages: &mut [Received<'_>]) {
     };
     let ranks: BTreeMap<_, _> = messages
         .iter()
-        .map(|one| ((one.receipt.partition, one.receipt.offset), rank(one)))
+        .map(|message| {
+            (
+                (message.receipt.partition, message.receipt.offset),
+                rank(message),
+            )
+        })
         .collect();
-    messages.sort_by_key(|one| ranks[&(one.receipt.partition, one.receipt.offset)]);
+    messages.sort_by_key(|message| ranks[&(message.receipt.partition, message.receipt.offset)]);
 }

@@ -57,8 +57,8 @@ impl<'a> Head<'a> {
         let segments: Vec<_> = self
             .path
             .split('/')
-            .filter(|one| !one.is_empty())
-            .map(|one| encoded(one.as_bytes()))
+            .filter(|segment| !segment.is_empty())
+            .map(|segment| encoded(segment.as_bytes()))
             .collect();
         let slash = if self.path.ends_with('/') && !segments.is_empty() {
             "/"
@@ -245,7 +245,8 @@ impl<'a> Signature<'a> {
             signs("host") && (signs("x-amz-target") || head.header("x-amz-target").is_none());
         let time = NaiveDateTime::parse_from_str(&self.time, TIME_FORMAT).ok();
         // Each name stands once, so the canonical request is no longer than the head.
-        let Some(time) = time.filter(|_| is_whole && names().is_sorted_by(|one, next| one < next))
+        let Some(time) =
+            time.filter(|_| is_whole && names().is_sorted_by(|name, next| name < next))
         else {
             return Err(Kind::IncompleteSignature.says(
                 "A signature needs X-Amz-Date, and SignedHeaders in sorted order with host and any x-amz-target.",
@@ -270,13 +271,13 @@ impl<'a> Signature<'a> {
             return Ok(());
         }
         // SDKs correct their clocks when they read these words.
-        let what = if signed < now.0 {
+        let state = if signed < now.0 {
             "expired"
         } else {
             "not yet current"
         };
         let message = format!(
-            "Signature {what}: it is of {}, and this node's time is {}.",
+            "Signature {state}: it is of {}, and this node's time is {}.",
             self.time,
             time_text(now)
         );

@@ -32,7 +32,8 @@ pub(crate) fn is_name(text: &str) -> bool {
 
 /// A whole number within a range, also as those write it who keep numbers as floats: `30.0`, `3e1`.
 pub(crate) fn whole_number(text: &str, range: &RangeInclusive<u32>) -> Result<u32, String> {
-    let (least, most) = (*range.start(), *range.end());
+    let least = *range.start();
+    let most = *range.end();
     match text.trim().parse::<f64>() {
         Ok(number) if number.fract() == 0.0 && (least.into()..=most.into()).contains(&number) => {
             Ok(number as u32)

@@ -41,10 +41,8 @@ pub(crate) fn from_json(body: &[u8]) -> Result<Vec<Field<'_>>> {
     if body.is_empty() {
         return Ok(Vec::new());
     }
-    let (mut reader, left) = (
-        serde_json::Deserializer::from_slice(body),
-        Cell::new(VALUES_MAX),
-    );
+    let mut reader = serde_json::Deserializer::from_slice(body);
+    let left = Cell::new(VALUES_MAX);
     let read = Seed {
         left: &left,
         depth: 0,
@@ -126,7 +124,8 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Value<'de>, A::Error> {
-        let (mut fields, names) = (Vec::new(), Cell::new(VALUES_MAX));
+        let mut fields = Vec::new();
+        let names = Cell::new(VALUES_MAX);
         while let Some(Value::Text(name)) = map.next_key_seed(Seed {
             left: &names,
             ..self

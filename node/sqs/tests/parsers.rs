@@ -49,10 +49,8 @@ fn requests_that_are_too_deep_too_many_or_ambiguous_are_refused() {
             "{rest:.30}"
         );
     }
-    let (many, deep) = (
-        format!("[{}0]", "0,".repeat(1_000)),
-        "[".repeat(9) + &"]".repeat(9),
-    );
+    let many = format!("[{}0]", "0,".repeat(1_000));
+    let deep = "[".repeat(9) + &"]".repeat(9);
     let nulls = format!("{{{}\"a\":1}}", "\"a\":null,".repeat(1_000));
     for value in [&many, &deep, &nulls, "1}{", "\"\\ud800\""] {
         let body = format!(r#"{{"A":{value}}}"#);
@@ -67,7 +65,8 @@ fn requests_that_are_too_deep_too_many_or_ambiguous_are_refused() {
 /// What a node decides about a request that was signed at `NOW`, and then had one header replaced
 /// or added.
 fn verdict(changed: (&str, &str), body: &[u8], now: WallMs) -> Result<(), Kind> {
-    let (key, time) = (DayKey::new("secret", SCOPE), time_text(NOW));
+    let key = DayKey::new("secret", SCOPE);
+    let time = time_text(NOW);
     let mut headers = vec![
         ("host", &b"h:1"[..]),
         ("x-amz-date", time.as_bytes()),
@@ -98,7 +97,8 @@ fn verdict(changed: (&str, &str), body: &[u8], now: WallMs) -> Result<(), Kind> 
 
 #[test]
 fn a_signature_holds_for_its_request_and_its_quarter_of_an_hour() {
-    let (same, wrong) = (("x-own", " a \t b "), Err(Kind::SignatureDoesNotMatch));
+    let same = ("x-own", " a \t b ");
+    let wrong = Err(Kind::SignatureDoesNotMatch);
     for (shift_ms, wanted) in [(900_000, Ok(())), (900_001, wrong)] {
         for now in [NOW.0 + shift_ms, NOW.0 - shift_ms] {
             assert_eq!(verdict(same, b"body", WallMs(now)), wanted);
@@ -139,7 +139,8 @@ fn random_changes_of_the_corpus_keep_what_the_fuzzers_check() {
                     0 => bytes[to] = rng.random(),
                     1 => bytes[to] = bytes[from],
                     _ => {
-                        drop(bytes.splice(to..to, bytes[from..bytes.len().min(from + 20)].to_vec()))
+                        let piece = bytes[from..bytes.len().min(from + 20)].to_vec();
+                        bytes.splice(to..to, piece);
                     }
                 }
             }

@@ -95,7 +95,7 @@ fn statements(policy: &Value) -> Vec<Value> {
     match &policy["Statement"] {
         Value::Array(all) => all.clone(),
         Value::Null => Vec::new(),
-        one => vec![one.clone()],
+        single => vec![single.clone()],
     }
 }
 
