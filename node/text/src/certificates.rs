@@ -40,20 +40,23 @@ impl Link<'_> {
     /// Checks that this certificate may act as a CA. `below` counts the CAs between it and the leaf
     /// certificate.
     fn check_issuer(&self, side: Side, below: usize) -> Result<(), String> {
-        let one = &self.parsed;
-        let usage = one.key_usage().ok().flatten();
-        let purposes = one.extended_key_usage().ok().flatten();
-        let constraints = one.basic_constraints().ok().flatten();
+        let certificate = &self.parsed;
+        let usage = certificate.key_usage().ok().flatten();
+        let purposes = certificate.extended_key_usage().ok().flatten();
+        let constraints = certificate.basic_constraints().ok().flatten();
         // Without basic constraints, OpenSSL decides by key usage or X.509 version whether a
         // certificate is a CA.
         let is_ca = match &constraints {
             Some(all) => all.value.ca,
-            None => usage.is_some() || one.version() == X509Version::V1,
+            None => usage.is_some() || certificate.version() == X509Version::V1,
         };
         let path_length = constraints.and_then(|all| all.value.path_len_constraint);
-        let why = if certificate_expiry_s(one) < now() {
-            format!("expired at {}", format_rfc3339(certificate_expiry_s(one)))
-        } else if !certificate_validity_has_begun(one) {
+        let why = if certificate_expiry_s(certificate) < now() {
+            format!(
+                "expired at {}",
+                format_rfc3339(certificate_expiry_s(certificate))
+            )
+        } else if !certificate_validity_has_begun(certificate) {
             "is not valid yet".into()
         } else if !is_ca {
             "lacks CA:TRUE".into()
@@ -66,7 +69,7 @@ impl Link<'_> {
         } else {
             return Ok(());
         };
-        let name = one.subject().to_string();
+        let name = certificate.subject().to_string();
         let place = if self.trusted { " in ca.crt" } else { "" };
         Err(format!("the authority {name:?}{place} {why}"))
     }
@@ -92,7 +95,8 @@ impl<'a> CertificateChain<'a> {
         let leaf = Vec::from_iter(own.first().and_then(link));
         let issuers = own.iter().skip(1).filter(|der| !authorities.contains(der));
         let issuers: Vec<_> = authorities.iter().chain(issuers).filter_map(link).collect();
-        let (mut open, mut found) = (vec![leaf.clone()], Vec::new());
+        let mut open = vec![leaf.clone()];
+        let mut found = Vec::new();
         for _ in 0..SEARCH_STEPS_MAX {
             let Some(path) = open.pop() else { break };
             let top = path.last().filter(|top| !top.is_root());

@@ -25,7 +25,8 @@ pub fn parse_topic_name(name: &str) -> Result<TopicName, WireFault> {
 
 /// Explains why a topic description has no statistics for a partition.
 pub fn explain_missing_partition_stats(topic: &str, partition: &PartitionView) -> String {
-    let (index, owner) = (partition.index, &partition.owner);
+    let index = partition.index;
+    let owner = &partition.owner;
     match partition.failure.as_str() {
         "" => format!("{owner}, the owner of {topic}/{index}, does not answer"),
         failure => format!("{owner} cannot serve {topic}/{index}: {failure}"),

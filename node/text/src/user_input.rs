@@ -47,7 +47,8 @@ pub fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
     // Do not split JSON at a colon as if it were a header.
     let is_json = matches!(text.trim_ascii().first(), Some(b'{' | b'[' | b'"'));
     let at = at.filter(|_| !is_json).or(equals)?;
-    let (name, value) = (&text[..at], &text[at + 1..]);
+    let name = &text[..at];
+    let value = &text[at + 1..];
     let is_spaced = text[at] == b':' || name.ends_with(b" ");
     Some((
         name.trim_ascii(),

@@ -192,7 +192,8 @@ pub fn parse_delay_and_due_time(
 pub fn merge_request_wide_options(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
     let mut fields = own.fields();
     if fields.at.is_none() && fields.delay_ms == 0 {
-        (fields.at, fields.delay_ms) = (all.fields().at, all.fields().delay_ms);
+        fields.at = all.fields().at;
+        fields.delay_ms = all.fields().delay_ms;
     }
     fields.dedup_id = fields.dedup_id.or(all.fields().dedup_id);
     let is_open = |name: &[u8]| own.raw_headers().all(|(other, _)| other != name);

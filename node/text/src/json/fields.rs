@@ -89,7 +89,7 @@ impl CheckedJsonParser {
         let object = Object(self, PhantomData).deserialize(&mut json);
         let object = object.map_err(|error| self.explain(&error, "", text))?;
         let rest = &text[json.into_iter::<IgnoredAny>().byte_offset()..];
-        let what = match rest
+        let found = match rest
             .trim_start_matches([' ', '\t', '\r', '\n'])
             .chars()
             .next()
@@ -101,7 +101,7 @@ impl CheckedJsonParser {
             Some(_) => "text",
         };
         Err(InputError::new(
-            format!("more follows the object: {what}"),
+            format!("more follows the object: {found}"),
             "send one object, with nothing behind it",
         ))
     }
@@ -113,7 +113,8 @@ impl CheckedJsonParser {
         text: &'a str,
         most: usize,
     ) -> Result<Vec<T>, InputError> {
-        let (mut all, mut rest) = (Vec::new(), skip_whitespace_and_bom(text));
+        let mut all = Vec::new();
+        let mut rest = skip_whitespace_and_bom(text);
         while !rest.is_empty() {
             let mut json = serde_json::Deserializer::from_str(rest);
             let read = if rest.starts_with('[') {
@@ -160,7 +161,8 @@ impl CheckedJsonParser {
                 );
             }
             _ => {
-                let (line, column) = (error.line(), error.column());
+                let line = error.line();
+                let column = error.column();
                 let why = error.to_string();
                 let why = why.trim_end_matches(&format!(" at line {line} column {column}"));
                 let field = self.field.take().map(|name| format!("{name}: "));

@@ -58,7 +58,8 @@ impl IgnoredNames {
 
     /// The names that this process has not reported before. They count as reported from now on.
     pub fn not_yet_reported(&self, route: &'static str) -> Vec<String> {
-        let (names, mut new) = (self.0.borrow(), Vec::new());
+        let names = self.0.borrow();
+        let mut new = Vec::new();
         if names.is_empty() {
             return new;
         }

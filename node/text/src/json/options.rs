@@ -400,7 +400,7 @@ impl AcceptedFieldNames {
         Self {
             own,
             scalars: properties()
-                .filter_map(NumberOrBoolField::from_schema_property)
+                .filter_map(|(name, schema)| NumberOrBoolField::from_schema_property(name, schema))
                 .collect(),
             passed,
             near,

@@ -16,7 +16,7 @@ pub struct NumberOrBoolField {
 
 impl NumberOrBoolField {
     /// Describes a field from its JSON Schema property; `None` unless it is a number or a boolean.
-    pub(super) fn from_schema_property((name, schema): (&String, &Value)) -> Option<Self> {
+    pub(super) fn from_schema_property(name: &str, schema: &Value) -> Option<Self> {
         let most = match schema["format"] == "uint32" {
             true => u32::MAX.into(),
             false => u64::MAX,
@@ -28,7 +28,7 @@ impl NumberOrBoolField {
             _ => return None,
         };
         Some(Self {
-            name: name.clone(),
+            name: name.to_owned(),
             range,
             optional: nullable.is_some(),
         })

@@ -19,7 +19,8 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
         Some(period) => iso(&period.to_ascii_lowercase())?,
         None => clock(text),
     };
-    let (mut rest, mut all) = (rewritten.as_deref().unwrap_or(text), String::new());
+    let mut rest = rewritten.as_deref().unwrap_or(text);
+    let mut all = String::new();
     while !rest.is_empty() {
         let (digits, after) = rest.split_at(number::numeric_prefix_len(rest));
         let after = after.trim_start();

@@ -73,7 +73,7 @@ pub(crate) fn parse_rounded_up(text: &str, fractions_from: u64) -> Result<u64, S
     if let Ok(whole) = text.parse() {
         return Ok(whole);
     }
-    let wrong = |what| format!("'{}' {what}", truncated_and_redacted(text.trim()));
+    let wrong = |problem| format!("'{}' {problem}", truncated_and_redacted(text.trim()));
     let Some(digits) = normalize_number_text(text, true)? else {
         return Err(wrong(
             match text.trim().strip_prefix('-').map(numeric_prefix_len) {
