@@ -121,7 +121,8 @@ mod tests {
         let (ball, caught) = shared_channel::new_bounded(1);
         let (back, returned) = shared_channel::new_bounded(1);
         let first = LocalExecutorBuilder::new(Placement::Unbound).spawn(move || async move {
-            let (ball, returned) = (ball.connect().await, returned.connect().await);
+            let ball = ball.connect().await;
+            let returned = returned.connect().await;
             for round in 0..ROUNDS {
                 ball.send(round).await.unwrap();
                 assert_eq!(returned.recv().await, Some(round));
@@ -129,7 +130,8 @@ mod tests {
             quiet()
         });
         let second = LocalExecutorBuilder::new(Placement::Unbound).spawn(move || async move {
-            let (caught, back) = (caught.connect().await, back.connect().await);
+            let caught = caught.connect().await;
+            let back = back.connect().await;
             while let Some(round) = caught.recv().await {
                 back.send(round).await.unwrap();
             }

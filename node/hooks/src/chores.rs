@@ -63,7 +63,10 @@ impl Standing {
     fn decide(&mut self, request: Request, user_data: u64) -> Fate {
         let own = match request {
             Request::Timer { due_ns } => {
-                let is_covered = (self.timers.last()).is_some_and(|at| *at <= due_ns + SLACK_NS);
+                let is_covered = self
+                    .timers
+                    .last()
+                    .is_some_and(|at| *at <= due_ns + SLACK_NS);
                 (!is_covered).then(|| {
                     self.timers.push(due_ns);
                     OWN + due_ns
@@ -103,7 +106,7 @@ struct Rings {
 
 impl Rings {
     fn of(&mut self, fd: c_int) -> &mut Standing {
-        let at = self.all.iter().position(|(one, _)| *one == fd);
+        let at = self.all.iter().position(|(ring_fd, _)| *ring_fd == fd);
         let at = at.unwrap_or_else(|| {
             self.all.push((fd, Standing::default()));
             self.all.len() - 1
@@ -120,7 +123,9 @@ impl Rings {
                 // until it completes.
                 let [seconds, ns] = unsafe { *(entry.address as *const [u64; 2]) };
                 let now_ns = self.began.elapsed().as_nanos() as u64;
-                let due_ns = (seconds.saturating_mul(1_000_000_000)).saturating_add(ns + now_ns);
+                let due_ns = seconds
+                    .saturating_mul(1_000_000_000)
+                    .saturating_add(ns + now_ns);
                 Request::Timer {
                     due_ns: due_ns.clamp(1, DUE_MAX_NS),
                 }
@@ -133,7 +138,9 @@ impl Rings {
 
     /// Removes the entries that the kernel need not see, and returns their number.
     fn sift(&mut self, ring: &mut Ring) -> u32 {
-        let (mut from, mut to, mut is_chained) = (ring.head, ring.head, false);
+        let mut from = ring.head;
+        let mut to = ring.head;
+        let mut is_chained = false;
         while from != ring.tail {
             let mut entry = *ring.entry(from);
             from = from.wrapping_add(1);
@@ -195,7 +202,8 @@ pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
         true => 0,
         false => RINGS.with_borrow_mut(|rings| rings.sift(filled)) as c_int,
     };
-    let (fd, unsent) = (filled.fd, filled.unsent() as c_int);
+    let fd = filled.fd;
+    let unsent = filled.unsent() as c_int;
     if dropped > 0 && unsent == 0 {
         if filled.has_unposted() {
             // Any system call has them posted. A task that only computes and yields would make

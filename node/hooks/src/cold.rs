@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_join_keeps_the_order_of_futures_that_end_in_reverse() {
-        let (mut next, mut chain) = (None, Vec::new());
+        let mut next = None;
+        let mut chain = Vec::new();
         for number in 0..40 {
             let (sender, receiver) = oneshot::channel();
             let earlier = next.replace(sender);

@@ -3,13 +3,13 @@
 //! The linker wraps eight C functions. Each wrapper calls the real function, or answers as that
 //! function may.
 //!
-//! | function | fix |
-//! | --- | --- |
-//! | `io_uring_queue_init_params` | completions interrupt no thread ([`rings`]) |
-//! | `rust_io_uring_prep_timeout`, `io_uring_wait_cqes` | an executor never sleeps while a task can run ([`parking`]) |
-//! | `io_uring_submit`, `rust_io_uring_peek_cqe`, `rust_io_uring_cqe_seen` (all or none) | a sleep sets and cancels no timers ([`chores`]) |
-//! | `syscall` | going to sleep interrupts no other processor ([`barrier`]) |
-//! | `realpath` | glommio does not look up the wrong disk ([`devices`]) |
+//! - [`rings`] wraps `io_uring_queue_init_params`, so that completions interrupt no thread.
+//! - [`parking`] wraps `rust_io_uring_prep_timeout` and `io_uring_wait_cqes`, so that an executor
+//!   never sleeps while a task can run.
+//! - [`chores`] wraps `io_uring_submit`, `rust_io_uring_peek_cqe` and `rust_io_uring_cqe_seen` (all
+//!   or none), so that a sleep sets and cancels no timers.
+//! - [`barrier`] wraps `syscall`, so that going to sleep interrupts no other processor.
+//! - [`devices`] wraps `realpath`, so that glommio does not look up the wrong disk.
 //!
 //! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`).
 //! With those arguments it needs the macro even if it does not use glommio, because the standard
@@ -108,7 +108,8 @@ macro_rules! runtime_hooks {
             ring: *mut $crate::liburing::Ring,
             found: *mut *mut $crate::liburing::Completion,
         ) -> ::std::ffi::c_int {
-            let (real, seen) = (__real_rust_io_uring_peek_cqe, __real_rust_io_uring_cqe_seen);
+            let real = __real_rust_io_uring_peek_cqe;
+            let seen = __real_rust_io_uring_cqe_seen;
             // SAFETY: glommio's call, with its ring and a place for the result.
             unsafe { $crate::chores::peek(real, seen, ring, found) }
         }

@@ -114,7 +114,8 @@ mod tests {
         drop(glommio::LocalExecutor::default());
         let tried = super::TRIED.load(super::Ordering::Relaxed);
         assert!(tried >= 2, "the wrapper saw {tried} rings of an executor");
-        let (new, old) = (kernel::<{ COOP_TASKRUN | IOPOLL }>, kernel::<IOPOLL>);
+        let new = kernel::<{ COOP_TASKRUN | IOPOLL }>;
+        let old = kernel::<IOPOLL>;
         assert_eq!(tries(new, 0), (0, vec![COOP_TASKRUN]));
         assert_eq!(tries(old, 0), (0, vec![COOP_TASKRUN, 0]));
         assert_eq!(tries(new, IOPOLL), (0, vec![IOPOLL]));

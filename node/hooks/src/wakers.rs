@@ -50,7 +50,10 @@ fn poll_when_woken<'a>(
 /// Runs `work` on the executor's blocking thread.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (answer, mut answered) = oneshot::channel();
-    run_blocking(Box::new(|| drop(answer.send(work())))).await;
+    run_blocking(Box::new(|| {
+        let _ = answer.send(work());
+    }))
+    .await;
 
     let output = answered.try_recv().ok().flatten();
     output.expect("the work has ended")

@@ -50,7 +50,8 @@ async fn round_trip(stream: &mut UnixStream) {
 fn a_timer_goes_to_the_kernel_only_if_none_is_due_by_then() {
     let mut standing = Standing::default();
     let ask = |standing: &mut Standing, due_ns| standing.decide(Request::Timer { due_ns }, 7);
-    let (near, far) = (10 * SLACK_NS, 20 * SLACK_NS);
+    let near = 10 * SLACK_NS;
+    let far = 20 * SLACK_NS;
     assert_eq!(ask(&mut standing, far), Fate::Sent(OWN + far));
     assert_eq!(ask(&mut standing, far + 1), Fate::Dropped);
     assert_eq!(ask(&mut standing, far - SLACK_NS), Fate::Dropped);
