@@ -109,7 +109,8 @@ impl Cluster {
                 }
             }
             let first = told.first()?.as_str()?;
-            (!first.is_empty() && told.iter().all(|one| one == first)).then(|| first.to_owned())
+            (!first.is_empty() && told.iter().all(|leader| leader == first))
+                .then(|| first.to_owned())
         })
     }
 

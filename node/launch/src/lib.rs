@@ -35,9 +35,9 @@ fn poll<T>(pause: Duration, mut found: impl FnMut() -> Option<T>) -> Option<T> {
 
 /// Polls until `found` gives something, for [`PATIENCE`] at most.
 #[track_caller]
-pub fn wait_for<T>(what: &str, found: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(condition: &str, found: impl FnMut() -> Option<T>) -> T {
     let Some(value) = poll(LOOK_EVERY, found) else {
-        panic!("waited too long: {what}")
+        panic!("waited too long: {condition}")
     };
     value
 }

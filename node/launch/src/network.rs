@@ -44,9 +44,9 @@ pub fn ip(host: usize) -> String {
     format!("10.77.0.{}", host + 1)
 }
 
-fn context(what: &str, error: impl Into<Error>) -> Error {
+fn context(action: &str, error: impl Into<Error>) -> Error {
     let error = error.into();
-    Error::new(error.kind(), format!("{what}: {error}"))
+    Error::new(error.kind(), format!("{action}: {error}"))
 }
 
 fn own_namespace() -> Result<File> {
@@ -136,7 +136,8 @@ impl Network {
 
     /// The words in front of a program that is to run on this host.
     pub fn enter(&self, host: usize) -> Vec<String> {
-        let (pid, fd) = (std::process::id(), self.namespaces[host].as_raw_fd());
+        let pid = std::process::id();
+        let fd = self.namespaces[host].as_raw_fd();
         vec!["nsenter".into(), format!("--net=/proc/{pid}/fd/{fd}")]
     }
 
@@ -173,10 +174,10 @@ impl Network {
     }
 
     /// Gives both directions between one host and each of the others a fault.
-    pub fn set_both(&self, one: usize, others: impl IntoIterator<Item = usize>, link: Link) {
+    pub fn set_both(&self, host: usize, others: impl IntoIterator<Item = usize>, link: Link) {
         for other in others {
-            self.set(one, other, link);
-            self.set(other, one, link);
+            self.set(host, other, link);
+            self.set(other, host, link);
         }
     }
 
@@ -224,7 +225,8 @@ mod tests {
             });
             network.try_stream(0, 1, 2 << 20).unwrap()
         };
-        let (slow, fast) = (reached(4 << 20), reached(32 << 20));
+        let slow = reached(4 << 20);
+        let fast = reached(32 << 20);
         assert!(slow <= f64::from(4 << 20) && fast <= f64::from(32 << 20));
         assert!(fast > 2.0 * slow, "{slow} {fast}");
         drop(network);

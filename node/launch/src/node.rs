@@ -71,7 +71,8 @@ impl Node {
 
     /// Its next start is on this machine of a network.
     pub(crate) fn place(&mut self, network: &Network, host: usize) {
-        (self.ip, self.starter) = (network::ip(host), network.enter(host));
+        self.ip = network::ip(host);
+        self.starter = network.enter(host);
         self.set_all(&["--insecure"]);
         self.relocate(self.port);
     }
@@ -88,8 +89,8 @@ impl Node {
         format!("--- {}\n{tail}", self.log_file.display())
     }
 
-    fn error(&self, what: &str) -> Error {
-        Error::other(format!("node {} {what}\n{}", self.id, self.log_tail()))
+    fn error(&self, problem: &str) -> Error {
+        Error::other(format!("node {} {problem}\n{}", self.id, self.log_tail()))
     }
 
     /// The id of its process.
@@ -232,7 +233,8 @@ impl Node {
 
     /// The same with a body.
     pub fn send(&self, method: &str, path: &str, head: &str, body: &str) -> Option<(u16, String)> {
-        let (addr, call) = (self.http_addr(), [method, path].join(" "));
+        let addr = self.http_addr();
+        let call = [method, path].join(" ");
         http::request(&addr, self.tls.clone(), &call, head, body).ok()
     }
 

@@ -183,7 +183,8 @@ impl Switch {
         let mut buffer = vec![0; PACKET_MAX_BYTES];
         loop {
             let len = (&self.devices[from]).read(&mut buffer).unwrap_or(0);
-            let (packet, now) = (&buffer[..len], Instant::now());
+            let packet = &buffer[..len];
+            let now = Instant::now();
             if let Some(ip_packet) = packet.get(OFFLOAD_HEADER_BYTES..)
                 && let Some((to, shape)) = self.route(from, ip_packet)
                 && let Some(due) = directions[to].arrival(shape, ip_packet.len(), now)
@@ -217,7 +218,8 @@ mod tests {
 
     /// The ms after which each of a burst of packets of 50,000 bytes arrives.
     fn burst(shape: Shape, seed: u64) -> Vec<Option<u128>> {
-        let (mut direction, now) = (Direction::new(seed), Instant::now());
+        let mut direction = Direction::new(seed);
+        let now = Instant::now();
         let arrivals = (0..1_000).map(|_| direction.arrival(shape, 50_000, now));
         arrivals.map(|at| Some((at? - now).as_millis())).collect()
     }
