@@ -77,9 +77,11 @@ impl Staging {
         list: Vec<u8>,
         overwrites: Vec<Overwrite>,
     ) -> Result<(), StorageError> {
-        let small = overwrites.iter().map(|one| {
-            one.file
-                .write(disk::buffer_of(&one.bytes, one.file.block()), one.at)
+        let small = overwrites.iter().map(|overwrite| {
+            overwrite.file.write(
+                disk::buffer_of(&overwrite.bytes, overwrite.file.block()),
+                overwrite.at,
+            )
         });
         // A footer lies behind the blocks of the tail, so it need not wait for them.
         let footers = self.segments.iter_mut().map(StagedSegment::complete);
@@ -98,9 +100,9 @@ impl Staging {
         let changed = self
             .segments
             .iter()
-            .filter(|one| one.is_dirty())
-            .map(|one| &*one.file);
-        let overwritten = overwrites.iter().map(|one| &*one.file);
+            .filter(|segment| segment.is_dirty())
+            .map(|segment| &*segment.file);
+        let overwritten = overwrites.iter().map(|overwrite| &*overwrite.file);
         let names = async {
             match self.dir_dirty {
                 true => disk::sync_dir(&self.dir).await,
@@ -112,7 +114,7 @@ impl Staging {
         self.dir_dirty = false;
         self.segments
             .iter_mut()
-            .for_each(|one| one.synced(self.queued));
+            .for_each(|segment| segment.synced(self.queued));
         Ok(())
     }
 }

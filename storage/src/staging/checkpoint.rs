@@ -105,8 +105,10 @@ impl Staging {
 impl Checkpoint {
     fn start(&mut self, dir: std::path::PathBuf) {
         let result = Rc::new(RefCell::new(None));
-        let (files, sync_dir) = (std::mem::take(&mut self.files), self.dir);
-        let (progress, task_result) = (std::mem::take(&mut self.progress), result.clone());
+        let files = std::mem::take(&mut self.files);
+        let sync_dir = self.dir;
+        let progress = std::mem::take(&mut self.progress);
+        let task_result = result.clone();
         let task = cold::spawn(async move {
             let done = make_durable(&dir, &files, sync_dir, progress).await;
             task_result.replace(Some(done));

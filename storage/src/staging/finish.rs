@@ -74,7 +74,10 @@ impl Staging {
     }
 
     fn prepared_for(&self, next: CopyId) -> Result<&Prepared, StageError> {
-        let prepared = self.prepared.as_ref().filter(|one| one.copy == next);
+        let prepared = self
+            .prepared
+            .as_ref()
+            .filter(|prepared| prepared.copy == next);
         prepared.ok_or(StageError::OutOfOrder { key: self.key })
     }
 
@@ -144,7 +147,8 @@ impl Staging {
         // All writes end before a failure is returned, because the caller may then reopen the
         // files.
         let (data, room) = join(data, listing).await;
-        (self.list_file_bytes, self.written_list) = (room?, bytes);
+        self.list_file_bytes = room?;
+        self.written_list = bytes;
         data
     }
 
@@ -296,7 +300,8 @@ impl Staging {
         }
         // Concurrent with the mark: if a power cut loses only the ranges, their records are
         // delivered again.
-        let (mark, ranges) = (meta.encode(), acked.encode(meta.owner, meta.epoch));
+        let mark = meta.encode();
+        let ranges = acked.encode(meta.owner, meta.epoch);
         let acks = async {
             match &acked_file {
                 Some(file) => file.write_slot(&acked::FORMAT, &ranges).await,
@@ -441,7 +446,8 @@ impl Staging {
         self.prepared_for(next)?;
         self.drain().await?;
         self.join_checkpoint().await?;
-        let (base, key) = (root.to_path_buf(), self.key);
+        let base = root.to_path_buf();
+        let key = self.key;
         layout::copy_index::add(root, next);
         let find_conflict = move || Ok(layout::copy_index::copies_blocking(&base, key)?.pop());
         let to = layout::partition_dir(root, next);
@@ -458,7 +464,8 @@ impl Staging {
         for file in small.chain(self.segments.iter_mut().map(|s| &mut s.file)) {
             DiskFile::set_dir(file, &to);
         }
-        (self.dir, self.installed) = (to, true);
+        self.dir = to;
+        self.installed = true;
         Ok(())
     }
 }

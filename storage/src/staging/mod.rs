@@ -223,9 +223,12 @@ impl Staging {
     /// [`Self::damaged_records`].
     ///
     /// # Errors
-    /// [`StageError::NotContiguous`]: nothing was written. [`StageError::Full`]: the disk's reserve would be used;
-    /// nothing was written, and the call may be repeated. [`StageError::BadBytes`]: the segment was
-    /// rewound to an earlier frame; see [`Self::progress`]. The disk's error: reopen the staging.
+    /// - [`StageError::NotContiguous`]: nothing was written.
+    /// - [`StageError::Full`]: the disk's reserve would be used; nothing was written, and the call
+    ///   may be repeated.
+    /// - [`StageError::BadBytes`]: the segment was rewound to an earlier frame; see
+    ///   [`Self::progress`].
+    /// - The disk's error: reopen the staging.
     pub async fn write(
         &mut self,
         segment: SegmentId,

@@ -242,7 +242,8 @@ impl StagedSegment {
     fn rewind(&mut self) {
         self.scanner = FrameScanner::resume(self.ident, self.resume_point);
         self.stale_to = self.stale_to.max(self.allocated);
-        (self.footer, self.completed) = (false, false);
+        self.footer = false;
+        self.completed = false;
         let len = self.resume_point.len;
         self.index.retain(|p| p.pos < len);
         // The resume point may lie inside a larger block of this disk; the segment then restarts
@@ -312,7 +313,8 @@ impl StagedSegment {
         bytes: StageBuf,
     ) -> (Rc<DiskFile>, Rc<DmaBuffer>, u64) {
         self.dirty = true;
-        (self.footer, self.completed) = (false, false);
+        self.footer = false;
+        self.completed = false;
         let block = self.file.block();
         if self.is_aligned(at, bytes.len()) {
             let mut buffer = bytes.buffer;
@@ -394,10 +396,8 @@ impl StagedSegment {
             return Ok(());
         }
         self.complete().await?;
-        let (from, bytes) = (
-            self.stale_to,
-            bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES,
-        );
+        let from = self.stale_to;
+        let bytes = bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
         match self.reserve(dir, from + bytes, options).await {
             Err(StageError::Full { .. }) => return Ok(()),
             reserved => reserved?,
