@@ -124,8 +124,8 @@ impl Lanes {
         while self.asked.len() < STREAMS_PER_MOVE * COPY_PIPELINE_DEPTH && !self.requests.is_empty()
         {
             let lane = self.next_lane(sizes);
-            let (source, Some(range)) = (&self.source, self.requests.next(sizes.stripe_bytes))
-            else {
+            let source = &self.source;
+            let Some(range) = self.requests.next(sizes.stripe_bytes) else {
                 break;
             };
             // The second stream connects while the first one's request is on its way.
@@ -235,7 +235,8 @@ impl Download {
             read.boxed_local()
         });
         let (lanes, chunk) = reading.await;
-        (self.lanes, self.reading) = (Some(lanes), None);
+        self.lanes = Some(lanes);
+        self.reading = None;
         if let Ok(Some(chunk)) = &chunk {
             self.position = Some((chunk.segment, chunk.at + chunk.bytes.len() as u64));
         }
@@ -248,7 +249,9 @@ impl Download {
 
     /// Whether none of the ranges lies behind this download.
     pub(super) fn leads_to(&self, ranges: &[SegmentByteRange]) -> bool {
-        (ranges.first()).is_none_or(|first| self.position <= Some((first.segment, first.from)))
+        ranges
+            .first()
+            .is_none_or(|first| self.position <= Some((first.segment, first.from)))
     }
 
     /// The streams, if another download can use them because all their answers were read.

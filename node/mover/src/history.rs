@@ -242,7 +242,8 @@ mod tests {
     #[test]
     fn a_move_that_was_resumed_at_its_flip_does_not_count_as_not_converged() {
         for (passes, counted) in [(0, 0), (3, 1)] {
-            let (metrics, freeze) = (Metrics::new(), MoveFreezeTimings::default());
+            let metrics = Metrics::new();
+            let freeze = MoveFreezeTimings::default();
             let view = MoveView {
                 passes,
                 ..MoveView::default()

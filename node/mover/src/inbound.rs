@@ -74,7 +74,7 @@ impl InboundMoves {
             moves
                 .running
                 .values()
-                .filter(|one| one.mover == *mover)
+                .filter(|running| running.mover == *mover)
                 .count()
         };
         let mover = (0..self.queues.len())
@@ -95,12 +95,12 @@ impl InboundMoves {
 
     /// How much of the limit on concurrent moves is in use, in units of 1/`per_slot` of a slot.
     pub(super) fn used_concurrency(&self, per_slot: usize) -> usize {
-        let parts = |one: &RunningMove| {
-            let bytes = one
+        let parts = |running: &RunningMove| {
+            let bytes = running
                 .view
                 .as_ref()
                 .map_or(0, |view| view.bytes_done.saturating_add(view.bytes_left));
-            move_weight_for_size(bytes, per_slot).max(one.parts)
+            move_weight_for_size(bytes, per_slot).max(running.parts)
         };
         self.lock().running.values().map(parts).sum()
     }
@@ -113,7 +113,11 @@ impl InboundMoves {
     }
 
     fn count_busy(&self, moves: &InboundMoveTable) {
-        let busy: BTreeSet<usize> = moves.running.values().map(|one| one.mover).collect();
+        let busy: BTreeSet<usize> = moves
+            .running
+            .values()
+            .map(|running| running.mover)
+            .collect();
         self.bucket.set_busy_mover_count(busy.len());
     }
 
@@ -126,7 +130,10 @@ impl InboundMoves {
     /// The running moves, and the latest that have finished.
     pub(super) fn running_and_finished_views(&self) -> (Vec<FullMoveView>, Vec<FullMoveView>) {
         let moves = self.lock();
-        let running = moves.running.values().filter_map(|one| one.view.clone());
+        let running = moves
+            .running
+            .values()
+            .filter_map(|running| running.view.clone());
         (running.collect(), moves.history.all())
     }
 }

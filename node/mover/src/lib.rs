@@ -193,11 +193,10 @@ async fn lead(
             }
         }
         let changed = async {
-            let (meta, confirmed) = (
-                pin!(next_value(&mut meta)),
-                pin!(next_value(&mut confirmed)),
-            );
-            let (stop, ended) = (pin!(stop.changed()), pin!(mover.inbound.ended.notified()));
+            let meta = pin!(next_value(&mut meta));
+            let confirmed = pin!(next_value(&mut confirmed));
+            let stop = pin!(stop.changed());
+            let ended = pin!(mover.inbound.ended.notified());
             let janitor = pin!(glommio::timer::sleep(Duration::from_millis(
                 limits::STAGING_CLEANUP_INTERVAL_MS
             )));
@@ -298,7 +297,8 @@ impl PartitionMover {
     }
 
     fn begin(self: &Rc<Self>, worker: InboundMoveMachine) {
-        let (key, mover) = (worker.partition_key(), self.clone());
+        let key = worker.partition_key();
+        let mover = self.clone();
         cold::spawn(async move {
             task::run_inbound_move(mover.clone(), worker).await;
             mover.watchers.unwatch_partition(key);

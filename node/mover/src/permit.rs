@@ -129,10 +129,8 @@ mod tests {
     fn permits_are_limited_and_kept_through_a_handoff() {
         LocalExecutor::default().run(async {
             let semaphore = Arc::new(Semaphore::new(1));
-            let (first, second) = (
-                HandoffPermit::new(semaphore.clone()),
-                HandoffPermit::new(semaphore.clone()),
-            );
+            let first = HandoffPermit::new(semaphore.clone());
+            let second = HandoffPermit::new(semaphore.clone());
             assert!(!first.acquire(0).await);
             assert!(!first.acquire(0).await, "it has it already");
             let mut waits = Box::pin(second.acquire(0));
@@ -166,10 +164,8 @@ mod tests {
     fn the_wait_for_a_permit_times_out() {
         LocalExecutor::default().run(async {
             let semaphore = Arc::new(Semaphore::new(1));
-            let (first, second) = (
-                HandoffPermit::new(semaphore.clone()),
-                HandoffPermit::new(semaphore.clone()),
-            );
+            let first = HandoffPermit::new(semaphore.clone());
+            let second = HandoffPermit::new(semaphore.clone());
             assert!(!first.acquire(0).await);
             assert!(second.acquire(0).await);
             assert!(!second.acquire(0).await, "it goes on without");

@@ -139,10 +139,8 @@ mod tests {
         let freeze = InboundMoveEffect::FreezeSource {
             handoff_id: HandoffId(1),
         };
-        let (first, second) = (
-            HandoffCpuBoost::new(priority.clone()),
-            HandoffCpuBoost::new(priority.clone()),
-        );
+        let first = HandoffCpuBoost::new(priority.clone());
+        let second = HandoffCpuBoost::new(priority.clone());
         first.update_for_move_step(&freeze);
         first.update_for_move_step(&freeze);
         second.update_for_move_step(&freeze);

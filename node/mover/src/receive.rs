@@ -105,7 +105,8 @@ impl Receiver<'_> {
         staging: &mut StagedCopy,
         until: Option<LogPosition>,
     ) -> Result<(), SegmentCopyError> {
-        let (mut renewed, mut saved) = (Instant::now(), Instant::now());
+        let mut renewed = Instant::now();
+        let mut saved = Instant::now();
         let mut watch = Stopwatch::start();
         while !until.is_some_and(|until| download.has_reached(until)) {
             self.priority.apply();
@@ -118,7 +119,8 @@ impl Receiver<'_> {
                 watch.spent.throttle_us += watch.lap_us();
             }
             let sizes = DownloadSizes {
-                chunk_bytes: (self.throttle)
+                chunk_bytes: self
+                    .throttle
                     .map_or(COPY_CHUNK_BYTES, InboundCopyThrottle::chunk_bytes),
                 stripe_bytes: self.stripe_bytes,
                 follows_on_one_stream: self.follows_on_one_stream,

@@ -299,12 +299,15 @@ async fn finish_and_compare(staging: &mut StagedCopy, root: &Path, source: &Sour
 
 #[test]
 fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without_a_report() {
-    let (from, to) = (disk_dir(), disk_dir());
-    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    let from = disk_dir();
+    let to = disk_dir();
+    let source_root = from.path().to_owned();
+    let root = to.path().to_owned();
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(1_000).await;
-        let (report, mut target) = (source.manifest(), Target::new());
+        let report = source.manifest();
+        let mut target = Target::new();
         let mut staging = open_staging(&root).await;
         let mut download = target.download(&source.addr, &ranges_of(&report, &[]), true, true);
         for (round, records) in [20_000, 30, 10_000].into_iter().enumerate() {
@@ -360,17 +363,21 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
 
 #[test]
 fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before() {
-    let (from, to) = (disk_dir(), disk_dir());
-    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    let from = disk_dir();
+    let to = disk_dir();
+    let source_root = from.path().to_owned();
+    let root = to.path().to_owned();
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
-        let (report, mut target) = (source.manifest(), Target::new());
+        let report = source.manifest();
+        let mut target = Target::new();
         let mut staging = open_staging(&root).await;
         // At this rate the whole copy would outlast the test.
         source.server.set_rate_bytes_per_s(200 << 10);
         let mut download = target.download(&source.addr, &ranges_of(&report, &[]), false, true);
-        let (receiver, begun) = (target.receiver(None), Some((report.segments[0].id, 1)));
+        let receiver = target.receiver(None);
+        let begun = Some((report.segments[0].id, 1));
         receiver
             .run(&mut download, &mut staging, begun)
             .await
@@ -393,8 +400,10 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
 
 #[test]
 fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
-    let (from, to) = (disk_dir(), disk_dir());
-    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    let from = disk_dir();
+    let to = disk_dir();
+    let source_root = from.path().to_owned();
+    let root = to.path().to_owned();
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
@@ -442,8 +451,10 @@ fn an_empty_copy_makes_no_connection() {
 
 #[test]
 fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
-    let (from, to) = (disk_dir(), disk_dir());
-    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    let from = disk_dir();
+    let to = disk_dir();
+    let source_root = from.path().to_owned();
+    let root = to.path().to_owned();
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
@@ -492,8 +503,10 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
 
 #[test]
 fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
-    let (from, to) = (disk_dir(), disk_dir());
-    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    let from = disk_dir();
+    let to = disk_dir();
+    let source_root = from.path().to_owned();
+    let root = to.path().to_owned();
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(30_000).await;
@@ -546,9 +559,11 @@ fn corrupting_proxy(to: String, at: usize) -> String {
                 let _ = std::io::copy(&mut up.0, &mut up.1);
                 let _ = up.1.shutdown(std::net::Shutdown::Write);
             });
-            let (mut down, flipped) = ((source, target), flipped.clone());
+            let mut down = (source, target);
+            let flipped = flipped.clone();
             std::thread::spawn(move || {
-                let (mut buffer, mut seen) = (vec![0; 64 << 10], 0);
+                let mut buffer = vec![0; 64 << 10];
+                let mut seen = 0;
                 while let Ok(got) = down.0.read(&mut buffer) {
                     if got == 0 {
                         break;
@@ -571,8 +586,10 @@ fn corrupting_proxy(to: String, at: usize) -> String {
 
 #[test]
 fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
-    let (from, to) = (disk_dir(), disk_dir());
-    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    let from = disk_dir();
+    let to = disk_dir();
+    let source_root = from.path().to_owned();
+    let root = to.path().to_owned();
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;

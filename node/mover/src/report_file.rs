@@ -182,7 +182,12 @@ pub(super) async fn delete_move_report_durably(
 /// janitor removes them.
 pub(super) async fn delete_move_report_unsynced(root: &Path, key: PartitionKey, move_id: MoveId) {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
-    blocking(move || drop(slots.map(fs::remove_file))).await;
+    blocking(move || {
+        for slot in slots {
+            let _ = fs::remove_file(slot);
+        }
+    })
+    .await;
 }
 
 /// Whether any move has a report file.

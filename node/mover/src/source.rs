@@ -228,7 +228,8 @@ impl MoveSourceClient {
         let deadline = Duration::from_millis(FREEZE_CALL_TIMEOUT_MS.min(ttl_ms / 5 * 4));
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
-            let (manifest, bytes) = (read_manifest(answer.get_capture()?)?, answer.get_tail()?);
+            let manifest = read_manifest(answer.get_capture()?)?;
+            let bytes = answer.get_tail()?;
             let last = manifest
                 .segments
                 .last()

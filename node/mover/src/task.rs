@@ -34,7 +34,8 @@ fn applied(machine: &InboundMoveMachine, state: &MetaState) -> InboundMoveInput 
 /// Runs a move to its end. Dropping the future stops the move; it resumes at the node's next start.
 pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: InboundMoveMachine) {
     let began = Instant::now();
-    let (key, move_id) = (machine.partition_key(), machine.move_id());
+    let key = machine.partition_key();
+    let move_id = machine.move_id();
     tracing::info!(%key, %move_id, from = %machine.source_node(), mover = mover.index, "move into this node");
     let owner = machine.source_node().clone();
     let shell = InboundMoveDriver::new(
@@ -259,7 +260,8 @@ impl EventLog {
 }
 
 fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
-    let (key, move_id) = (machine.partition_key(), machine.move_id());
+    let key = machine.partition_key();
+    let move_id = machine.move_id();
     match event {
         MoveLoggingEvent::Pass {
             pass,
