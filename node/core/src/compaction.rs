@@ -207,6 +207,7 @@ impl CompactionPlanner {
             .map(|segment| self.least_bytes(segment))
             .sum();
         let is_urgent = conditions.is_short_of_space && self.has_old_records;
+
         let is_due = |segment: &&SegmentUsage| {
             let since = self.sparse_since.get(&segment.id);
             let waited_ms = since.map_or(0, |since| conditions.now.since(*since));
@@ -219,12 +220,14 @@ impl CompactionPlanner {
             } else {
                 2
             };
+
             segment.end <= conditions.held_from
                 && segment.unfinished < segment.records
                 && self.is_done_by_share(segment, share)
                 && waited_ms > 0
                 && (is_cheap || is_overdue || is_urgent)
         };
+
         let due = segments.iter().filter(is_due);
         let gain: u64 = due
             .clone()
@@ -285,6 +288,7 @@ impl CompactionPlanner {
         let max_bytes = conditions.size_limit.map_or(MERGED_MAX_BYTES, |limit| {
             MERGED_MAX_BYTES.min(limit.segment_bytes(segments.len()))
         });
+
         let mut groups: Vec<Group> = Vec::new();
         for segment in segments
             .iter()
@@ -295,6 +299,7 @@ impl CompactionPlanner {
             let Some(sizes) = sizes.filter(|_| is_rewritten || segment.is_mergeable()) else {
                 continue;
             };
+
             let mut group = Group {
                 offsets: segment.offset_range(),
                 bytes: sizes.most_bytes(),
@@ -311,6 +316,7 @@ impl CompactionPlanner {
             }
             groups.push(group);
         }
+
         groups.retain(|group| group.is_rewritten);
         groups.sort_by_key(|group| group.bytes);
         groups.iter().map(|group| group.offsets).collect()

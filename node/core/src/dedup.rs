@@ -153,9 +153,11 @@ impl DedupTable {
             run,
             ids: Vec::new(),
         };
+
         for id in ids {
             let first = id.map_or(Ok(None), |id| first_copy(self, id));
             let first = first.inspect_err(|_| self.forget(&ticket))?;
+
             let is_writing = |at| self.writing.iter().any(|run| run.from <= at && at < run.to);
             let obstacle = match first {
                 Some(at) if is_writing(at) => Some(AdmitError::Writing),
@@ -166,6 +168,7 @@ impl DedupTable {
                 self.forget(&ticket);
                 return Err(obstacle);
             }
+
             slots.push(AssignedOffset {
                 offset: first.unwrap_or(ticket.run.to),
                 is_duplicate: first.is_some(),
@@ -177,6 +180,7 @@ impl DedupTable {
                 ticket.run.to = ticket.run.to.plus(1);
             }
         }
+
         self.writing.push(ticket.run);
         Ok((slots, ticket))
     }
@@ -285,6 +289,7 @@ mod tests {
                 unreachable!("the bytes are compared")
             }
         }
+
         let fed = |across_keys, key: &[u8], id: &[u8], accepted| {
             let mut fed = Fed::default();
             let cleared = WallMs(10);
@@ -295,6 +300,7 @@ mod tests {
             .hash_id(Some(key), id, WallMs(accepted), &mut fed);
             fed.0
         };
+
         assert_ne!(fed(false, b"a", b"x", 11), fed(false, b"b", b"x", 11));
         assert_ne!(fed(false, b"a", b"bx", 11), fed(false, b"ab", b"x", 11));
         assert_eq!(fed(true, b"a", b"x", 11), fed(true, b"b", b"x", 12));

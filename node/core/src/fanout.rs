@@ -285,6 +285,7 @@ mod tests {
                 )
                 .0
         };
+
         assert_eq!(due(0, None, 50), 1_007);
         assert_eq!(due(1, Some(60), 50), 1_060);
         assert_eq!(due(2, Some(u64::MAX), 70), 1_070);

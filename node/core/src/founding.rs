@@ -79,6 +79,7 @@ pub fn decide_bootstrap(
         }
         return BootstrapDecision::Exists { at: at.clone() };
     }
+
     if *mine == FounderRaftState::Voted {
         return BootstrapDecision::Voted { at: me.clone() };
     }
@@ -88,6 +89,7 @@ pub fn decide_bootstrap(
     if let Some((at, _)) = voted {
         return BootstrapDecision::Voted { at: at.clone() };
     }
+
     let missing: Vec<NodeId> = founders
         .iter()
         .filter(|id| *id != me && !answers.contains_key(*id))
@@ -170,6 +172,7 @@ mod tests {
         assert_eq!(verdict(&Empty, &[(2, all.clone()), (3, all.clone())]), {
             BootstrapDecision::Exists { at: node(2) }
         });
+
         assert_eq!(
             verdict(&Empty, &[(2, Empty), (3, all.clone())]),
             BootstrapDecision::Lost {
@@ -178,16 +181,19 @@ mod tests {
                 voters: 3
             }
         );
+
         // The founders that have votes no more lose nobody anything.
         assert_eq!(
             verdict(&Empty, &[(2, Empty), (3, runs(&[3, 4, 5]))]),
             exists
         );
+
         // Five voters, of which only two are known to be empty.
         assert_eq!(
             verdict(&Empty, &[(2, Empty), (3, runs(&[1, 2, 3, 4, 5]))]),
             exists
         );
+
         // A founder that has its founding entry has lost nothing.
         assert_eq!(verdict(&Empty, &[(2, Founding), (3, all)]), exists);
     }

@@ -218,6 +218,7 @@ impl FailureDetectorMachine {
             // Ignore metadata that is older than the version already seen.
             return;
         }
+
         self.applied = state.applied;
         self.members.retain(|id, _| state.members.contains_key(id));
         for (id, member) in &state.members {
@@ -231,6 +232,7 @@ impl FailureDetectorMachine {
                 settles_at: None,
                 proposing: false,
             });
+
             if watched.incarnation != member.incarnation {
                 // The node has restarted and just registered. A pending proposal to mark its old
                 // process dead no longer applies.
@@ -238,6 +240,7 @@ impl FailureDetectorMachine {
                 watched.heard = now;
                 watched.dying = false;
             }
+
             let settled = watched
                 .settles_at
                 .take_if(|index| *index <= self.applied)
@@ -246,6 +249,7 @@ impl FailureDetectorMachine {
                 watched.dying = false;
                 watched.settles_at = None;
             }
+
             watched.status = member.status;
             watched.draining = member.draining;
             watched.deaths = member.deaths;
@@ -269,6 +273,7 @@ impl FailureDetectorMachine {
             effects.push(LivenessEffect::Refuse { beat, busy: true });
             return;
         }
+
         // A heartbeat counts on arrival, even before leadership is confirmed: that can only delay
         // marking the member dead.
         if let Some(member) = self.members.get_mut(node)
@@ -276,6 +281,7 @@ impl FailureDetectorMachine {
         {
             member.heard = member.heard.max(now);
         }
+
         leading.fresh.push(Waiting {
             beat,
             node: node.clone(),
@@ -377,11 +383,13 @@ impl FailureDetectorMachine {
             return;
         };
         leading.resting = false;
+
         // If no quorum has confirmed this leader lately, it may be the one that is cut off, so it
         // marks no member dead.
         let unconfirmed_ms = now.since(leading.confirmed_at);
         let confirmed = unconfirmed_ms <= self.timings.lease_ms;
         let idle = unconfirmed_ms >= self.timings.heartbeat_ms;
+
         for (id, member) in &mut self.members {
             let silent = now.since(member.heard) >= self.timings.dead_after_ms;
             let dies = member.status == MemberStatus::Alive && (silent || member.dying);
@@ -389,6 +397,7 @@ impl FailureDetectorMachine {
             if !confirmed || settling || !dies {
                 continue;
             }
+
             member.dying = true;
             member.proposing = true;
             effects.push(LivenessEffect::Propose {
@@ -400,6 +409,7 @@ impl FailureDetectorMachine {
                 },
             });
         }
+
         self.start_round(now, idle, effects);
     }
 
@@ -409,17 +419,20 @@ impl FailureDetectorMachine {
         let Some(leading) = self.leading.as_mut() else {
             return;
         };
+
         let applied = self.applied;
         let (ready, later): (Vec<_>, Vec<_>) = core::mem::take(&mut leading.confirmed)
             .into_iter()
             .partition(|(commit, _)| *commit <= applied);
         leading.confirmed = later;
+
         for (commit, waiting) in ready {
             let member = self
                 .members
                 .get_mut(&waiting.node)
                 .filter(|member| member.incarnation == waiting.incarnation);
             let registered = member.is_some();
+
             let mut lease_ms = 0;
             if let Some(member) = member {
                 if member.status == MemberStatus::Alive && !member.dying {
@@ -436,6 +449,7 @@ impl FailureDetectorMachine {
                     });
                 }
             }
+
             effects.push(LivenessEffect::Answer {
                 beat: waiting.beat,
                 commit,

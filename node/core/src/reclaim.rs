@@ -44,6 +44,7 @@ pub fn classify_partition_copy(
             PartitionCopyStatus::Unknown
         };
     };
+
     if assignment.epoch == copy.epoch && assignment.owner == *me {
         return PartitionCopyStatus::Ours;
     }
@@ -54,6 +55,7 @@ pub fn classify_partition_copy(
     if let Some(ended) = ended {
         return PartitionCopyStatus::Ended(ended.clone());
     }
+
     if install.is_some() || copy.epoch > assignment.epoch {
         return PartitionCopyStatus::Unknown;
     }
@@ -279,6 +281,7 @@ mod tests {
             classify_partition_copy(&me, &state, copy(15, 1), None),
             PartitionCopyStatus::TopicGone
         );
+
         state.recoveries.push(QuorumRecovery {
             id: RecoveryId(1),
             kept: RaftLogPosition {
@@ -299,6 +302,7 @@ mod tests {
             decide_staging_cleanup(&me, &state, key),
             StagingCleanup::Keep
         );
+
         let new = state.topic_id_for_raft_index(RaftIndex(15));
         let next = state.topic_id_for_raft_index(RaftIndex(25));
         assert_eq!(
@@ -327,6 +331,7 @@ mod tests {
             end,
         };
         let moved = state("b", 2, vec![ended.clone()]);
+
         assert_eq!(
             classify_partition_copy(&a, &moved, copy(3, 1), None),
             PartitionCopyStatus::Ended(ended)
@@ -389,6 +394,7 @@ mod tests {
             })
         };
         let ended = ended_by(end);
+
         let mut done = ReclaimProgress::default();
         assert_eq!(
             next_reclaim_step(&ended, done),
@@ -401,11 +407,13 @@ mod tests {
         done.served = true;
         let delete = ReclaimStep::Delete { report: true };
         assert_eq!(next_reclaim_step(&ended, done), delete);
+
         let damaged = ReclaimProgress {
             damaged: true,
             ..done
         };
         assert_eq!(next_reclaim_step(&ended, damaged), ReclaimStep::SetAside);
+
         // What has changed meanwhile counts, whatever was done.
         let end = EpochEndCause::Forgotten;
         let salvage = ReclaimStep::Salvage { end };
@@ -417,6 +425,7 @@ mod tests {
         ] {
             assert_eq!(next_reclaim_step(&now, done), ReclaimStep::Stay);
         }
+
         // Of a topic that is gone nothing is saved, but it is confirmed all the same.
         let gone = PartitionCopyStatus::TopicGone;
         assert_eq!(
@@ -435,6 +444,7 @@ mod tests {
             partition: PartitionIndex(0),
         };
         let of = |state: &MetaState| decide_staging_cleanup(&me, state, key(3));
+
         assert_eq!(of(&moving("a", Some("b"), true)), StagingCleanup::Keep);
         assert_eq!(of(&moving("b", None, true)), StagingCleanup::Delete);
         let ask = StagingCleanup::AskOwner {
@@ -443,6 +453,7 @@ mod tests {
         };
         assert_eq!(of(&moving("a", None, true)), ask);
         assert_eq!(of(&moving("a", Some("c"), true)), ask);
+
         let known = moving("a", None, true);
         assert_eq!(
             decide_staging_cleanup(&me, &known, key(4)),

@@ -227,11 +227,13 @@ impl RouteContext<'_> {
         let RecordDestination::Append(partition) = route else {
             return route;
         };
+
         let hash = match (affinity, steered(partition)) {
             (PartitionAffinity::Any, Some(_)) => stable_hash(&sticky.bytes.to_le_bytes()),
             (PartitionAffinity::Keyed(key), Some(Steer::All)) => stable_hash(key),
             _ => return route,
         };
+
         let (here, mut elsewhere): (Vec<_>, Vec<_>) =
             live_unmoving_partitions(self.state, self.topic).partition(|p| self.is_open(*p));
         elsewhere.retain(|p| self.topic.partitions[p.0 as usize].owner != *self.node);
@@ -243,6 +245,7 @@ impl RouteContext<'_> {
                     pinned: false,
                 })
         };
+
         pick(&here, hash)
             .map(RecordDestination::Append)
             .or_else(by_wal)
@@ -269,6 +272,7 @@ impl RouteContext<'_> {
         if self.is_open(partition) {
             return RecordDestination::Append(partition);
         }
+
         let owner = &self.topic.partitions[partition.0 as usize].owner;
         if owner != self.node && self.state.is_alive(owner) {
             return RecordDestination::Wal {
@@ -276,6 +280,7 @@ impl RouteContext<'_> {
                 pinned: false,
             };
         }
+
         // The partition is frozen here or its owner is dead. A sibling (another partition of the
         // topic) takes the record, and a key keeps its sibling as long as the set of siblings is
         // unchanged.
@@ -325,16 +330,19 @@ impl RouteContext<'_> {
             sticky.bytes += bytes;
             return RecordDestination::Append(at);
         }
+
         let mut open: Vec<PartitionIndex> = self.all().filter(|p| self.is_open(*p)).collect();
         if open.is_empty() {
             return self.any_by_wal(bytes, sticky);
         }
+
         let first = self.next_of(&open, sticky);
         open.sort_by_key(|p| *p < first);
         let open = open
             .into_iter()
             .map(|p| (p, shard_for_partition(self.key(p), self.shards)));
         let partition = (self.take_turn)(&open.collect::<Vec<_>>());
+
         *sticky = StickyPartition {
             at: Some(partition),
             bytes,

@@ -262,6 +262,7 @@ impl AdaptiveCopyThrottle {
         let has_foreground = self.record_baseline(window);
         self.queue
             .count_down_backoffs(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
+
         if window.copied_bytes == 0 {
             // A copy that ended during a probe still gives the peak copy rate, if it was large
             // enough.
@@ -269,10 +270,12 @@ impl AdaptiveCopyThrottle {
             self.peak_known |= max / 1_000 * THROTTLE_WINDOW_MS >= PROBE_MIN_BYTES;
             return self.between_copies(has_foreground);
         }
+
         if let Some((limit, _)) = self.last_limit.take() {
             self.limit = Some(limit);
         }
         let copied_per_s = window.copied_bytes_per_s();
+
         if !has_foreground {
             // Without client load, an unfinished measurement of the peak copy rate is abandoned and
             // later starts over.
@@ -282,6 +285,7 @@ impl AdaptiveCopyThrottle {
             self.increase();
             return self.limit;
         }
+
         if self.calibrating_windows > 0 {
             self.calibrating_windows -= 1;
             // Only the last window counts: the first still had bytes in flight from before.
@@ -291,6 +295,7 @@ impl AdaptiveCopyThrottle {
             }
             return self.limit;
         }
+
         let Some(baseline) = self.baseline_p99_us() else {
             self.calibrating_windows = CALIBRATION_WINDOWS;
             self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
@@ -298,12 +303,14 @@ impl AdaptiveCopyThrottle {
             self.limit = Some(FLOOR_BYTES_PER_S);
             return self.limit;
         };
+
         if self.queue.note_client_load() {
             return self.foreground_started();
         }
         if self.step_probe(copied_per_s) {
             return None;
         }
+
         push_bounded(&mut self.recent_p99s_us, window.p99_us, RECENT_WINDOWS);
         push_bounded(&mut self.recent_rates, copied_per_s, RECENT_WINDOWS);
         if let Some(best_rate) = self.best_rate()
@@ -317,6 +324,7 @@ impl AdaptiveCopyThrottle {
         if self.shorten_queue() {
             return self.limit;
         }
+
         let now = median(&self.recent_p99s_us).unwrap_or(window.p99_us);
         let above = |percent| now.saturating_mul(100) >= baseline.saturating_mul(percent);
         self.calm_windows = if above(INCREASE_PERCENT) {
@@ -324,6 +332,7 @@ impl AdaptiveCopyThrottle {
         } else {
             self.calm_windows + 1
         };
+
         if above(DECREASE_PERCENT) {
             self.decrease(baseline, now, copied_per_s);
         } else if !self.lengthen_queue() && self.calm_windows >= CALM_WINDOWS {
@@ -332,6 +341,7 @@ impl AdaptiveCopyThrottle {
                 self.increase();
             }
         }
+
         // The guaranteed copy rate may have risen.
         let floor = self.floor();
         self.limit = self.limit.map(|limit| limit.max(floor));

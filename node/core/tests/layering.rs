@@ -157,6 +157,7 @@ fn the_core_names_no_clock_socket_or_file() {
             "{attribute} is missing"
         );
     }
+
     let mut files = 0;
     let mut folders = vec![source];
     while let Some(folder) = folders.pop() {

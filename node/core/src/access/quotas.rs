@@ -76,6 +76,7 @@ impl MetaState {
         let topics = self.topics_of_kind(TopicKind::HasQuota);
         let changes = topics.into_iter().filter_map(|topic| {
             let quota_bytes = topic.settings.quota_bytes?;
+
             let mut bytes = 0_u64;
             let mut is_known = true;
             for (index, assignment) in (0..).zip(topic.partitions.iter()) {
@@ -86,6 +87,7 @@ impl MetaState {
                 is_known &= told.is_some() || !partition_log_was_created(assignment);
                 bytes = bytes.saturating_add(told.unwrap_or(0));
             }
+
             let full = bytes >= quota_bytes;
             let changed = full != self.at_quota.contains(&topic.id) && (full || is_known);
             changed.then_some(Command::SetAtQuota {

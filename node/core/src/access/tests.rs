@@ -51,6 +51,7 @@ fn a_grant_covers_its_action_and_pattern_only() {
             "{grant} {operation:?} {name}"
         );
     }
+
     for wrong in [
         "produce",
         "produce:",

@@ -27,12 +27,14 @@ impl CompactionPlanner {
             true => URGENT_DONE_SHARE,
             false => 2,
         };
+
         let mut planned = plan.into_iter().peekable();
         let mut ranges = Vec::new();
         let mut bytes = 0;
         let mut done_bytes = 0;
         let mut has_added = false;
         let mut worthwhile = 0;
+
         for segment in segments {
             let Some(next) = planned.peek() else { break };
             if segment.end <= next.from {
@@ -42,11 +44,13 @@ impl CompactionPlanner {
                 ranges.push(segment.offset_range());
                 has_added = true;
             }
+
             bytes += segment.bytes;
             done_bytes += match self.sizes.contains_key(&segment.id) {
                 true => segment.bytes - self.least_bytes(segment),
                 false => segment.estimated_done_bytes(),
             };
+
             if let Some(range) = planned.next_if(|next| next.to <= segment.end) {
                 ranges.push(range);
                 if !has_added || done_bytes * share >= bytes {
@@ -54,6 +58,7 @@ impl CompactionPlanner {
                 }
             }
         }
+
         ranges.truncate(worthwhile);
         ranges
     }
@@ -79,6 +84,7 @@ mod tests {
             stored: WallMs(0),
         };
         let segments: Vec<_> = (0..).zip(unfinished).map(usage).collect();
+
         let plan: Vec<_> = planned
             .iter()
             .map(|at| segments[*at].offset_range())
@@ -87,6 +93,7 @@ mod tests {
             is_short_of_space,
             ..PlanningContext::default()
         };
+
         let ranges = CompactionPlanner::default().in_key_order(&plan, &segments, conditions);
         ranges.iter().map(|range| range.from.0 / 100).collect()
     }

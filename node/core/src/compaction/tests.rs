@@ -61,6 +61,7 @@ impl Log {
     fn tick(&mut self) {
         self.conditions.now.0 += 5_000;
         self.conditions.held_from = self.held_from.unwrap_or(Offset(self.end));
+
         let frontier = self.unfinished.keys().next().copied().unwrap_or(self.end);
         self.segments.retain(|segment| segment.end.0 > frontier);
         let count = |run: OffsetRange| self.unfinished.range(run.from.0..run.to.0).count() as u64;
@@ -68,9 +69,11 @@ impl Log {
             segment.unfinished = count(segment.offset_range());
             self.planner.recount(segment, count);
         }
+
         let ahead = self.end - frontier - self.unfinished.len() as u64;
         self.planner
             .observe_log(&self.segments, Offset(frontier), ahead, self.conditions.now);
+
         let candidates = self
             .planner
             .candidate_segments(&self.segments, self.conditions);
@@ -81,6 +84,7 @@ impl Log {
                 self.planner.set_record_sizes(segment.id, run, sizes);
             }
         }
+
         for run in self.planner.plan(&self.segments, self.conditions) {
             let sizes = self.sizes(run);
             let [from, to] = [run.from, run.to].map(|at| {
@@ -111,6 +115,7 @@ fn a_log_shrinks_to_its_bound_whatever_the_sizes_and_places_of_its_records() {
             (0..40).for_each(|_| {
                 log.append(1_000, |at| if stays(at) { staying } else { acked }, stays)
             });
+
             for finished_but in [1, 7, 11] {
                 log.unfinished.retain(|at, _| at % finished_but == 0);
                 log.pass(30);
@@ -119,6 +124,7 @@ fn a_log_shrinks_to_its_bound_whatever_the_sizes_and_places_of_its_records() {
                     log.bytes() <= bound,
                     "{every} {inverted} {staying} {finished_but}"
                 );
+
                 log.pass(10);
                 let copied = log.copied_bytes;
                 log.pass(30);

@@ -150,6 +150,7 @@ mod tests {
             accepted: WallMs(1),
         };
         let nack = Settle::Nack { delay_ms: 60_000 };
+
         // `None` lets the lease expire. A queue of SQS keeps such a job among the waiting ones.
         for (end, exhausted_on_receive) in [
             (Some(nack), false),
@@ -163,6 +164,7 @@ mod tests {
                 exhausted_on_receive,
                 ..DeliveryPolicy::default()
             });
+
             let mut table = DedupTable::new(WallMs(0));
             let mut produce = |base, leases: &LeaseTable| {
                 let (slots, ticket) = table
@@ -171,10 +173,12 @@ mod tests {
                 table.finish_append(ticket, true);
                 slots[0].offset.0
             };
+
             assert_eq!(produce(0, &leases), 0);
             leases.reserve_for_delivery(MonoMs(0), Offset(1), 1, true);
             let lease = leases.grant(Offset(0), MonoMs(0), 10).unwrap();
             assert_eq!(produce(1, &leases), 0, "its last delivery runs");
+
             match end {
                 Some(how) => leases
                     .settle(Offset(0), lease.nonce, how, MonoMs(1))
@@ -186,6 +190,7 @@ mod tests {
                 [1, 1],
                 "{end:?}"
             );
+
             let ended = table.cancel_by_dedup_id(id, Offset(2), &mut leases, MonoMs(10));
             assert_eq!(ended.unwrap().len(), 2);
         }
@@ -195,6 +200,7 @@ mod tests {
     fn memory_follows_the_unfinished_records() {
         let mut leases = LeaseTable::new(Offset(0), Nonce(1));
         let mut table = DedupTable::new(WallMs(0));
+
         for n in 0..10_000 {
             // One job in a hundred stays, and the others share a few ids.
             let stays = n % 100 == 0;
@@ -207,11 +213,13 @@ mod tests {
                 .unwrap();
             assert!(!slots[0].is_duplicate && slots[1].is_duplicate);
             table.finish_append(ticket, true);
+
             if !stays {
                 leases.mark_done(OffsetRange::single_offset(Offset(n)));
             }
             assert!(table.ids_per_full_sweep() < 150);
         }
+
         table.sweep_finished_ids(&leases, usize::MAX);
         assert_eq!(
             table.memory_bytes(),

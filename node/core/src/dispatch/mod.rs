@@ -121,6 +121,7 @@ impl WalDispatchMachine {
             DispatchInput::Barrier { confirmed } => self.barrier(now, confirmed, &mut effects),
             DispatchInput::Tick => {}
         }
+
         self.send(now, &mut effects);
         self.request_barrier(now, &mut effects);
         self.read(now, &mut effects);
@@ -250,6 +251,7 @@ impl WalDispatchMachine {
         let Some(InFlightBatch::Send { to, count }) = queue.in_flight.take() else {
             return;
         };
+
         self.sends -= 1;
         if let Some(sends) = self.sends_to.get_mut(&to) {
             *sends -= 1;
@@ -257,6 +259,7 @@ impl WalDispatchMachine {
                 self.sends_to.remove(&to);
             }
         }
+
         match end {
             SendOutcome::Appended => {
                 let seqs = queue.pop_front_records(count);
@@ -275,6 +278,7 @@ impl WalDispatchMachine {
                 queue.back_off_after_failure(now, retry_after_ms)
             }
         }
+
         self.reschedule(key, effects);
     }
 
@@ -291,6 +295,7 @@ impl WalDispatchMachine {
         let Some(InFlightBatch::Reroute { seqs }) = queue.in_flight.take() else {
             return;
         };
+
         self.sends -= 1;
         if durable {
             self.queued -= queue.remove(&seqs);
@@ -301,6 +306,7 @@ impl WalDispatchMachine {
         } else {
             queue.back_off_after_failure(now, 0);
         }
+
         self.reschedule(key, effects);
     }
 

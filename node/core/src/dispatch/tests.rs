@@ -148,6 +148,7 @@ fn a_flip_is_acted_upon_at_once() {
         s.applied().is_empty(),
         "a target alone changes nothing for us"
     );
+
     let command = s.world.begin(moved);
     s.world.done(command);
     assert_eq!(
@@ -156,6 +157,7 @@ fn a_flip_is_acted_upon_at_once() {
         "a handoff does: it may be over soon"
     );
     s.sent(0, AGAIN);
+
     let command = s.world.complete(moved, 0);
     s.world.done(command);
     let effects = s.applied();
@@ -195,6 +197,7 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
     s.found(&[(1, 0, false), (2, 0, true), (3, 0, false)]);
     s.world.kill(1);
     s.applied();
+
     let effects = s.sent(0, AGAIN);
     s.now += 10;
     let effects = [effects, s.step(DispatchInput::Tick)].concat();
@@ -210,6 +213,7 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
     };
     assert_eq!((*from, &seqs[..]), (key(s.topic, 0), &list(&[1, 3])[..]));
     assert_ne!(*to, PartitionIndex(0));
+
     // The reroute is not durable, so no record is done.
     let key0 = key(s.topic, 0);
     let durable = false;
@@ -217,6 +221,7 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
         s.step(DispatchInput::Rerouted { key: key0, durable })
             .is_empty()
     );
+
     s.now = s.d.next_wake().unwrap().0;
     assert!(matches!(
         s.step(DispatchInput::Tick)[..],
@@ -225,10 +230,12 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
     let durable = true;
     let effects = s.step(DispatchInput::Rerouted { key: key0, durable });
     assert_eq!(effects, [done(&[1, 3])]);
+
     // The pinned record waits for its owner, and is reported as waiting.
     s.now += 60_000;
     assert!(s.step(DispatchInput::Tick).is_empty());
     assert_eq!(s.d.records_waiting_for_dead_owners(), [(node(1), 1)].into());
+
     s.world.revive(1);
     assert_eq!(s.applied(), [s.send(0, &[2])]);
     assert!(s.d.records_waiting_for_dead_owners().is_empty());
@@ -260,20 +267,24 @@ fn only_a_barrier_may_tell_that_a_topic_is_gone() {
     s.d = WalDispatchMachine::new(Arc::new(MetaState::default()));
     s.step(DispatchInput::Tick);
     assert_eq!(s.found(&[(1, 0, false)]), [DispatchEffect::Barrier]);
+
     let confirmed = false;
     assert!(s.step(DispatchInput::Barrier { confirmed }).is_empty());
     s.now = s.d.next_wake().unwrap().0;
     assert_eq!(s.step(DispatchInput::Tick), [DispatchEffect::Barrier]);
+
     // The barrier brings the state up to date: the topic is there.
     assert_eq!(s.applied(), [s.send(0, &[1])]);
     let confirmed = true;
     assert!(s.step(DispatchInput::Barrier { confirmed }).is_empty());
+
     // Now it is deleted.
     s.sent(0, AGAIN);
     let topic = s.topic;
     s.world.done(Command::DeleteTopic { topic });
     s.now += 2_000;
     assert_eq!(s.applied(), [DispatchEffect::Barrier]);
+
     let discarded = |seq| DispatchEffect::Discard {
         topic,
         seqs: list(&[seq]),
@@ -343,6 +354,7 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
             Arc::make_mut(topic).partitions[index].owner = node(owner);
         }
     }
+
     let mut d = WalDispatchMachine::new(Arc::new(world.state.clone()));
     let _ = d.step(MonoMs(0), DispatchInput::Arrived);
     let entries: Vec<WalRecordSummary> = (0..104)
@@ -358,6 +370,7 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
         .collect();
     let exhausted = true;
     let effects = d.step(MonoMs(0), DispatchInput::Read { entries, exhausted });
+
     let to = |n| {
         let to = node(n);
         effects

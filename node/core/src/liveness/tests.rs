@@ -137,6 +137,7 @@ fn a_beat_is_answered_by_a_round_that_started_after_it() {
     let first = l.beat(1);
     let second = l.beat(2);
     assert!(second.is_empty(), "the round under way is too old for it");
+
     let effects = l.confirm(&first);
     assert!(matches!(
         effects[..],
@@ -151,6 +152,7 @@ fn a_beat_is_answered_by_a_round_that_started_after_it() {
             LivenessEffect::StartRound { .. }
         ]
     ));
+
     let effects = l.confirm(&effects[1..]);
     assert!(matches!(
         effects[..],
@@ -251,8 +253,10 @@ fn silence_is_a_death_and_a_beat_a_revival() {
     let deaths = l.pass(10, 2);
     assert_eq!(deaths, [mark_dead(&l.world.state, 2)]);
     assert!(l.pass(50, 2).is_empty(), "proposed once");
+
     assert_eq!(l.heard(2), 0, "no lease while its death is under way");
     l.carry_out(&deaths[0]);
+
     // R11: the answer comes with no lease, the revival is proposed.
     let effects = l.beat(2);
     let effects = l.confirm(&effects);
@@ -267,6 +271,7 @@ fn silence_is_a_death_and_a_beat_a_revival() {
     else {
         panic!("{effects:?}");
     };
+
     assert_eq!(l.heard(2), 0, "not before it is committed");
     l.carry_out(&command.clone());
     assert_eq!(l.heard(2), 60);
@@ -277,6 +282,7 @@ fn a_death_of_unknown_fate_is_repeated_and_gives_no_lease_meanwhile() {
     let mut l = Leader::new(3);
     let deaths = l.pass(150, 2);
     assert_eq!(deaths.len(), 1);
+
     let id = node(2);
     let end = ProposalResult::Unknown;
     l.step(LivenessInput::Proposed {
@@ -285,12 +291,14 @@ fn a_death_of_unknown_fate_is_repeated_and_gives_no_lease_meanwhile() {
     });
     assert_eq!(l.heard(2), 0);
     assert_eq!(l.proposals(), deaths, "the same command again");
+
     let end = ProposalResult::NotProposed;
     l.step(LivenessInput::Proposed {
         node: id.clone(),
         end,
     });
     assert_eq!(l.heard(2), 60);
+
     // In the log but not applied here yet: still none.
     let deaths = l.pass(150, 2);
     assert_eq!(deaths.len(), 1);
@@ -298,6 +306,7 @@ fn a_death_of_unknown_fate_is_repeated_and_gives_no_lease_meanwhile() {
     l.step(LivenessInput::Proposed { node: id, end });
     assert_eq!(l.heard(2), 0);
     assert!(l.proposals().is_empty());
+
     l.world.done(deaths[0].clone());
     l.applied();
     assert_eq!(l.heard(2), 0, "dead");
@@ -322,6 +331,7 @@ fn strangers_and_former_processes_are_told_to_register() {
             }]
         ));
     }
+
     // Nor do they keep the registered process alive.
     for _ in 0..15 {
         l.now += 10;
@@ -369,11 +379,13 @@ fn a_promotion_waits_for_this_leaders_own_clock() {
     let owner = node(2);
     let now = |l: &Leader| MonoMs(l.now);
     let deaths = l.pass(150, 2);
+
     let d = DeathGeneration(1);
     assert_eq!(
         l.live.check_forced_promotion(now(&l), &owner, d),
         Err(ForcedPromotionRefusal::NotDead)
     );
+
     l.carry_out(&deaths[0]);
     l.pass(1_040, 2);
     assert_eq!(
@@ -385,19 +397,23 @@ fn a_promotion_waits_for_this_leaders_own_clock() {
             .check_forced_promotion(now(&l), &owner, DeathGeneration(2)),
         Err(ForcedPromotionRefusal::NotDead)
     );
+
     l.pass(10, 2);
     assert_eq!(l.live.check_forced_promotion(now(&l), &owner, d), Ok(()));
+
     // Another leader has not waited.
     l.step(LivenessInput::Leading { term: RaftTerm(4) });
     assert!(matches!(
         l.live.check_forced_promotion(now(&l), &owner, d),
         Err(ForcedPromotionRefusal::Wait { left_ms: 1_200 })
     ));
+
     l.step(LivenessInput::Following);
     assert_eq!(
         l.live.check_forced_promotion(now(&l), &owner, d),
         Err(ForcedPromotionRefusal::NotLeading)
     );
+
     // A beat of the owner starts it anew.
     l.step(LivenessInput::Leading { term: RaftTerm(5) });
     l.pass(1_200, 2);

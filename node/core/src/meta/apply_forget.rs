@@ -52,6 +52,7 @@ impl MetaState {
             return Err(Refusal::WrongStatus);
         }
         let owners = self.heirs(id, full)?;
+
         let keys: Vec<PartitionKey> = self.assignments().map(|(key, _)| key).collect();
         for key in keys {
             let now = self.assignment(key).expect("listed just now");
@@ -61,6 +62,7 @@ impl MetaState {
             if !touched {
                 continue;
             }
+
             self.change_assignment(key, |a| {
                 a.ended.retain(|ended| ended.owner != *id);
                 if a.target.as_ref().is_some_and(|t| t.node == *id) {
@@ -80,9 +82,11 @@ impl MetaState {
                 }
             });
         }
+
         for key in owners.keys() {
             self.clamp_child_start_offsets(*key, Offset(0));
         }
+
         self.members.remove(id);
         self.removed.insert(id.clone(), index);
         self.forgotten.insert(id.clone());
@@ -110,6 +114,7 @@ impl MetaState {
                 *of_topic.entry((key.topic, home)).or_insert(0_usize) += 1;
             }
         }
+
         let mut heirs = BTreeMap::new();
         for (key, a) in self.partitions_owned_by(gone) {
             // A running move is abandoned when its source is forgotten.
@@ -118,6 +123,7 @@ impl MetaState {
             {
                 *n -= 1;
             }
+
             let heir = load
                 .iter()
                 .filter(|(id, _)| !a.ended.iter().any(|ended| ended.owner == ***id))
@@ -133,6 +139,7 @@ impl MetaState {
                     Refusal::TargetHoldsOldCopy
                 });
             };
+
             *load.get_mut(heir).expect("it was found there") += 1;
             *of_topic.entry((key.topic, heir)).or_insert(0) += 1;
             heirs.insert(key, heir.clone());

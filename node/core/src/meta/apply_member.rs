@@ -120,12 +120,14 @@ impl MetaState {
                 new.version
             )));
         }
+
         if self.allows_compaction && !Feature::Compaction.is_supported_by_version(&new.version) {
             return Err(bad_settings_refusal(format!(
                 "this cluster has compacted segments, which release {} cannot read; upgrade the node",
                 new.version
             )));
         }
+
         let knows_all_queues = Feature::Sqs.is_supported_by_version(&new.version)
             && Feature::Redrives.is_supported_by_version(&new.version);
         let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
@@ -141,6 +143,7 @@ impl MetaState {
                 new.version
             )));
         }
+
         let uses = |settings: &TopicSettings| {
             settings
                 .chosen()
@@ -154,6 +157,7 @@ impl MetaState {
                 new.version
             )));
         }
+
         let mut topics = self.topics.values();
         if !Feature::JobControl.is_supported_by_version(&new.version)
             && topics.any(|topic| topic.settings.dedup_until_done || topic.forgotten_ids.is_some())
@@ -163,6 +167,7 @@ impl MetaState {
                 new.version
             )));
         }
+
         let mut topics = self.topics.values();
         if !Feature::MaxRate.is_supported_by_version(&new.version)
             && topics.any(|topic| topic.settings.max_rate.is_some())
@@ -172,6 +177,7 @@ impl MetaState {
                 new.version
             )));
         }
+
         Ok(())
     }
 
@@ -182,6 +188,7 @@ impl MetaState {
             return Err(Refusal::MemberRemoved);
         }
         self.check_release(&new)?;
+
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {
                 return Err(bad_settings_refusal(format!(
@@ -191,6 +198,7 @@ impl MetaState {
             self.members.insert(new.id.clone(), Arc::new(new));
             return Ok(index);
         };
+
         if old.incarnation == new.incarnation {
             // A repeated command. It does not revive a process that was marked dead since:
             // MarkAlive does, which knows that the process answers (R11).
@@ -202,6 +210,7 @@ impl MetaState {
         if old.disk != new.disk && !self.partition_counts(&new.id).is_empty() {
             return Err(Refusal::OtherDisk);
         }
+
         new.deaths = old.deaths;
         new.draining = old.draining;
         new.draining_changed = old.draining_changed;
@@ -210,6 +219,7 @@ impl MetaState {
         if new.past.len() > PAST_NODE_INCARNATIONS_MAX {
             new.past.remove(0);
         }
+
         self.members.insert(new.id.clone(), Arc::new(new));
         Ok(index)
     }
@@ -239,6 +249,7 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
     NodeId::parse(member.id.as_str()).map_err(|error| Refusal::BadName {
         detail: format!("node id {:?} {error}", member.id.as_str()),
     })?;
+
     for (field, text, required) in [
         ("address", &member.addr, true),
         ("bulk address", &member.bulk_addr, true),
@@ -252,6 +263,7 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
             )));
         }
     }
+
     if member.shards == 0 {
         return Err(bad_settings_refusal(format!(
             "node {} must have at least one shard",

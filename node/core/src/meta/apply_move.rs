@@ -102,6 +102,7 @@ impl MetaState {
         else {
             unreachable!("called for SetTarget alone")
         };
+
         let now = self.require_assignment(*key)?;
         check_owner_and_epoch(now, owner, *epoch)?;
         let current = now.target.as_ref().map(|t| t.move_id);
@@ -116,6 +117,7 @@ impl MetaState {
         if now.target.as_ref().is_some_and(|t| t.handoff.is_some()) {
             return Err(Refusal::HandoffRecorded);
         }
+
         self.living_owner(now)?;
         if target == owner {
             return Err(Refusal::TargetIsOwner);
@@ -187,9 +189,11 @@ impl MetaState {
         else {
             unreachable!("called for ForcePromote alone")
         };
+
         let now = self.require_assignment(*key)?;
         check_owner_and_epoch(now, owner, *epoch)?;
         running_to(now, *move_id, target)?;
+
         let member = &self.members[owner];
         if member.status != MemberStatus::Dead || member.deaths != *deaths {
             return Err(Refusal::OtherDeath);

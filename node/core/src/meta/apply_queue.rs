@@ -21,6 +21,7 @@ impl MetaState {
         if !self.all_members_support(queue.required_cluster_feature()) {
             return Err(Refusal::WrongStatus);
         }
+
         let (id, old, partitions) = match change.without_quota() {
             Command::CreateTopic { partitions, .. }
             | Command::CreateTopicAvoiding { partitions, .. } => (
@@ -38,6 +39,7 @@ impl MetaState {
                 ));
             }
         };
+
         let changed = old.map_or(RaftIndex(0), |old| old.changed);
         if changed != queue.changed {
             return Err(Refusal::ChangedSince { changed });
@@ -56,6 +58,7 @@ impl MetaState {
                 "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
             )));
         }
+
         self.apply_by_kind(index, change)?;
         let queue = Arc::new(SqsQueueMetadata {
             changed: index,

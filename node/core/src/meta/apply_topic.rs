@@ -64,6 +64,7 @@ impl MetaState {
                 for setting in change {
                     new.adopt(*setting, settings);
                 }
+
                 Self::check_settings(&now.name, &new)?;
                 check_change(now, &new)?;
                 if matches!(command, Command::SetTopicSettings { .. })
@@ -77,6 +78,7 @@ impl MetaState {
                 now.children
                     .iter()
                     .try_for_each(|child| check_retention_covers_delay(&new, child.delay_ms))?;
+
                 if new.quota_bytes.is_none() || new.quota_bytes > now.settings.quota_bytes {
                     self.at_quota.remove(topic);
                 }
@@ -131,9 +133,11 @@ impl MetaState {
                 "the parent topic {parent} does not exist; create it first"
             )));
         }
+
         Self::check_settings(name, settings)?;
         self.check_dead_letter_exists(settings)?;
         self.check_dead_letter_source_allowed(name, settings)?;
+
         let id = self.topic_id_for_raft_index(index);
         let topic = Topic {
             id,
@@ -181,6 +185,7 @@ impl MetaState {
         if topic.partitions.len() == partitions as usize {
             return Ok(index);
         }
+
         if topic.settings.ordered {
             return Err(bad_settings_refusal(
                 "an ordered topic cannot grow: its keys would change their partitions",
@@ -191,6 +196,7 @@ impl MetaState {
                 "a topic with dedup_until_done cannot grow: its ids would change their partitions",
             ));
         }
+
         self.check_partitions(topic.partitions.len(), partitions)?;
         self.store_grown(index, topic, partitions, full)
     }
@@ -239,6 +245,7 @@ impl MetaState {
         if owners.is_empty() {
             return Err(Refusal::NoReceiver);
         }
+
         topic
             .partitions
             .extend(owners.into_iter().map(|owner| Assignment {
@@ -274,6 +281,7 @@ impl MetaState {
             dedup_until_done: _,
             max_rate,
         } = settings;
+
         if let Some(Err(error)) = max_rate.map(Rate::check_range) {
             return Err(bad_settings_refusal(format!("{error}")));
         }
@@ -294,6 +302,7 @@ impl MetaState {
                 "visibility_ms must be 1 to {VISIBILITY_MAX_MS}, not {visibility_ms}"
             )));
         }
+
         if *retention_ms == Some(0) || *retention_bytes == Some(0) {
             return Err(bad_settings_refusal(
                 "retention must be above 0; leave it out to keep all records",
@@ -304,6 +313,7 @@ impl MetaState {
                 "max_record_bytes must be 1 to {RECORD_MAX_BYTES}, not {max_record_bytes}"
             )));
         }
+
         for (name, bound) in [
             ("max_leases", max_leases),
             ("max_acked_ahead", max_acked_ahead),
@@ -314,6 +324,7 @@ impl MetaState {
                 )));
             }
         }
+
         if *max_deliveries == Some(0) {
             return Err(bad_settings_refusal(
                 "max_deliveries must be 1 or more; leave it out to retry for ever",
@@ -364,6 +375,7 @@ impl MetaState {
         if epoch >= now.epoch {
             return Err(not_owner);
         }
+
         match now.ended.iter().find(|e| e.epoch == epoch) {
             // The copy is already reclaimed, so a repeated command succeeds.
             None => Ok(index),

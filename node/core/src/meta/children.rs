@@ -108,6 +108,7 @@ impl MetaState {
                 "a topic has at most {CHILD_TOPICS_MAX} children; detach one first"
             )));
         }
+
         if attachment.delay_ms != 0 && !(DELAY_MIN_MS..=DELAY_MAX_MS).contains(&attachment.delay_ms)
         {
             return Err(bad_settings_refusal(format!(
@@ -116,6 +117,7 @@ impl MetaState {
             )));
         }
         check_retention_covers_delay(&parent.settings, attachment.delay_ms)?;
+
         if attachment.tails.len() > parent.partitions.len() {
             return Err(bad_settings_refusal(
                 "more beginnings than the parent has partitions",
@@ -130,6 +132,7 @@ impl MetaState {
                 });
             }
         }
+
         Ok(parent)
     }
 

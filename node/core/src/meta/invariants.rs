@@ -25,6 +25,7 @@ impl MetaState {
                 return Err(format!("{key}: move {} runs twice", target.move_id));
             }
         }
+
         if self.names.len() != self.topics.len() {
             return Err(format!(
                 "{} names for {} topics",
@@ -40,6 +41,7 @@ impl MetaState {
                 return Err(format!("topic {} is empty or of the future", topic.name));
             }
         }
+
         if let Some(id) = self
             .forgotten
             .iter()
@@ -55,6 +57,7 @@ impl MetaState {
                 return Err(format!("member {id} has an incarnation of the past"));
             }
         }
+
         Ok(())
     }
 
@@ -71,6 +74,7 @@ impl MetaState {
         if a.changed > self.applied {
             return Err(format!("{key}: changed in the future"));
         }
+
         if let Some(target) = &a.target {
             if target.node == a.owner {
                 return Err(format!("{key}: moves to its owner"));
@@ -86,6 +90,7 @@ impl MetaState {
                 return Err(format!("{key}: handoff {handoff} before its move"));
             }
         }
+
         let mut last = Epoch(0);
         for ended in &a.ended {
             if ended.epoch <= last || ended.epoch >= a.epoch {
@@ -99,6 +104,7 @@ impl MetaState {
                 return Err(format!("{key}: old owner {} is no member", ended.owner));
             }
         }
+
         Ok(())
     }
 
@@ -110,6 +116,7 @@ impl MetaState {
         if next.applied <= self.applied {
             return Err(format!("applied {} after {}", next.applied, self.applied));
         }
+
         for (key, old) in self.assignments() {
             let Some(new) = next.assignment(key) else {
                 continue;
@@ -136,17 +143,20 @@ impl MetaState {
                 return Err(format!("{key}: epoch {} left no entry", old.epoch));
             }
         }
+
         for id in self.topics.keys().chain(next.topics.keys()) {
             if !self.topics.contains_key(id) && id.0 <= self.applied.0 {
                 return Err(format!("topic t{id} came back"));
             }
         }
+
         for (id, old) in &self.members {
             let deaths = next.members.get(id).map_or(old.deaths, |m| m.deaths);
             if deaths < old.deaths || deaths > DeathGeneration(old.deaths.0 + 1) {
                 return Err(format!("member {id}: deaths {} to {deaths}", old.deaths));
             }
         }
+
         Ok(())
     }
 }

@@ -29,6 +29,7 @@ pub(super) fn choose_partition_owners(
     if receivers.is_empty() {
         return Vec::new();
     }
+
     let slot_of: BTreeMap<&NodeId, usize> = receivers
         .iter()
         .enumerate()
@@ -36,6 +37,7 @@ pub(super) fn choose_partition_owners(
         .collect();
     let avoid = related_slots(state, topic, count, &slot_of);
     let quota = quotas(state, count, &slot_of, &avoid);
+
     assign(&quota, &avoid)
         .into_iter()
         .map(|slot| receivers[slot].clone())
@@ -84,12 +86,15 @@ fn quotas(
         let counts = state.partition_counts(node);
         load[*slot] = counts.owned + counts.inbound - counts.outbound;
     }
+
     let mut conflicts = vec![0_usize; receivers];
     for slot in avoid.iter().flatten() {
         conflicts[*slot] += 1;
     }
+
     let mut order: Vec<usize> = (0..receivers).collect();
     order.sort_by_key(|slot| (load[*slot], conflicts[*slot], *slot));
+
     let mut quota = vec![count / receivers; receivers];
     for slot in order.into_iter().take(count % receivers) {
         quota[slot] += 1;
@@ -113,6 +118,7 @@ fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
             .expect("the quotas add up to the count");
         left[pick] -= 1;
         placed.push(pick);
+
         if Some(pick) != *bad {
             continue;
         }
@@ -123,5 +129,6 @@ fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
             placed.swap(other, index);
         }
     }
+
     placed
 }

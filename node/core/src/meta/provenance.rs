@@ -210,6 +210,7 @@ impl MetaState {
         if !heritage.has_log {
             return Ok(());
         }
+
         // A node whose join was lost in a quorum recovery is unknown here, yet belongs to this
         // cluster: its log decides whether it may rejoin.
         let ours = heritage.cluster.is_some() && heritage.cluster == self.cluster;
@@ -217,6 +218,7 @@ impl MetaState {
         if !ours && !met {
             return Err(ProvenanceMismatch::NeverMember);
         }
+
         if self
             .members
             .get(id)
@@ -227,6 +229,7 @@ impl MetaState {
         if !self.is_continuation_of_log(heritage.recovery, heritage.applied) {
             return Err(ProvenanceMismatch::Diverged);
         }
+
         Ok(())
     }
 }

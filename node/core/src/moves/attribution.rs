@@ -49,11 +49,13 @@ pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: Option<Sour
         times.processor_us += working_us;
         return;
     }
+
     times.target_disk_us += target.disk_us;
     let Some(source) = source else {
         times.source_or_link_us += target.socket_us;
         return;
     };
+
     let [throttle_us, disk_us, socket_us, busy_us] = [
         source.throttle_us,
         source.disk_us,
@@ -68,6 +70,7 @@ pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: Option<Sour
         true => (&mut times.processor_us, share(disk_us + socket_us)),
         false => (&mut times.source_disk_us, share(disk_us)),
     };
+
     *explained += explained_us;
     times.throttle_us += share(throttle_us);
     times.link_us += target.socket_us - explained_us - share(throttle_us);
@@ -137,6 +140,7 @@ mod tests {
                     busy_us,
                 }
             });
+
             let mut times = CopyTimes::default();
             attribute(&mut times, target, source);
             assert_eq!(times.bottleneck(), Some(expected), "{target:?} {source:?}");

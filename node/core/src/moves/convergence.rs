@@ -234,10 +234,12 @@ impl CatchUpTracker {
         self.deferred = self
             .pass_max_bytes()
             .map_or(0, |most| tail.saturating_sub(most));
+
         // Nothing is measured before the first pass, so any data is first copied unfrozen.
         if tail == 0 || (self.passes > 0 && tail <= self.max_lag_for_freeze()) {
             return CatchUpDecision::Converged;
         }
+
         match (self.stalled, self.stall(tail)) {
             (None, None) => CatchUpDecision::Continue,
             (None, Some(why)) => {
@@ -311,6 +313,7 @@ impl CatchUpTracker {
             let written = tail.saturating_sub(self.deferred);
             self.copied = self.copied.saturating_add(copied);
             self.written = self.written.saturating_add(written);
+
             let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
             let grew = at_most(copied, written, CATCH_UP_PROGRESS_PERCENT);
             // A short trial pass may fall between two write bursts, so only a full pass resets the
@@ -326,10 +329,12 @@ impl CatchUpTracker {
             self.flat_passes = count(self.flat_passes, flat);
             self.growing_passes = count(self.growing_passes, grew);
             self.probe_next = flat;
+
             self.unproductive_passes = self.unproductive_passes.saturating_add(flat.into());
             let above = flat && self.is_well_above_shortest(tail);
             self.burst_passes = self.burst_passes.saturating_add(above.into());
         }
+
         if self
             .shortest
             .is_none_or(|best| at_most(tail, best, CATCH_UP_PROGRESS_PERCENT))

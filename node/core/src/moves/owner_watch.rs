@@ -44,6 +44,7 @@ impl DeadOwnerTimer {
             self.notified = false;
             return was.then_some(InboundMoveInput::OwnerAlive);
         };
+
         match self.seen {
             Some((seen, since)) if seen == deaths => {
                 if self.notified || now.since(since) < self.wait_ms {
@@ -95,6 +96,7 @@ mod tests {
             version: "1".into(),
         };
         applied(&mut state, &register);
+
         let create = Command::CreateTopic {
             name: TopicName("t".into()),
             partitions: 1,
@@ -102,6 +104,7 @@ mod tests {
             settings: TopicSettings::default(),
         };
         applied(&mut state, &create);
+
         let key = PartitionKey {
             topic: TopicId(state.applied.0),
             partition: PartitionIndex(0),

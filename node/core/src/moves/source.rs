@@ -100,6 +100,7 @@ impl MoveSourceMachine {
             },
             None => Gate::Open,
         };
+
         Self {
             me,
             copy,
@@ -259,17 +260,20 @@ impl MoveSourceMachine {
         if index < self.applied || !self.owner {
             return;
         }
+
         self.applied = index;
         let Some(view) = assignment.filter(|a| a.owner == self.me && a.epoch == self.copy.epoch)
         else {
             self.stop(assignment, out);
             return;
         };
+
         self.target.clone_from(&view.target);
         let current = self.target.as_ref().map(|t| t.move_id);
         if self.session.is_some() && self.session != current {
             self.close_session(out);
         }
+
         let recorded = self.target.as_ref().and_then(|t| t.handoff);
         let gate_handoff = self.handoff_progress().map(|(id, _)| id);
         if gate_handoff != recorded {
@@ -285,6 +289,7 @@ impl MoveSourceMachine {
                 }
                 out.push(MoveSourceEffect::Unfreeze { handoff_id });
             }
+
             self.cancel_again = None;
             self.gate = match recorded {
                 Some(handoff_id) => Gate::Recorded {
@@ -294,6 +299,7 @@ impl MoveSourceMachine {
                 None => Gate::Open,
             };
         }
+
         if let Some(early) = self.early.take() {
             self.freeze(now, early.move_id, early.handoff_id, out);
         }
@@ -302,6 +308,7 @@ impl MoveSourceMachine {
     fn stop(&mut self, assignment: Option<&Assignment>, out: &mut Vec<MoveSourceEffect>) {
         self.owner = false;
         self.target = None;
+
         let settling = match self.gate {
             Gate::Closed {
                 handoff_id,
@@ -317,11 +324,13 @@ impl MoveSourceMachine {
                 refusal: SourceRefusal::NotOwner,
             });
         }
+
         self.gate = Gate::Open;
         self.cancel_again = None;
         if self.session.is_some() {
             self.close_session(out);
         }
+
         out.push(MoveSourceEffect::StopServing {
             reason: assignment.map_or(OwnershipEndReason::TopicGone, |a| {
                 OwnershipEndReason::Flipped {
@@ -392,6 +401,7 @@ impl MoveSourceMachine {
             out.push(MoveSourceEffect::AnswerRefused(refusal));
             return;
         }
+
         if self.session != Some(move_id) {
             self.close_session(out);
             self.session = Some(move_id);
@@ -414,6 +424,7 @@ impl MoveSourceMachine {
             });
             return;
         }
+
         match self.gate {
             Gate::Recorded {
                 handoff_id: recorded,
@@ -468,6 +479,7 @@ impl MoveSourceMachine {
             });
             return;
         }
+
         let replaced = self.early.filter(|early| early.handoff_id != handoff_id);
         let until = match self.early {
             Some(early) if replaced.is_none() => early.until,
@@ -481,6 +493,7 @@ impl MoveSourceMachine {
                 },
             });
         }
+
         self.early = Some(EarlyFreeze {
             move_id,
             handoff_id,
@@ -542,6 +555,7 @@ impl MoveSourceMachine {
         if !self.owner {
             return;
         }
+
         if let Some(early) = self.early
             && now >= early.until
         {
@@ -553,6 +567,7 @@ impl MoveSourceMachine {
                 },
             });
         }
+
         if let Some((handoff_id, progress)) = self.handoff_progress()
             && now.since(progress) >= self.freeze_ttl_ms
             && self.cancel_again.is_none_or(|again| now >= again)

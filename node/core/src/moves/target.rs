@@ -167,6 +167,7 @@ impl InboundMoveMachine {
             changed: index,
             born: Assignment::first_epoch(),
         };
+
         let mut worker = Self::new(me, found.copy.key, found.mark.move_id, index, &placeholder);
         worker.view = assignment.cloned();
         worker.attempt = Some(OwnershipAttempt {
@@ -275,6 +276,7 @@ impl InboundMoveMachine {
         if self.state == MoveWorkerState::Ended {
             return out;
         }
+
         match input {
             InboundMoveInput::AssignmentApplied { index, assignment } => {
                 self.assignment(index, assignment, &mut out);
@@ -388,11 +390,13 @@ impl InboundMoveMachine {
         if index < self.view_index {
             return;
         }
+
         self.view_index = index;
         self.view = assignment;
         if self.interrupting {
             return;
         }
+
         let stop = match self.state {
             MoveWorkerState::New | MoveWorkerState::Ended => false,
             MoveWorkerState::Busy(step) => {
@@ -422,10 +426,12 @@ impl InboundMoveMachine {
             MoveWorkerState::Busy(step) => step,
             MoveWorkerState::New | MoveWorkerState::Ended => return,
         };
+
         if self.may_close_move(step) && step != InboundMoveStep::GiveUp {
             self.close_move(out);
             return;
         }
+
         match step {
             InboundMoveStep::GiveUp => self.clear_target_result(step, input, out),
             InboundMoveStep::CheckLocal
@@ -476,6 +482,7 @@ impl InboundMoveMachine {
                 self.staged = staged;
                 self.staging_open = true;
                 self.decayed.clear();
+
                 if step == InboundMoveStep::OpenStaging {
                     self.compared = false;
                     // A source report in memory is at least as new as the saved one.

@@ -34,12 +34,14 @@ pub(super) fn select_move_candidates(
                 return (places, place);
             }
         }
+
         if !item.interchangeable || everywhere.is_none_or(|room| item.bytes > room) {
             places.push(place);
         } else if topics > 0 && smallest.is_none_or(|of| item.bytes < items[of].bytes) {
             smallest = Some(place);
         }
     }
+
     places.extend(smallest);
     (places, items.len())
 }
@@ -67,6 +69,7 @@ mod tests {
                 barred: Vec::new(),
                 full: Vec::new(),
             };
+
             let items = (0..100).map(item).collect();
             let (all, _) = select_move_candidates(&items, None, Some(9), 2);
             assert_eq!(

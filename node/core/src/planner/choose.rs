@@ -63,10 +63,12 @@ impl Shares {
         if !view.receives.contains(&true) {
             return None;
         }
+
         let count = view.nodes.len();
         let (mut receivers, total) = sharing_nodes(view);
         let floor = total / receivers.len().max(1);
         let ceilings = total % receivers.len().max(1);
+
         // Inbound partitions cannot leave yet. A node that they keep above the mean gets a
         // rounded-up share before fuller nodes that can shed.
         let rank = |n: usize| {
@@ -79,6 +81,7 @@ impl Shares {
             .copied()
             .filter(|n| view.load[*n] > floor)
             .collect();
+
         let mut shares = Self {
             floor,
             has_share: vec![false; count],
@@ -94,10 +97,12 @@ impl Shares {
                 .collect(),
         };
         receivers.iter().for_each(|n| shares.has_share[*n] = true);
+
         if full.len() <= ceilings {
             full.iter().for_each(|n| shares.has_ceiling[*n] = true);
             return Some(shares);
         }
+
         // More nodes exceed the mean than there are rounded-up shares. The fullest nodes get those
         // shares, and ties are decided later.
         let boundary = match ceilings {
@@ -108,6 +113,7 @@ impl Shares {
             shares.has_ceiling[node] = rank(node) > boundary;
             shares.tied[node] = rank(node) == boundary;
         }
+
         let certain = shares.has_ceiling.iter().filter(|k| **k).count();
         let tied = shares.tied.iter().filter(|t| **t).count();
         shares.tied_down = tied - (ceilings - certain);
@@ -197,12 +203,14 @@ pub(super) fn choose_rebalance_moves(
     let Some(mut shares) = Shares::new(view) else {
         return ChosenRebalanceMoves::default();
     };
+
     let mut steps = Vec::new();
     let mut stuck = vec![false; view.nodes.len()];
     let full = |shares: &Shares, steps: &[ChosenPartitionMove]| {
         steps.len() >= max_steps
             || (shares.comparisons.get() >= COMPARISONS_MAX && !steps.is_empty())
     };
+
     // Each round takes one step from every node with a surplus, so that a large node cannot take
     // all slots of a pass. Draining nodes go first, because they have the least choice.
     loop {
@@ -212,6 +220,7 @@ pub(super) fn choose_rebalance_moves(
         if sources.is_empty() || full(&shares, &steps) {
             break;
         }
+
         sources.sort_by_key(|n| view.receives[*n]);
         if drains_first && !view.receives[sources[0]] {
             sources.retain(|n| !view.receives[*n]);
@@ -223,6 +232,7 @@ pub(super) fn choose_rebalance_moves(
             stuck[source] = !shed_one(view, &mut shares, &mut steps, source);
         }
     }
+
     while shares.tied_down > 0 && !full(&shares, &steps) {
         let ceiling = shares.floor + 1;
         let sources: Vec<usize> = (0..view.nodes.len())
@@ -235,12 +245,14 @@ pub(super) fn choose_rebalance_moves(
         shares.tied_down -= 1;
         steps.push(take(view, &mut shares, place, target));
     }
+
     let mut more = remaining_moves(view, &shares, &stuck);
     if full(&shares, &steps) {
         more.0 += shares.tied_down;
     }
     note_stuck(view, &shares, &stuck, unplaceable);
     swap_targets(view, &mut steps);
+
     let may_block_drain = (0..view.nodes.len()).any(|n| stuck[n] && !view.receives[n])
         && steps.iter().any(|step| view.receives[step.item.owner]);
     ChosenRebalanceMoves {
@@ -282,6 +294,7 @@ fn shed_one(
         if redirect_step(view, shares, steps, source, true) {
             return true;
         }
+
         // A node that has not reported yet, as after a change of leader, may have space within its
         // share.
         let all_reported = (0..view.nodes.len())
@@ -290,6 +303,7 @@ fn shed_one(
             && (overfill(view, shares, steps, source)
                 || redirect_step(view, shares, steps, source, false));
     }
+
     if let Some((place, target)) = found {
         steps.push(take(view, shares, place, target));
     }
@@ -311,6 +325,7 @@ fn best(
         .map(|target| view.free_bytes_by_node_index(*target))
         .min();
     let everywhere = everywhere?;
+
     let mut found: Option<((Tightness, Cost), ItemIndex, usize)> = None;
     for source in sources {
         let items = &view.movable[*source];
@@ -323,6 +338,7 @@ fn best(
             select_move_candidates(items, shares.largest[*source], everywhere, topics);
         let pairs = places.len().saturating_mul(targets.len());
         shares.count_comparisons(pairs.saturating_add(scanned / SCANNED_PER_COMPARISON));
+
         for place in places {
             let item = &items[place];
             let options: Vec<usize> = targets
@@ -335,6 +351,7 @@ fn best(
             } else {
                 (options.len(), Reverse(item.bytes))
             };
+
             if found.as_ref().is_some_and(|(of, ..)| of.0 < tightness) {
                 continue;
             }
@@ -346,6 +363,7 @@ fn best(
             }
         }
     }
+
     found.map(|(_, place, target)| (place, target))
 }
 
@@ -386,6 +404,7 @@ fn redirect_step(
             let other = others.min_by_key(|other| view.load[*other])?;
             Some((at, other))
         });
+
         if let Some((at, other)) = found {
             let target = steps[at].target;
             view.simulate_move(&steps[at].item, target, other);
@@ -410,6 +429,7 @@ fn overfill(
         .len()
         .saturating_mul(current.nodes.len());
     shares.count_comparisons(pairs);
+
     let items = current.movable[source].iter().enumerate();
     let found = items.flat_map(|(place, item)| {
         let fits = (0..current.nodes.len())
@@ -423,6 +443,7 @@ fn overfill(
             )
         })
     });
+
     let Some((_, _, place, target)) = found.min() else {
         return false;
     };
@@ -442,6 +463,7 @@ fn take(
         .expect("it was found there");
     view.simulate_move(&item, source, target);
     shares.filled(view, target);
+
     let reason = if item.replaces.is_some() {
         MoveReason::Retarget
     } else if view.receives[source] {
@@ -542,6 +564,7 @@ fn note_stuck(
         let obstacle = view.why_unplaceable(&item, 0..view.nodes.len());
         unplaced[item.owner].add(item.bytes, obstacle);
     }
+
     for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
         // Only movable partitions count: an inbound partition cannot leave yet, but does not lack a
         // target.
@@ -554,6 +577,7 @@ fn note_stuck(
             unplaced[node].add(item.bytes, view.why_unplaceable(item, targets));
         }
     }
+
     for (node, unplaced) in unplaced.into_iter().enumerate() {
         unplaced.notes(view, node);
     }
@@ -570,12 +594,14 @@ fn swap_targets(view: &mut PlacementModel<'_>, steps: &mut [ChosenPartitionMove]
             if meets == 0 {
                 break;
             }
+
             if a == b
                 || !view.partition_fits_on_node(&steps[first].item, b)
                 || !view.partition_fits_on_node(&steps[second].item, a)
             {
                 continue;
             }
+
             let before = meets + view.related_partitions_on(steps[second].item.key, b);
             swap(view, steps, first, second);
             let after = view.related_partitions_on(steps[first].item.key, b)

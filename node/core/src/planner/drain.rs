@@ -229,6 +229,7 @@ pub fn list_node_removal_obstacles(
     let Some(member) = state.members.get(node) else {
         return [NodeRemovalObstacle::NotMember].into();
     };
+
     let mut holds = Vec::new();
     if !member.draining {
         holds.push(NodeRemovalObstacle::NotDraining);
@@ -236,6 +237,7 @@ pub fn list_node_removal_obstacles(
     if member.status == MemberStatus::Dead {
         holds.push(NodeRemovalObstacle::Dead);
     }
+
     let holdings = state.partition_counts(node);
     if holdings.owned > 0 {
         let others = state.members.keys().filter(|id| *id != node);
@@ -252,6 +254,7 @@ pub fn list_node_removal_obstacles(
         let notes = plan.map_or(&[][..], |plan| &plan.notes);
         holds.extend(notes.iter().filter_map(|note| hold_for_note(node, note)));
     }
+
     let from_dead = inbound_from_dead(state, node);
     let living = holdings.inbound - from_dead.values().sum::<usize>();
     if living > 0 {
@@ -261,14 +264,17 @@ pub fn list_node_removal_obstacles(
     holds.extend(
         from_dead.map(|(node, moves)| NodeRemovalObstacle::InboundFromDead { node, moves }),
     );
+
     if holdings.ended > 0 {
         holds.push(NodeRemovalObstacle::EndedCopies(holdings.ended));
     }
+
     match report {
         Some(report) => report_holds(state, report, &mut holds),
         None if member.status == MemberStatus::Alive => holds.push(NodeRemovalObstacle::Unreported),
         None => {}
     }
+
     raft_holds(state, node, raft, &mut holds);
     holds
 }
@@ -327,6 +333,7 @@ fn report_holds(
     let waiting = waiting.filter(|(id, _)| state.members.contains_key(id) && !state.is_alive(id));
     let waiting: Vec<(&NodeId, &u64)> = waiting.collect();
     let stuck: u64 = waiting.iter().map(|(_, records)| **records).sum();
+
     if report.undispatched > stuck {
         holds.push(NodeRemovalObstacle::Undispatched(
             report.undispatched - stuck,
@@ -340,6 +347,7 @@ fn report_holds(
                 records: **records,
             }),
     );
+
     if report.held_copies > 0 {
         holds.push(NodeRemovalObstacle::HeldCopies(report.held_copies));
     }
@@ -354,6 +362,7 @@ fn raft_holds(
     if raft.leader == node {
         holds.push(NodeRemovalObstacle::Leader);
     }
+
     if !raft.voters.contains(node) {
         return;
     }
@@ -371,6 +380,7 @@ fn raft_holds(
         }
         return;
     }
+
     let left = raft.voters.iter().filter(|id| *id != node);
     let alive = left.filter(|id| state.is_alive(id)).count();
     let needed = (raft.voters.len() - 1) / 2 + 1;
@@ -459,6 +469,7 @@ pub fn blockers_needing_operator(
     let staying = holds.iter().filter(|hold| hold.needs_operator()).cloned();
     let mut blocks: Vec<BlockerNeedingOperator> =
         staying.map(BlockerNeedingOperator::Hold).collect();
+
     let is_min_voters =
         |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::MinVoters { .. });
     let drains = |id: &&NodeId| state.members.get(*id).is_some_and(|member| member.draining);
@@ -467,6 +478,7 @@ pub fn blockers_needing_operator(
     if others.is_empty() || !raft.voters.contains(node) || holds.iter().any(is_min_voters) {
         return blocks;
     }
+
     let ready = raft
         .learners
         .iter()

@@ -242,6 +242,7 @@ pub fn plan_with_step_limit(
 ) -> RebalancePlan {
     let mut view = PlacementModel::new(state, disks);
     let mut plan = RebalancePlan::default();
+
     let chosen = if state.rebalance_paused {
         view.add_plan_note(PlanNote::Paused);
         Vec::new()
@@ -257,9 +258,11 @@ pub fn plan_with_step_limit(
         (plan.more, plan.more_bytes) = chosen.more;
         chosen.steps
     };
+
     view.collect_cancellations(&chosen, &mut plan.cancels);
     let moving = view.holders.len();
     emit(&mut view, chosen, limits, &mut plan);
+
     if !plan.later.is_empty() {
         view.add_plan_note(PlanNote::Waiting {
             steps: plan.later.len(),
@@ -274,6 +277,7 @@ pub fn plan_with_step_limit(
     if plan.is_balanced() && plan.notes.is_empty() {
         plan.notes.push(PlanNote::Balanced { moving });
     }
+
     plan
 }
 
@@ -290,6 +294,7 @@ fn emit(
     for (key, holder) in view.holders.drain(..) {
         plan.slots.add_running_move(key, holder);
     }
+
     for step in chosen {
         let planned = PlannedMove {
             key: step.item.key,

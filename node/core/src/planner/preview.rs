@@ -63,8 +63,10 @@ impl DrainTotals {
                     false => Some(0),
                 },
             );
+
         let steps = plan.steps.iter().chain(&plan.later);
         let balancing = steps.filter(|step| !drains(&step.owner));
+
         let mut totals = Self::default();
         for size in leaving.chain(balancing.map(|step| Some(step.bytes))) {
             totals.partitions += 1;

@@ -97,6 +97,7 @@ impl<'a> PlacementModel<'a> {
         };
         let condition =
             |id: &&NodeId| disks.map_or(DiskCondition::Good, |disks| disks.condition(id));
+
         let mut view = Self {
             condition: nodes.iter().map(condition).collect(),
             applied: state.applied,
@@ -118,10 +119,12 @@ impl<'a> PlacementModel<'a> {
             dead_handoffs: Vec::new(),
             notes: Vec::new(),
         };
+
         if !view.receives.contains(&true) {
             view.add_plan_note(PlanNote::NoReceiver);
         }
         view.families(state);
+
         let mut dead_owned = vec![0; count];
         let mut dead_moving = vec![0; count];
         for (key, assignment) in state.assignments() {
@@ -155,6 +158,7 @@ impl<'a> PlacementModel<'a> {
                 }
             }
         }
+
         for node in 0..count {
             view.note_node(node, dead_owned[node], dead_moving[node]);
         }
@@ -263,6 +267,7 @@ impl<'a> PlacementModel<'a> {
             self.count_at(key, to, bytes, true);
             return;
         }
+
         let reason = if self.receives[to] {
             CancelReason::TargetHangs
         } else if state
@@ -275,6 +280,7 @@ impl<'a> PlacementModel<'a> {
             CancelReason::TargetDead
         };
         self.dead_handoff(key, target, reason);
+
         if target.manual && reason != CancelReason::TargetDraining {
             // The operator chose this target, and it may come back.
             self.count_at(key, owner, bytes, false);
@@ -286,6 +292,7 @@ impl<'a> PlacementModel<'a> {
             }
             return;
         }
+
         self.stale.push((key, target.clone(), reason));
         self.may_move(key, assignment, owner, bytes, Some(target));
     }
@@ -310,8 +317,10 @@ impl<'a> PlacementModel<'a> {
         });
         let full = full.filter_map(|(_, id)| self.nodes.binary_search(&id).ok());
         let full: Vec<usize> = full.collect();
+
         let related = self.parent.contains_key(&key) || self.children.contains_key(&key);
         let size_known = self.partition_size_bytes(key, assignment).is_some();
+
         self.count_at(key, owner, bytes, false);
         self.movable[owner].push_back(MovablePartition {
             key,
@@ -401,6 +410,7 @@ impl<'a> PlacementModel<'a> {
         if eligible.is_empty() {
             return PlacementObstacle::NoPlace;
         }
+
         let unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
         if !item.size_known || eligible.iter().any(unreported) {
             return PlacementObstacle::Unreported;
@@ -408,6 +418,7 @@ impl<'a> PlacementModel<'a> {
         if let Some(hung) = eligible.iter().find(|node| self.is_hung(**node)) {
             return PlacementObstacle::Hung(*hung);
         }
+
         let room = |node: usize| {
             // A node that ran out of space had less than it reported.
             let reported = self.room[node].unwrap_or(0);

@@ -53,6 +53,7 @@ impl Extras {
     ) {
         let start = out.len();
         out.extend([0, 0]);
+
         if let Some(at) = fields.at {
             out[start] |= HAS_AT;
             out.extend(at.0.to_le_bytes());
@@ -69,12 +70,14 @@ impl Extras {
             out[start] |= HAS_ACCEPTED;
             out.extend(accepted.0.to_le_bytes());
         }
+
         for (name, value) in headers {
             // The count may saturate, because validation refuses a record with that many headers.
             out[start + 1] = out[start + 1].saturating_add(1);
             put_sized(name, out);
             put_sized(value, out);
         }
+
         if out[start..] == [0, 0] {
             out.truncate(start);
         }

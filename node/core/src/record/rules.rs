@@ -86,6 +86,7 @@ impl ExtrasRef<'_> {
         {
             return Err(InvalidExtras::DedupId(id.len()));
         }
+
         let mut producers = (0, 0);
         let mut own = (0, 0);
         for (index, (name, value)) in self.raw_headers().enumerate() {
@@ -95,6 +96,7 @@ impl ExtrasRef<'_> {
             if !is_text || !(1..=NAME_MAX_BYTES).contains(&name.len()) {
                 return Err(InvalidExtras::Name(shown()));
             }
+
             // Match the reserved prefix in any letter case: people and case-folding tools would
             // take such a header for Narad's.
             let start = name.get(..RESERVED_HEADER_PREFIX.len()).unwrap_or_default();
@@ -109,6 +111,7 @@ impl ExtrasRef<'_> {
                     return Err(InvalidExtras::Reserved(shown()));
                 }
             };
+
             *used = (used.0 + 1, used.1 + name.len() + value.len());
             if used.0 > count_max {
                 return Err(InvalidExtras::Count { limit: count_max });
@@ -118,11 +121,13 @@ impl ExtrasRef<'_> {
                     limit: bytes_max,
                 });
             }
+
             let mut earlier = self.raw_headers().take(index);
             if earlier.any(|(other, _)| other == name) {
                 return Err(InvalidExtras::Twice(shown()));
             }
         }
+
         Ok(())
     }
 
@@ -149,6 +154,7 @@ impl ExtrasRef<'_> {
             (None, delay_ms) => (WallMs((now.0 + 1).saturating_add(delay_ms)), delay_ms),
             (Some(_), _) => return Err(InvalidExtras::DelayAndTime),
         };
+
         // Forwarded records skip this check: retention may have been lowered since they were
         // accepted, and still keeps them.
         match retention_ms.filter(|_| sender == Sender::Producer) {

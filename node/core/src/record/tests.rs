@@ -72,8 +72,10 @@ fn the_bounds_of_headers_are_exact() {
         let folded = Record::new("").header("Narad.topic", "");
         assert!(matches!(refused(folded), InvalidExtras::Reserved(_)));
     }
+
     let named = Record::new("").header("größe x", "").header("narad", "");
     assert_eq!(check(&named, Sender::Producer), Ok(()));
+
     let twice = Extras::new(Fields::default(), [(&b"a"[..], &b""[..]); 2].into_iter());
     let refused = twice.as_ref().check(Sender::Producer);
     assert_eq!(refused, Err(InvalidExtras::Twice("a".into())));
@@ -92,6 +94,7 @@ fn the_fullest_record_can_become_a_dead_letter_twice() {
     ));
     assert_eq!(dead.origin(), Some(("orders", PartitionIndex(3))));
     assert_eq!(dead.clone().for_redrive().at(NOW), full);
+
     let again = dead.with_dead_letter_headers(DeadLetterHeaders {
         topic: "dead",
         ..story(None)
@@ -121,17 +124,20 @@ fn a_due_time_is_bounded_by_a_year_and_by_the_retention() {
     let after = |ms| Record::new("").delay(Duration::from_millis(ms));
     let at = |ms| Record::new("").at(WallMs(NOW.0.saturating_add_signed(ms)));
     let year = DELAY_MAX_MS.cast_signed();
+
     assert_eq!(due(after(0), Some(1)), Ok(None));
     assert_eq!(due(after(DELAY_MAX_MS), None), Ok(Some(year + 1)));
     assert_eq!(due(at(year), None), Ok(Some(year)));
     assert_eq!(due(at(-5), Some(1)), Ok(Some(-5)));
     assert_eq!(due(after(999), Some(1_000)), Ok(Some(1_000)));
+
     let refused =
         |record, retention_ms| -> String { due(record, retention_ms).unwrap_err().to_string() };
     assert!(refused(after(u64::MAX), None).contains("365 days"));
     assert!(refused(at(year + 1), None).contains("365 days"));
     assert!(refused(at(1_000), Some(1_000)).contains("keeps records for"));
     assert!(refused(Record::new("").at(WallMs(NOW.0 / 1_000)), None).contains("before 2001"));
+
     let salvaged = at(2_000).extras;
     assert!(
         salvaged

@@ -166,11 +166,13 @@ fn a_key_stays_with_its_partition_until_it_is_frozen() {
             &mut StickyPartition::default(),
         )
     };
+
     assert_eq!(
         to(&fixture, &here),
         RecordDestination::Append(PartitionIndex(2))
     );
     assert_eq!(to(&fixture, &there), wal(3, false));
+
     fixture.closed.insert(PartitionIndex(2));
     let sibling = to(&fixture, &here);
     assert!(matches!(
@@ -178,6 +180,7 @@ fn a_key_stays_with_its_partition_until_it_is_frozen() {
         RecordDestination::Append(PartitionIndex(0 | 4))
     ));
     assert_eq!(sibling, to(&fixture, &here), "one key, one sibling");
+
     fixture
         .closed
         .extend([PartitionIndex(0), PartitionIndex(4)]);
@@ -198,10 +201,12 @@ fn a_dead_owners_keys_go_to_siblings() {
             &mut StickyPartition::default(),
         )
     };
+
     assert!(matches!(
         to(&fixture),
         RecordDestination::Append(PartitionIndex(0 | 2 | 4))
     ));
+
     fixture.closed.extend([0, 2, 4].map(PartitionIndex));
     assert!(matches!(
         to(&fixture),
@@ -210,6 +215,7 @@ fn a_dead_owners_keys_go_to_siblings() {
             pinned: false
         }
     ));
+
     fixture.world.kill(1);
     assert_eq!(
         to(&fixture),
@@ -232,9 +238,11 @@ fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
             RecordDestination::Append(first)
         );
     }
+
     fixture.closed.insert(first);
     let next = fixture.route(PartitionAffinity::Any, &mut sticky);
     assert_ne!(next, RecordDestination::Append(first), "it is frozen");
+
     fixture.closed.clear();
     let mut counts = BTreeMap::new();
     for _ in 0..9 {
@@ -246,6 +254,7 @@ fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
         *counts.entry(at.0).or_insert(0) += 1;
     }
     assert_eq!(counts, BTreeMap::from([(0, 3), (2, 3), (4, 3)]));
+
     fixture.closed.extend([0, 2, 4].map(PartitionIndex));
     assert!(matches!(
         fixture.route(PartitionAffinity::Any, &mut sticky),
@@ -270,6 +279,7 @@ fn an_own_shards_partition_is_preferred() {
                 PartitionRotation::default().next_partition(ShardIndex(shard), 4, open)
             },
         };
+
         let RecordDestination::Append(at) =
             context.route_record(PartitionAffinity::Any, 1, &mut StickyPartition::default())
         else {
@@ -333,18 +343,22 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
             )
         })
     };
+
     let stays = RecordDestination::Append(home);
     let beside = RecordDestination::Append(PartitionIndex(4));
     (0..4).for_each(|index| moves(&mut fixture, index));
     assert_eq!(routes(&fixture), [stays; 3]);
+
     fixture.steer = Some(Steer::Unkeyed);
     assert_eq!(routes(&fixture), [beside, stays, stays]);
     fixture.steer = Some(Steer::All);
     assert_eq!(routes(&fixture), [beside, beside, stays]);
+
     fixture.closed.insert(PartitionIndex(4));
     assert_eq!(routes(&fixture), [wal(5, false), wal(5, false), stays]);
     fixture.wal_has_room = false;
     assert_eq!(routes(&fixture), [stays; 3]);
+
     fixture.wal_has_room = true;
     fixture.world.kill(2);
     assert_eq!(routes(&fixture), [stays; 3]);

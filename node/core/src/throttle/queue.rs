@@ -147,6 +147,7 @@ impl CopyIoDepthTuner {
         let Some(trial) = self.trial.take() else {
             return false;
         };
+
         if reached >= trial.needed_bytes_per_s {
             self.longer_backoff = Backoff::new(DEPTH_INCREASE_BACKOFF_WINDOWS);
             if trial.below_floor {
@@ -155,6 +156,7 @@ impl CopyIoDepthTuner {
             }
             return false;
         }
+
         if trial.below_floor
             && self.bytes < BUSY_COPY_IN_FLIGHT_MAX_BYTES
             && (far_below_floor || !trial.extended)
@@ -174,6 +176,7 @@ impl CopyIoDepthTuner {
             });
             return true;
         }
+
         self.bytes = trial.from_bytes;
         self.sufficient_bytes = self.sufficient_bytes.min(trial.from_bytes);
         self.back_off_longer(if trial.below_floor {

@@ -179,6 +179,7 @@ fn the_queue_is_short_under_foreground_load() {
     let mut machine = with_baseline();
     let first = machine.compute_next_limits(window(1_000, 0));
     assert_eq!(first.in_flight_max_bytes, short, "a copy begins with that");
+
     // The disk reaches 160 MB/s with 128 KiB and 533 MB/s with 1 MiB.
     let mut limits = first;
     for _ in 0..10 * CALM_WINDOWS {
@@ -196,6 +197,7 @@ fn the_queue_is_short_under_foreground_load() {
         CopyThrottleLimits::yields_to_client_io(limits.in_flight_max_bytes),
         "they are there"
     );
+
     // Before the rate is limited, the queue shrinks to the length that the floor needs.
     let short = machine.queue.sufficient_bytes;
     assert!(short < BUSY_COPY_IN_FLIGHT_MAX_BYTES, "{short}");
@@ -206,10 +208,12 @@ fn the_queue_is_short_under_foreground_load() {
         (limits.bytes_per_s, limits.in_flight_max_bytes),
         (None, short)
     );
+
     while limits.bytes_per_s.is_none() {
         limits = machine.compute_next_limits(window(2_000, 400 * MB));
     }
     assert_eq!(limits.in_flight_max_bytes, short);
+
     // The queue is long again once the foreground stops.
     let gone = ThrottleWindowStats {
         samples: 0,
@@ -271,6 +275,7 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
         |kib| if kib > 256 { 1_400 } else { 1_200 },
         |kib| 1_000 + 2 * kib,
     ];
+
     for half in (16..2_048).step_by(24) {
         for (number, p99_us) in patterns.iter().enumerate() {
             let mut machine = with_baseline();
@@ -279,6 +284,7 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
             let mut windows = 0;
             let mut below = 0;
             let mut worst = u64::MAX;
+
             for n in 0..400 {
                 let kib = limits.in_flight_max_bytes >> 10;
                 let able = 800 * MB / (kib + half) * kib;
@@ -303,6 +309,7 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
                     );
                 }
             }
+
             let peak = machine.peak.bytes_per_s();
             let mean = all / windows;
             // A queue of half the length is tried occasionally, and gives at least half of the
@@ -420,11 +427,13 @@ fn copies_have_low_priority_only_under_foreground_load() {
             .compute_next_limits(ThrottleWindowStats::default())
             .low_priority
     );
+
     let mut machine = with_baseline();
     assert!(
         machine.compute_next_limits(window(1_000, 0)).low_priority,
         "the next one begins so"
     );
+
     // The peak is probed at normal priority.
     let steps: Vec<bool> = (0..4)
         .map(|_| {
@@ -434,6 +443,7 @@ fn copies_have_low_priority_only_under_foreground_load() {
         })
         .collect();
     assert_eq!(steps, [false, true, true, true]);
+
     let idle = ThrottleWindowStats {
         samples: LATENCY_SAMPLES_MIN - 1,
         ..window(1_000, 400 * MB)
@@ -452,6 +462,7 @@ fn starved_copies_run_at_normal_priority_most_of_the_time() {
     for _ in 0..4 {
         machine.compute_next_limits(window(1_000, 400 * MB));
     }
+
     let mut starving = Vec::new();
     for _ in 0..3 * (STARVED_WINDOWS + BOOST_WINDOWS) {
         starving.push(machine.compute_next_limits(window(1_000, MB)).low_priority);
@@ -459,6 +470,7 @@ fn starved_copies_run_at_normal_priority_most_of_the_time() {
     let inside = starving.iter().filter(|gives_way| **gives_way).count();
     assert!(inside > 0, "it tries again");
     assert!(inside * 10 <= starving.len(), "{inside}");
+
     // Windows in which moves begin or end are no sign of starvation.
     let mut machine = with_baseline();
     for _ in 0..4 {
@@ -511,16 +523,20 @@ fn a_disk_that_was_slow_for_a_moment_is_no_slow_disk() {
             machine.compute_next_limits(window(9_000, limit / 100 * percent));
         }
     };
+
     slow(&mut machine, 100, 20);
     assert_eq!(machine.queue.sufficient_bytes, COPY_IN_FLIGHT_MIN_BYTES);
+
     // The disk is slow only while the queue is short, so the queue looks like the cause.
     slow(&mut machine, 70, 3);
     slow(&mut machine, 100, 3);
     let longer = machine.queue.sufficient_bytes;
     assert!(longer > COPY_IN_FLIGHT_MIN_BYTES, "{longer}");
+
     let before = machine.queue.shorter_backoff.next_windows;
     slow(&mut machine, 100, 2 * before);
     assert_eq!(machine.queue.sufficient_bytes, COPY_IN_FLIGHT_MIN_BYTES);
+
     // On a disk that really needs the longer queue, the retries back off.
     let mut short = 0;
     for _ in 0..PROBE_EVERY_WINDOWS {

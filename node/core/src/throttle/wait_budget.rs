@@ -68,6 +68,7 @@ mod tests {
                     waited += allowed_us + late_us;
                 }
             }
+
             assert!(
                 waited * 2 <= worked + 2 * late_us,
                 "{piece_us}: {waited} of {worked}"

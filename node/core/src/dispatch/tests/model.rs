@@ -89,6 +89,7 @@ impl Model {
         if self.flights.is_empty() {
             return;
         }
+
         let at = self.rng.below(self.flights.len());
         match self.flights.swap_remove(at) {
             DispatchEffect::Send {
@@ -106,6 +107,7 @@ impl Model {
                 if takes {
                     self.append(key, &seqs);
                 }
+
                 // A reply may be lost: then it is sent again.
                 let end = match takes && self.rng.chance(85) {
                     true => SendOutcome::Appended,
@@ -187,6 +189,7 @@ impl Model {
             10 if self.rng.chance(20) => self.disturb(),
             _ => self.feed(DispatchInput::Tick),
         }
+
         assert!(
             self.s.d.queued_record_count()
                 <= TOTAL_QUEUED_RECORDS_MAX + 3 * GUARANTEED_QUEUE_RECORDS
@@ -245,6 +248,7 @@ impl Model {
                     break;
                 }
             }
+
             let ended = self.s.world.at(key).ended.clone();
             for ended in ended {
                 self.s.world.done(Command::MarkReclaimed {
@@ -254,6 +258,7 @@ impl Model {
                 });
             }
         }
+
         let state = Arc::new(self.s.world.state.clone());
         self.feed(DispatchInput::Applied(state));
     }
@@ -268,6 +273,7 @@ impl Model {
         }
         let state = Arc::new(self.s.world.state.clone());
         self.feed(DispatchInput::Applied(state));
+
         for round in 0.. {
             assert!(
                 round < 200_000,
@@ -286,6 +292,7 @@ impl Model {
                 self.feed(DispatchInput::Tick);
             }
         }
+
         assert!(self.wal.is_empty(), "{} records stay", self.wal.len());
         assert_eq!(self.delivered.len() as u64, self.produced);
         assert_eq!(

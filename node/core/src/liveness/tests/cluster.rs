@@ -50,6 +50,7 @@ impl Cluster {
             promotions_allowed: 0,
             deaths: 0,
         };
+
         cluster.catch_up(0);
         cluster.catch_up(1);
         cluster.feed(0, LivenessInput::Leading { term: RaftTerm(1) });
@@ -140,6 +141,7 @@ impl Cluster {
                 self.beats.push((to, self.now + delay, self.now, sender));
             }
         }
+
         while let Some(at) = self.beats.iter().position(|b| b.1 <= self.now) {
             let (to, _, sent, sender) = self.beats.swap_remove(at);
             self.next_beat += 1;
@@ -156,6 +158,7 @@ impl Cluster {
                 },
             );
         }
+
         for leader in 0..2 {
             self.feed(leader, LivenessInput::RoundDue);
             self.feed(leader, LivenessInput::Tick);
@@ -163,6 +166,7 @@ impl Cluster {
                 self.catch_up(leader);
             }
         }
+
         for _ in 0..3 {
             self.end_round();
             self.end_proposal();
@@ -170,6 +174,7 @@ impl Cluster {
         if self.rng.chance(1) && self.rng.chance(15) {
             self.change_leader();
         }
+
         self.check();
     }
 

@@ -32,6 +32,7 @@ fn a_family_has_one_level_and_ends_with_either_side() {
         world.state.child_topics(a).is_empty(),
         "a parent for placement feeds nothing"
     );
+
     let epoch = AttachEpoch(world.done(attach(b, a, 0)));
     for (child, parent) in [(b, a), (b, c), (c, b), (a, c)] {
         assert!(matches!(
@@ -40,10 +41,12 @@ fn a_family_has_one_level_and_ends_with_either_side() {
         ));
     }
     world.refused(&attach(c, c, 0));
+
     let detach = Command::DetachChild { child: b, epoch };
     world.done(detach.clone());
     world.done(attach(b, a, 0));
     world.refused(&detach);
+
     world.done(attach(c, a, 0));
     world.done(Command::DeleteTopic { topic: b });
     assert_eq!(world.state.child_topics(a).len(), 1);
@@ -100,6 +103,7 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             partitions,
             full: vec![],
         };
+
         // To a node that has not applied it yet, a new partition does not look deleted.
         let copy = CopyId {
             key: key(topics[0], 5),
@@ -113,6 +117,7 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             decide_staging_cleanup(&node(1), &world.state, copy.key),
             StagingCleanup::Keep
         );
+
         for topic in order.map(|at| topics[at]) {
             let before = world.owners(topic);
             for wrong in [2, u32::MAX] {
@@ -122,6 +127,7 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             world.done(grow(topic, 9));
             assert_eq!(world.owners(topic)[..3], before);
         }
+
         assert!(
             world
                 .state

@@ -46,21 +46,25 @@ fn its_partitions_begin_anew_spread_over_the_living() {
         .map(|(key, _)| key)
         .collect();
     assert_eq!(lost.len(), 3);
+
     world.kill(2);
     world.done(drain(3, true));
     world.done(forget(&world, 2));
+
     for key in &lost {
         let a = world.at(*key);
         assert!(a.owner == node(1) || a.owner == node(4), "{}", a.owner);
         assert_eq!((a.epoch, a.born, a.opened), (Epoch(2), Epoch(2), false));
         assert!(!partition_log_was_created(a), "an empty log may be made");
     }
+
     let mut counts: alloc::vec::Vec<usize> = [1, 4]
         .into_iter()
         .map(|n| world.state.partitions_owned_by(&node(n)).count())
         .collect();
     counts.sort_unstable();
     assert_eq!(counts, [4, 5]);
+
     // Once opened it is like any other.
     let first = lost[0];
     let now = world.at(first).clone();
@@ -83,6 +87,7 @@ fn moves_from_and_to_it_end_and_late_commands_about_them_are_refused_for_good() 
     };
     let from = of(&world, 2);
     let to = of(&world, 1);
+
     let command = world.set_target(from, 3);
     world.done(command);
     let command = world.begin(from);
@@ -91,10 +96,12 @@ fn moves_from_and_to_it_end_and_late_commands_about_them_are_refused_for_good() 
     world.done(command);
     let command = world.begin(to);
     world.done(command);
+
     let late = [world.complete(from, 9), world.complete(to, 9)];
     world.kill(2);
     let promote = world.promote(from, 9, 9);
     world.done(forget(&world, 2));
+
     assert_eq!(world.at(to).target, None, "its source is open again");
     assert_eq!(world.at(to).owner, node(1));
     for command in late.into_iter().chain([promote]) {
@@ -111,6 +118,7 @@ fn an_older_copy_elsewhere_is_dispatched_again_and_its_keeper_is_no_heir() {
     let moved = key(world.topic("orders", 1, None), 0);
     let first = world.at(moved).owner.clone();
     let (a, b) = if first == node(1) { (1, 2) } else { (2, 1) };
+
     let command = world.set_target(moved, b);
     world.done(command);
     let command = world.begin(moved);
@@ -118,14 +126,17 @@ fn an_older_copy_elsewhere_is_dispatched_again_and_its_keeper_is_no_heir() {
     let command = world.complete(moved, 7);
     world.done(command);
     world.kill(b);
+
     // The only one that could take it keeps the old copy.
     assert_eq!(
         world.refused(&forget(&world, b)),
         Refusal::TargetHoldsOldCopy
     );
     assert_eq!(world.state.partitions_without_next_owner(&node(b)), [moved]);
+
     world.done(drain(3, false));
     assert_eq!(world.state.partitions_without_next_owner(&node(b)), []);
+
     world.done(forget(&world, b));
     let now = world.at(moved);
     assert_eq!(now.owner, node(3));

@@ -46,6 +46,7 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
         has_log: true,
         ..MetadataProvenance::default()
     };
+
     // Before there are identities, the id alone tells.
     assert_eq!(
         world
@@ -53,6 +54,7 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
             .check_node_may_rejoin(&node(1), 1, false, &heritage(Some(B))),
         Ok(())
     );
+
     world.done(identify(A));
     let other = ProvenanceMismatch::OtherCluster { theirs: B, ours: A };
     for (id, has_log) in [(1, true), (1, false), (9, false)] {
@@ -67,6 +69,7 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
             Err(other)
         );
     }
+
     for cluster in [None, Some(A)] {
         let heritage = heritage(cluster);
         assert_eq!(
@@ -75,6 +78,7 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
                 .check_node_may_rejoin(&node(1), 1, false, &heritage),
             Ok(())
         );
+
         // One of this cluster may have joined in what a replaced quorum lost: its log tells.
         let unknown = world
             .state
@@ -89,10 +93,12 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
             "a founder"
         );
     }
+
     let told = world
         .state
         .check_node_may_rejoin(&node(1), 77, false, &heritage(None));
     assert_eq!(told, Err(ProvenanceMismatch::OtherDisk));
+
     let empty = MetadataProvenance::default();
     assert_eq!(
         world
@@ -119,6 +125,7 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
             .is_continuation_of_log(Some(RecoveryId(7)), point(1, 1)),
         "of a later one"
     );
+
     world.state.applied = RaftIndex(50);
     let future = world.refused(&recovered(7, 2, 90));
     assert!(matches!(future, Refusal::BadSettings { .. }));
@@ -126,6 +133,7 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
     world.done(recovered(8, 5, 40));
     world.done(recovered(7, 2, 9));
     assert_eq!(world.state.recoveries.len(), 2, "once each");
+
     let fits = |recovery, committed| world.state.is_continuation_of_log(recovery, committed);
     assert_eq!(
         all.map(|committed| fits(None, committed)),
@@ -138,6 +146,7 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
         !fits(Some(RecoveryId(9)), point(1, 1)),
         "recovered twice, side by side"
     );
+
     let heritage = MetadataProvenance {
         has_log: true,
         applied: point(3, 4),
@@ -179,10 +188,12 @@ fn topics_are_not_given_the_identity_of_one_that_was_lost() {
     let mut world = World::new(3);
     let kept = world.topic("a", 1, None);
     let end = world.state.applied.0;
+
     world.done(recovered(7, 1, end));
     let gone = TopicId(end + 1);
     let future = world.state.topic_id_for_raft_index(RaftIndex(end + 50));
     let again = world.topic("b", 1, None);
+
     assert_ne!(again, gone);
     assert_eq!(
         world.state.topic_id_for_raft_index(world.state.applied),
@@ -200,6 +211,7 @@ fn topics_are_not_given_the_identity_of_one_that_was_lost() {
         !world.state.has_applied_topic_creation(future)
             && !world.state.was_topic_lost_in_recovery(future)
     );
+
     let before = [kept, again];
     assert!(
         before

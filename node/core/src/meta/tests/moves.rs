@@ -38,9 +38,11 @@ fn a_whole_move_and_its_duplicates() {
         world.refused(&target),
         Refusal::OtherMove { current: Some(id) } if id == move_id
     ));
+
     let begin = world.begin(key);
     let handoff = HandoffId(world.done(begin.clone()));
     assert_eq!(world.refused(&begin), Refusal::HandoffRecorded);
+
     let complete = world.complete(key, 77);
     world.done(complete.clone());
     let now = world.at(key).clone();
@@ -57,6 +59,7 @@ fn a_whole_move_and_its_duplicates() {
             }
         }]
     );
+
     for late in [&complete, &begin, &target] {
         let refusal = world.refused(late);
         assert!(matches!(refusal, Refusal::NotOwner { .. }), "{refusal:?}");
@@ -69,6 +72,7 @@ fn a_whole_move_and_its_duplicates() {
         }),
         Refusal::OtherHandoff { current: None }
     ));
+
     world.done(reclaimed(key, 1, 1));
     world.done(reclaimed(key, 1, 1));
     assert!(world.at(key).ended.is_empty());
@@ -92,6 +96,7 @@ fn r5_a_duplicate_begin_cannot_revive_an_old_capture() {
     let begin = world.begin(key);
     let first = HandoffId(world.done(begin.clone()));
     let complete = world.complete(key, 5);
+
     let cancel = Command::CancelHandoff {
         key,
         handoff_id: first,
@@ -101,6 +106,7 @@ fn r5_a_duplicate_begin_cannot_revive_an_old_capture() {
         world.refused(&complete),
         Refusal::OtherHandoff { current: None }
     );
+
     let second = HandoffId(world.done(begin));
     assert_ne!(first, second);
     let current = Some(second);
@@ -127,12 +133,14 @@ fn r6_a_promotion_belongs_to_one_death() {
         *deaths = DeathGeneration(1);
     }
     assert_eq!(world.refused(&early), Refusal::OtherDeath);
+
     world.kill(1);
     let promote = world.promote(key, 5, 5);
     world.revive(1);
     assert_eq!(world.refused(&promote), Refusal::OtherDeath);
     world.kill(1);
     assert_eq!(world.refused(&promote), Refusal::OtherDeath);
+
     let promote = world.promote(key, 5, 5);
     world.done(register(1, 101, 1));
     assert_eq!(
@@ -140,9 +148,11 @@ fn r6_a_promotion_belongs_to_one_death() {
         Refusal::OtherDeath,
         "registered since"
     );
+
     world.kill(1);
     let behind = world.promote(key, 4, 5);
     assert_eq!(world.refused(&behind), Refusal::BehindTold);
+
     let promote = world.promote(key, 6, 5);
     world.done(promote.clone());
     assert_eq!(
@@ -162,16 +172,19 @@ fn r7_every_ended_epoch_is_kept_until_its_own_reclaim() {
     world.kill(1);
     let command = world.promote(key, 10, 10);
     world.done(command);
+
     let command = world.set_target(key, 3);
     world.done(command);
     world.kill(2);
     let command = world.promote(key, 20, 15);
     world.done(command);
+
     let told = |told| EpochEndCause::Promoted {
         told_hwm: Offset(told),
     };
     let ends: alloc::vec::Vec<_> = world.at(key).ended.iter().map(|e| e.end).collect();
     assert_eq!(ends, [told(10), told(15)]);
+
     assert!(matches!(
         world.refused(&reclaimed(key, 2, 1)),
         Refusal::NotOwner { .. }
@@ -180,6 +193,7 @@ fn r7_every_ended_epoch_is_kept_until_its_own_reclaim() {
         world.refused(&reclaimed(key, 3, 3)),
         Refusal::NotOwner { .. }
     ));
+
     world.done(reclaimed(key, 2, 2));
     assert_eq!(world.at(key).ended[0].owner, node(1));
 }
@@ -235,6 +249,7 @@ fn a_re_target_names_the_move_it_replaces_and_waits_for_no_handoff() {
         world.refused(&retarget),
         Refusal::ChangedSince { .. }
     ));
+
     let retarget = world.set_target(key, 3);
     assert_eq!(world.refused(&retarget), Refusal::HandoffRecorded);
     let clear = Command::ClearTarget {
@@ -243,10 +258,12 @@ fn a_re_target_names_the_move_it_replaces_and_waits_for_no_handoff() {
         no_room: false,
     };
     assert_eq!(world.refused(&clear), Refusal::HandoffRecorded);
+
     world.done(Command::CancelHandoff { key, handoff_id });
     let retarget = world.set_target(key, 3);
     let second = MoveId(world.done(retarget));
     assert_ne!(first, second);
+
     let late = Command::BeginHandoff {
         key,
         owner: node(1),

@@ -133,6 +133,7 @@ fn what_a_queue_could_not_keep_is_refused() {
         world.refused(&create("q", 2, None, across)),
         "one partition"
     ));
+
     let picky = SqsQueueMetadata {
         allowed_sources: Some(vec!["a".into()]),
         ..SqsQueueMetadata::default()
@@ -143,6 +144,7 @@ fn what_a_queue_could_not_keep_is_refused() {
         world.refused(&create("b", 1, Some("dead"), SqsQueueMetadata::default())),
         "RedriveAllowPolicy"
     ));
+
     let large = || SqsQueueMetadata {
         tags: [(String::new(), "x".repeat(5 << 20))].into(),
         ..SqsQueueMetadata::default()
@@ -201,6 +203,7 @@ fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
     let topic = TopicId(world.done(create("q", 2, None, SqsQueueMetadata::default())));
     let partition = PartitionIndex(1);
     let at = WallMs(1);
+
     // A promotion may begin the next epoch at a lower offset.
     for (epoch, end, kept) in [(1, 9, 9), (1, 5, 9), (2, 3, 3)] {
         let epoch = Epoch(epoch);
@@ -212,6 +215,7 @@ fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
             at,
         }];
         world.done(Command::ForgetIds { topic, purged });
+
         let now = world.state.topics.get(&topic).unwrap();
         let ids = now.purged_dedup_range(partition).unwrap();
         assert!(
@@ -220,5 +224,6 @@ fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
         assert!(!ids.contains_record(Offset(0), WallMs(3_600_000)));
         assert_eq!(now.purged_dedup_range(PartitionIndex(0)), None);
     }
+
     assert!(is_bad(world.refused(&member(2, "0.11.0")), "its ids"));
 }

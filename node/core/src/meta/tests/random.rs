@@ -8,11 +8,13 @@ fn random_command(rng: &mut Rng, world: &World, old: &[Command]) -> Command {
     if !old.is_empty() && rng.chance(15) {
         return rng.pick(old).clone();
     }
+
     let number = 1 + rng.below(5) as u64;
     let member = world.state.members.get(&node(number));
     let incarnation = member.map_or(NodeIncarnation(0), |m| m.incarnation);
     let deaths = member.map_or(DeathGeneration(0), |m| m.deaths);
     let keys: Vec<PartitionKey> = world.state.assignments().map(|(key, _)| key).collect();
+
     if keys.is_empty() || rng.chance(35) {
         let life = 1 + rng.below(1_000) as u64;
         let disk = if rng.chance(90) { number } else { 99 };
@@ -43,6 +45,7 @@ fn random_command(rng: &mut Rng, world: &World, old: &[Command]) -> Command {
             _ => create("b", 1 + rng.below(5) as u32, Some("a")),
         };
     }
+
     let key = *rng.pick(&keys);
     let now = world.at(key);
     let Some(target) = &now.target else {
@@ -65,6 +68,7 @@ fn random_command(rng: &mut Rng, world: &World, old: &[Command]) -> Command {
             world.set_target(key, number)
         };
     };
+
     match (rng.below(7), target.handoff) {
         (0, _) => world.set_target(key, number),
         (1, _) => Command::ClearTarget {
@@ -84,6 +88,7 @@ fn random_commands_keep_the_invariants() {
     let mut flips = 0_u64;
     let mut promotions = 0_u64;
     let mut removals = 0_usize;
+
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
         let mut world = World::new(4);
@@ -96,6 +101,7 @@ fn random_commands_keep_the_invariants() {
                 Command::ForcePromote { .. } if done => promotions += 1,
                 _ => {}
             }
+
             if done && is_once(&command) {
                 assert!(
                     matches!(world.apply(&command), Reply::Refused { .. }),
@@ -106,6 +112,7 @@ fn random_commands_keep_the_invariants() {
         }
         removals += world.state.removed.len();
     }
+
     // The walk must have been where it matters.
     assert!(flips > 500, "{flips} flips");
     assert!(promotions > 50, "{promotions} promotions");

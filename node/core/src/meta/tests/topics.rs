@@ -98,9 +98,11 @@ fn names_and_incarnations() {
         world.refused(&create("orders", 2, None)),
         Refusal::TopicExists
     );
+
     world.done(Command::DeleteTopic { topic: first });
     let delete = Command::DeleteTopic { topic: first };
     assert_eq!(world.refused(&delete), Refusal::UnknownTopic);
+
     let second = world.topic("orders", 2, None);
     assert_ne!(first, second);
     assert_eq!(world.refused(&delete), Refusal::UnknownTopic, "late delete");
@@ -110,6 +112,7 @@ fn names_and_incarnations() {
         epoch: Epoch(1),
     };
     assert_eq!(world.refused(&stale), Refusal::UnknownTopic);
+
     assert!(matches!(
         world.refused(&create("a/b", 1, None)),
         Refusal::BadName { .. }
@@ -150,6 +153,7 @@ fn bad_counts_and_settings_are_refused_with_the_allowed_range() {
             "{bad:?}: {refusal:?}"
         );
     }
+
     let topic = TopicId(world.done(with_settings(|s| {
         s.max_deliveries = Some(3);
         s.dead_letter = Some(name("dead"));
@@ -163,6 +167,7 @@ fn bad_counts_and_settings_are_refused_with_the_allowed_range() {
         change: vec![Setting::VisibilityMs],
     };
     assert!(matches!(world.refused(&bad), Refusal::BadSettings { .. }));
+
     // What is not named stays, and what comes of both together is checked.
     let change = |change: &[Setting], settings| Command::SetTopicSettings {
         topic,
@@ -171,6 +176,7 @@ fn bad_counts_and_settings_are_refused_with_the_allowed_range() {
     };
     let half = change(&[Setting::MaxDeliveries], TopicSettings::default());
     assert!(matches!(world.refused(&half), Refusal::BadSettings { .. }));
+
     world.done(change(
         &[Setting::MaxLeases, Setting::RetentionMs],
         TopicSettings {
@@ -190,6 +196,7 @@ fn bad_counts_and_settings_are_refused_with_the_allowed_range() {
             ..TopicSettings::default()
         }
     );
+
     assert!(matches!(
         world.refused(&Command::SetThrottle {
             bytes_per_s: Some(0)

@@ -148,6 +148,7 @@ fn a_session_is_for_the_applied_move_and_its_target_only() {
             current: Some(MoveId(10))
         })]
     );
+
     assert_eq!(
         open_session(&mut side, 10),
         vec![
@@ -165,6 +166,7 @@ fn a_session_is_for_the_applied_move_and_its_target_only() {
             move_id: MoveId(10)
         }]
     );
+
     let gone = apply(&mut side, 0, 11, Some(moving(11, None)));
     assert_eq!(
         gone,
@@ -180,6 +182,7 @@ fn a_freeze_settles_captures_and_repeats_its_answer() {
     open_session(&mut side, 10);
     apply(&mut side, 0, 12, Some(moving(10, Some(12))));
     assert_eq!(side.may_append(MonoMs(0), LEASE), Ok(()));
+
     assert_eq!(
         freeze(&mut side, 5, 12),
         vec![MoveSourceEffect::BeginSettle {
@@ -194,6 +197,7 @@ fn a_freeze_settles_captures_and_repeats_its_answer() {
     );
     assert_eq!(side.may_confirm_append(MonoMs(5), LEASE), Ok(()));
     assert!(side.may_consume());
+
     assert_eq!(freeze(&mut side, 6, 12), vec![]);
     let answer = vec![MoveSourceEffect::AnswerCapture {
         handoff_id: HandoffId(12),
@@ -267,6 +271,7 @@ fn time_alone_never_opens_a_frozen_partition() {
         side.step(MonoMs(MOVE_FREEZE_TIMEOUT_MS - 1), MoveSourceInput::Tick),
         vec![]
     );
+
     let cancel = vec![MoveSourceEffect::ProposeCancel {
         handoff_id: HandoffId(12),
     }];
@@ -286,6 +291,7 @@ fn time_alone_never_opens_a_frozen_partition() {
         cancel
     );
     assert!(side.is_frozen());
+
     assert_eq!(
         apply(
             &mut side,
@@ -345,6 +351,7 @@ fn a_restarted_owner_starts_frozen_and_captures_anew() {
             refusal: SourceRefusal::NoSession
         }]
     );
+
     let current = Some(MoveId(10));
     let none = SourceRefusal::NoSession;
     let other = SourceRefusal::OtherMove { current };
@@ -352,6 +359,7 @@ fn a_restarted_owner_starts_frozen_and_captures_anew() {
     open_session(&mut side, 10);
     assert_eq!(side.require_copy_session(MoveId(10)), Ok(()));
     assert_eq!(side.require_copy_session(MoveId(9)), Err(other));
+
     assert_eq!(
         freeze(&mut side, 2, 12),
         vec![MoveSourceEffect::BeginSettle {
@@ -368,6 +376,7 @@ fn the_flip_ends_everything_here() {
         epoch: Epoch(5),
         ..still()
     };
+
     assert_eq!(
         apply(&mut side, 1, 14, Some(flipped)),
         vec![
@@ -382,6 +391,7 @@ fn the_flip_ends_everything_here() {
             }
         ]
     );
+
     assert_eq!(
         side.may_append(MonoMs(1), LEASE),
         Err(AppendRefusal::NotOwner)
@@ -391,6 +401,7 @@ fn the_flip_ends_everything_here() {
         Err(AppendConfirmRefusal::NotOwner)
     );
     assert!(!side.may_consume());
+
     // A return to this node under a later epoch is another copy; this one stays ended.
     let back = Assignment {
         epoch: Epoch(6),
@@ -406,6 +417,7 @@ fn a_deleted_topic_answers_the_freeze_that_settles() {
     open_session(&mut side, 10);
     apply(&mut side, 0, 12, Some(moving(10, Some(12))));
     freeze(&mut side, 0, 12);
+
     let effects = apply(&mut side, 1, 13, None);
     assert_eq!(
         effects.first(),
@@ -420,6 +432,7 @@ fn a_deleted_topic_answers_the_freeze_that_settles() {
             reason: OwnershipEndReason::TopicGone
         })
     );
+
     assert_eq!(
         side.step(
             MonoMs(2),

@@ -249,6 +249,7 @@ impl InboundMoveMachine {
         self.progress.last_error = None;
         self.convergence.record_copy_pass(bytes, elapsed_us);
         self.last_pass = Some((bytes, elapsed_us));
+
         // Against the manifest that was just copied, the lengths are equal, so the digests are
         // comparable.
         if staged::compare_with_source_manifest(&self.manifest, &self.staged_within_manifest())
@@ -259,6 +260,7 @@ impl InboundMoveMachine {
             self.reset(out);
             return;
         }
+
         self.begin_step(InboundMoveStep::Refresh, out);
     }
 

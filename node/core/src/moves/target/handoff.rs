@@ -245,6 +245,7 @@ impl InboundMoveMachine {
             self.retry_leader(InboundMoveStep::AskHandoff, out);
             return;
         };
+
         let target = confirmed
             .assignment
             .as_ref()
@@ -420,6 +421,7 @@ impl InboundMoveMachine {
         if let Some(view) = &confirmed.assignment {
             self.from.clone_from(&view.owner);
         }
+
         let dead = confirmed
             .owner
             .filter(|liveness| liveness.status == MemberStatus::Dead)
@@ -428,6 +430,7 @@ impl InboundMoveMachine {
         let Some(attempt) = &mut self.attempt else {
             return;
         };
+
         if attempt.handoff_id.is_none() {
             // The copy was found installed, or the owner has died again. A forced promotion must
             // carry the owner's current death count, and wait the full delay first.
@@ -441,6 +444,7 @@ impl InboundMoveMachine {
             }
             attempt.promote = dead;
         }
+
         self.retry_leader(InboundMoveStep::Flip, out);
     }
 

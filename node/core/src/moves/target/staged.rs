@@ -66,6 +66,7 @@ pub(super) fn compare_with_source_manifest(
             Some(_) => {}
         }
     }
+
     if stale {
         StagedCopyComparison::Stale
     } else {
@@ -236,6 +237,7 @@ mod tests {
             ..segment(10, 8, 9, 30)
         };
         let m = manifest(0, vec![staged[0], compacted, staged[3]]);
+
         assert_eq!(
             (
                 compare_with_source_manifest(&m, &staged),
@@ -243,6 +245,7 @@ mod tests {
             ),
             (StagedCopyComparison::Stale, vec![])
         );
+
         let left = [staged[0], staged[3]];
         assert_eq!(
             segments_retained_by_source(&m, &staged),
@@ -302,6 +305,7 @@ mod tests {
             segment(30, 100, 1, 40),
             segment(40, 100, 1, 50),
         ];
+
         // A shorter prefix needs the source's check, and the active segment may have been truncated
         // and rewritten. A segment missing from the manifest is lost at the source.
         assert_eq!(

@@ -247,8 +247,10 @@ impl Worker {
         assert_eq!((ranges[0].from, ranges[0].to), (100, 104));
         assert!(!throttled, "the drain is never throttled");
         assert_eq!(renew, Some(HandoffId(20)));
+
         let finish = w.copied(104);
         assert!(matches!(finish, InboundMoveEffect::FinishStaging { .. }));
+
         let flip = w.one(InboundMoveInput::Finished);
         assert_eq!(
             flip,
@@ -299,10 +301,12 @@ fn a_move_that_waited_for_a_permit_asks_for_the_tail_again() {
         w.refreshed(100),
         InboundMoveEffect::PrepareInstall { .. }
     ));
+
     assert_eq!(
         w.one(InboundMoveInput::WaitedForPermit),
         InboundMoveEffect::RefreshSource
     );
+
     // A tail that grew during the wait is copied, and is no sign of a faster writer.
     let long = 100 + (64 << 20);
     let pass = w.refreshed(long);
@@ -315,6 +319,7 @@ fn a_move_that_waited_for_a_permit_asks_for_the_tail_again() {
         w.refreshed(long),
         InboundMoveEffect::PrepareInstall { .. }
     ));
+
     let begin = w.one(InboundMoveInput::InstallPrepared);
     assert!(
         matches!(

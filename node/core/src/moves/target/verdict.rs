@@ -52,6 +52,7 @@ pub fn ownership_change_outcome(
     let Some(view) = &confirmed.assignment else {
         return OwnershipChangeOutcome::TopicGone;
     };
+
     if view.epoch == copy.epoch && view.owner == *me {
         return if crate::reclaim::owner_may_open_copy(view, Some(mark)) {
             OwnershipChangeOutcome::Flipped
@@ -66,6 +67,7 @@ pub fn ownership_change_outcome(
     {
         return OwnershipChangeOutcome::FlippedAndEnded;
     }
+
     if view.epoch.next() != copy.epoch {
         return OwnershipChangeOutcome::Refused;
     }
@@ -76,6 +78,7 @@ pub fn ownership_change_outcome(
     else {
         return OwnershipChangeOutcome::Refused;
     };
+
     if mark.handoff_id.is_some() {
         return if target.handoff == mark.handoff_id {
             OwnershipChangeOutcome::Open
@@ -83,6 +86,7 @@ pub fn ownership_change_outcome(
             OwnershipChangeOutcome::Refused
         };
     }
+
     // A forced promotion is valid only for the owner's current death, so it can never apply once
     // the owner is alive (rule R6).
     match confirmed.owner {
@@ -175,11 +179,13 @@ mod tests {
             judge(Some(flipped.clone()), alive, Some(12)),
             OwnershipChangeOutcome::Flipped
         );
+
         flipped.owner = node("c");
         assert_eq!(
             judge(Some(flipped.clone()), alive, Some(12)),
             OwnershipChangeOutcome::Refused
         );
+
         flipped.epoch = Epoch(6);
         flipped.ended.push(UnreclaimedEpoch {
             epoch: Epoch(5),

@@ -128,12 +128,14 @@ fn r14_a_dead_sources_move_is_left_alone_but_its_handoff_is_cancelled() {
     let command = world.set_target(key, 2);
     world.done(command);
     world.kill(1);
+
     let plan = whole(&world.state);
     assert!(plan.steps.is_empty() && plan.cancels.is_empty());
     assert!(plan.notes.contains(&PlanNote::SourceDead {
         node: node(1),
         moves: 1
     }));
+
     world.revive(1);
     let command = world.begin(key);
     world.done(command);
@@ -147,6 +149,7 @@ fn r14_a_dead_sources_move_is_left_alone_but_its_handoff_is_cancelled() {
             ..
         }]
     ));
+
     carry_out(&mut world, &plan);
     assert!(world.at(key).target.is_some());
     assert!(whole(&world.state).cancels.is_empty());
@@ -177,6 +180,7 @@ fn a_dead_target_is_replaced_by_the_same_partitions_next_move() {
     let move_id = MoveId(world.done(command));
     world.done(drain(3, true));
     world.kill(2);
+
     // Only n1 can receive, so a move gains nothing.
     let plan = whole(&world.state);
     assert!(plan.steps.is_empty());
@@ -188,6 +192,7 @@ fn a_dead_target_is_replaced_by_the_same_partitions_next_move() {
             reason: CancelReason::TargetDead
         }]
     );
+
     world.done(drain(3, false));
     let plan = whole(&world.state);
     assert!(plan.cancels.is_empty());
@@ -197,6 +202,7 @@ fn a_dead_target_is_replaced_by_the_same_partitions_next_move() {
         (step.key, step.replaces, step.reason),
         (moved, Some(move_id), MoveReason::Retarget)
     );
+
     carry_out(&mut world, &plan);
     assert!(whole(&world.state).is_balanced());
 }
@@ -230,6 +236,7 @@ fn a_draining_target_with_a_handoff_is_cancelled_first_then_replaced() {
     world.done(command);
     world.done(drain(2, true));
     world.done(drain(1, true));
+
     let plan = whole(&world.state);
     assert!(matches!(
         plan.cancels[..],
@@ -240,10 +247,12 @@ fn a_draining_target_with_a_handoff_is_cancelled_first_then_replaced() {
         }]
     ));
     assert!(plan.steps.iter().all(|s| s.key != moved));
+
     carry_out(&mut world, &plan);
     let plan = whole(&world.state);
     assert!(plan.cancels.is_empty());
     assert_eq!(targets(&plan), [(moved, node(3))]);
+
     carry_out(&mut world, &plan);
     assert!(whole(&world.state).is_balanced());
 }
@@ -379,6 +388,7 @@ fn a_child_is_steered_off_its_parents_node_but_balance_wins() {
     assert_eq!(plan.steps.len(), 2);
     carry_out(&mut world, &plan);
     assert_eq!(together(&world, p, c), 0);
+
     // The spare ceiling goes to a node without the parent.
     let (mut world, p, c) = family(3, &[1], &[3]);
     let other = world.topic("other", 1, None);
@@ -387,12 +397,14 @@ fn a_child_is_steered_off_its_parents_node_but_balance_wins() {
     let plan = whole(&world.state);
     carry_out(&mut world, &plan);
     assert_eq!(together(&world, p, c), 0);
+
     // The parent's node is the only target.
     let (mut world, p, c) = family(2, &[1], &[2]);
     world.done(drain(2, true));
     let plan = whole(&world.state);
     carry_out(&mut world, &plan);
     assert_eq!((together(&world, p, c), spread(&world.state)), (1, 0));
+
     // A conflict alone is no reason to move.
     let (world, ..) = family(2, &[1, 2], &[1, 2]);
     assert!(whole(&world.state).is_balanced());

@@ -72,6 +72,7 @@ fn each_reason_is_named() {
         voters: ids(&[1, 2, 4]),
         learners: ids(&[]),
     };
+
     assert_eq!(
         holds(&world, 4, Some((7, 2)), &group),
         [
@@ -82,6 +83,7 @@ fn each_reason_is_named() {
             NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }
         ]
     );
+
     group.learners = ids(&[3]);
     group.leader = 1;
     assert_eq!(
@@ -92,11 +94,13 @@ fn each_reason_is_named() {
             NodeRemovalObstacle::LearnerFirst(node(3))
         ]
     );
+
     world.kill(4);
     assert_eq!(
         holds(&world, 4, None, &group)[..2],
         [NodeRemovalObstacle::Dead, NodeRemovalObstacle::Owned(1)]
     );
+
     world.revive(4);
     for number in 1..=3 {
         world.kill(number);
@@ -119,12 +123,14 @@ fn inbound_and_ended_copies_hold() {
         voters: ids(&[2, 3, 4]),
         learners: ids(&[1]),
     };
+
     let command = world.set_target(keys[0], 3);
     world.done(command);
     world.done(drain(3, true));
     assert!(holds(&world, 3, Some((0, 0)), &group).contains(&NodeRemovalObstacle::Inbound(1)));
     let command = world.begin(keys[0]);
     assert_eq!(world.refused(&command), Refusal::CannotReceive);
+
     world.done(drain(3, false));
     let command = world.begin(keys[0]);
     world.done(command);
@@ -167,6 +173,7 @@ fn only_holds_that_need_an_operator_block_a_drain() {
         learners: ids(&[]),
     };
     open_all(&mut world);
+
     let blocks = |world: &World, room: &[(u64, u64)], group: &Group| {
         let sizes = keys(world).into_iter().map(|key| (key, 100));
         let reports = DiskReports::new(sizes, room.iter().copied());
@@ -190,15 +197,18 @@ fn only_holds_that_need_an_operator_block_a_drain() {
         })
     };
     let roomy = [(1, 200), (2, 200), (3, 200)];
+
     // Owned partitions, leadership and undelivered records all clear by themselves.
     assert_eq!(blocks(&world, &roomy, &group), []);
     // So do missing reports.
     assert_eq!(blocks(&world, &[], &group), []);
+
     // No disk has room for both.
     let full = [(1, 0), (2, 0), (3, 150)];
     assert_eq!(blocks(&world, &full, &group), [no_room(1, 50, 3)]);
     let full = [(1, 0), (2, 70), (3, 0)];
     assert_eq!(blocks(&world, &full, &group), [no_room(2, 70, 2)]);
+
     let three = Group {
         leader: 1,
         voters: ids(&[1, 2, 4]),
@@ -210,18 +220,21 @@ fn only_holds_that_need_an_operator_block_a_drain() {
             NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }
         )]
     );
+
     // A learner will be a voter in time.
     let learner = Group {
         learners: ids(&[3]),
         ..three
     };
     assert_eq!(blocks(&world, &roomy, &learner), []);
+
     world.done(Command::SetRebalancePaused { paused: true });
     assert_eq!(
         blocks(&world, &roomy, &learner),
         [BlockerNeedingOperator::Hold(NodeRemovalObstacle::Paused)]
     );
     world.done(Command::SetRebalancePaused { paused: false });
+
     for other in [1, 2, 3] {
         world.done(drain(other, true));
     }
@@ -234,6 +247,7 @@ fn only_holds_that_need_an_operator_block_a_drain() {
         now[1..],
         [BlockerNeedingOperator::OtherDrains { left: 0, .. }]
     ));
+
     world.kill(4);
     assert!(
         blocks(&world, &roomy, &group)
@@ -249,6 +263,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     world.done(command);
     world.done(drain(5, true));
     world.kill(1);
+
     let reports = RemainingDataReport {
         undispatched: 9,
         waiting_for: [(node(1), 4), (node(2), 3)].into(),
@@ -261,6 +276,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     };
     let leader = node(2);
     let raft = group.view(&leader);
+
     let listed = list_node_removal_obstacles(&world.state, &node(5), Some(&reports), None, raft);
     let from = NodeRemovalObstacle::InboundFromDead {
         node: node(1),
@@ -277,6 +293,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
         waiting.clone(),
     ];
     assert_eq!(listed, all);
+
     assert!(
         listed
             .iter()
@@ -289,6 +306,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
             BlockerNeedingOperator::Hold(waiting)
         ]
     );
+
     world.revive(1);
     let listed = list_node_removal_obstacles(&world.state, &node(5), Some(&reports), None, raft);
     assert_eq!(
@@ -313,8 +331,10 @@ fn two_drains_that_could_each_end_alone_name_each_other() {
         let listed = holds(world, number, Some((0, 0)), group);
         blockers_needing_operator(&world.state, &node(number), &listed, group.view(&leader))
     };
+
     world.done(drain(3, true));
     assert_eq!(blocks(&world, 3, &group), []);
+
     world.done(drain(4, true));
     let both = |other| BlockerNeedingOperator::OtherDrains {
         others: [node(other)].into(),
@@ -323,9 +343,11 @@ fn two_drains_that_could_each_end_alone_name_each_other() {
     };
     assert_eq!(blocks(&world, 4, &group), [both(3)]);
     assert!(both(3).to_string().contains("without it and n3"));
+
     // The node that finishes first may still leave.
     assert!(holds(&world, 3, Some((0, 0)), &group).is_empty());
     assert!(holds(&world, 4, Some((0, 0)), &group).is_empty());
+
     // A fifth voter, or a learner that becomes one, makes room for both.
     world.done(register(5, 500, 5));
     group.learners = ids(&[5]);
@@ -343,11 +365,13 @@ fn a_drains_totals_count_what_cannot_move_yet() {
         let all = DrainTotals::new(&world.state, &node(2), &plan, &reports.sizes);
         ((all.partitions, all.bytes, all.unknown_sizes), plan)
     };
+
     // The target has room, has too little, or has not reported.
     for room in [&[(1, 1_000)][..], &[(1, 10)], &[]] {
         assert_eq!(preview(&world, 3, room).0, (2, 200, 0));
         assert_eq!(preview(&world, 2, room).0, (2, 100, 1));
     }
+
     world.done(Command::SetRebalancePaused { paused: true });
     let (totals, plan) = preview(&world, 3, &[(1, 1_000)]);
     assert_eq!(
@@ -355,6 +379,7 @@ fn a_drains_totals_count_what_cannot_move_yet() {
         ((2, 200, 0), 0, 2)
     );
     assert_eq!(plan.notes, [PlanNote::Paused]);
+
     world.kill(2);
     assert_eq!(preview(&world, 1, &[(1, 1_000)]).0, (2, 0, 2));
 }

@@ -30,6 +30,7 @@ fn a_rebalance_needs_each_planned_move_once_whatever_the_order_of_completion() {
             max_out: 1 + rng.below(3),
             small_per_slot: 1,
         };
+
         let needed = distance(&world);
         let mut started = BTreeMap::new();
         let mut last = needed;
@@ -40,11 +41,13 @@ fn a_rebalance_needs_each_planned_move_once_whatever_the_order_of_completion() {
                 *started.entry(step.key).or_insert(0) += 1;
             }
             carry_out(&mut world, &plan);
+
             let running = moving(&world.state);
             assert!(running.len() <= limits.max_in_flight);
             for holdings in world.state.partition_counts_by_node().values() {
                 assert!(holdings.inbound <= limits.max_in && holdings.outbound <= limits.max_out);
             }
+
             let now = distance(&world);
             assert_eq!(
                 now,
@@ -52,12 +55,14 @@ fn a_rebalance_needs_each_planned_move_once_whatever_the_order_of_completion() {
                 "every step is one step nearer"
             );
             last = now;
+
             if running.is_empty() {
                 break;
             }
             finish(&mut world, *rng.pick(&running));
             assert_eq!(distance(&world), last, "an end of a move changes no plan");
         }
+
         assert!(
             started.values().all(|times| *times == 1),
             "nothing moves twice"
@@ -116,10 +121,12 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
             .map(|_| 1 + rng.below(nodes as usize) as u64)
             .collect();
         let mut world = owned_by(nodes, &owners);
+
         for _ in 0..60 {
             disturb(&mut rng, &mut world, nodes);
             let plan = planned(&world, ConcurrentMoveLimits::default());
             carry_out(&mut world, &plan);
+
             let running: Vec<PartitionKey> = moving(&world.state)
                 .into_iter()
                 .filter(|key| {
@@ -137,6 +144,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
                 }
             }
         }
+
         // All nodes come back; from here on only the planner acts.
         for number in 1..=nodes {
             if !world.state.is_alive(&node(number)) {
@@ -144,6 +152,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
             }
         }
         world.done(drain(1, false));
+
         let mut rounds = 0;
         loop {
             let plan = planned(&world, ConcurrentMoveLimits::default());
@@ -152,6 +161,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
             if running.is_empty() {
                 break;
             }
+
             // A move whose target drains gets no handoff; the next pass retargets it.
             let goes = running.into_iter().find(|key| {
                 let target = world.at(*key).target.as_ref().expect("moves");
@@ -163,6 +173,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
             rounds += 1;
             assert!(rounds < 500, "it comes to rest");
         }
+
         assert!(whole(&world.state).is_balanced());
         assert!(spread(&world.state) <= 1);
         for (_, a) in world.state.assignments() {
@@ -180,8 +191,10 @@ fn a_plan_decided_on_an_older_state_can_only_fail() {
         let mut rng = Rng::new(seed);
         let owners: Vec<u64> = (0..12).map(|_| 1 + rng.below(2) as u64).collect();
         let mut world = owned_by(4, &owners);
+
         let old = planned(&world, ConcurrentMoveLimits::default());
         carry_out(&mut world, &old);
+
         let running = moving(&world.state);
         if let Some(key) = running.first() {
             let move_id = world.at(*key).target.as_ref().expect("moves").move_id;
@@ -191,6 +204,7 @@ fn a_plan_decided_on_an_older_state_can_only_fail() {
                 no_room: false,
             });
         }
+
         for step in &old.steps {
             assert!(matches!(
                 world.apply(&step.to_raft_command()),

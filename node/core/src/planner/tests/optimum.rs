@@ -14,6 +14,7 @@ fn fewest(state: &MetaState) -> Option<usize> {
     if receivers.is_empty() {
         return None;
     }
+
     let mut fixed = vec![0_usize; receivers.len()];
     let mut owners = Vec::new();
     for (_, a) in state.assignments() {
@@ -25,6 +26,7 @@ fn fewest(state: &MetaState) -> Option<usize> {
             owners.push(receivers.iter().position(|id| **id == a.owner));
         }
     }
+
     let mut least = None;
     let mut choice = vec![0_usize; owners.len()];
     loop {
@@ -39,6 +41,7 @@ fn fewest(state: &MetaState) -> Option<usize> {
         if even && least.is_none_or(|l| moves < l) {
             least = Some(moves);
         }
+
         let Some(digit) = choice.iter().position(|d| d + 1 < receivers.len()) else {
             return least;
         };
@@ -59,6 +62,7 @@ fn a_plan_has_the_fewest_moves_and_balances() {
             .map(|_| 1 + rng.below(skew) as u64)
             .collect();
         let mut world = owned_by(nodes, &owners);
+
         for number in 1..=nodes {
             if rng.chance(12) {
                 world.kill(number);
@@ -73,6 +77,7 @@ fn a_plan_has_the_fewest_moves_and_balances() {
                 world.apply(&command);
             }
         }
+
         let plan = whole(&world.state);
         assert_eq!(whole(&world.state), plan, "the same state, the same plan");
         let Some(fewest) = fewest(&world.state) else {
@@ -81,10 +86,12 @@ fn a_plan_has_the_fewest_moves_and_balances() {
         assert_eq!(plan.steps.len(), fewest, "seed {seed}: {:?}", world.state);
         compared += 1;
         with_moves_running += usize::from(!moving(&world.state).is_empty());
+
         carry_out(&mut world, &plan);
         assert!(spread(&world.state) <= 1, "seed {seed}");
         assert!(whole(&world.state).is_balanced(), "seed {seed}");
     }
+
     assert!(compared > 2_000 && with_moves_running > 300);
 }
 
@@ -100,6 +107,7 @@ fn a_child_meets_its_parent_only_where_no_balanced_plan_of_that_length_avoids_it
         let leaving = rest as u64 + 1;
         let p = world.topic("p", count as u32, None);
         let c = world.topic("c", count as u32, Some("p"));
+
         let mut parents = Vec::new();
         for index in 0..count {
             let owner = 1 + (index % rest) as u64;
@@ -108,6 +116,7 @@ fn a_child_meets_its_parent_only_where_no_balanced_plan_of_that_length_avoids_it
             place(&mut world, key(c, index as u32), leaving);
         }
         world.done(drain(leaving, true));
+
         let mut fewest = usize::MAX;
         for code in 0..rest.pow(count as u32) {
             let choice: Vec<usize> = (0..count)
@@ -120,6 +129,7 @@ fn a_child_meets_its_parent_only_where_no_balanced_plan_of_that_length_avoids_it
                 fewest = fewest.min(meet);
             }
         }
+
         let plan = whole(&world.state);
         carry_out(&mut world, &plan);
         let home = |topic, index| {
@@ -128,6 +138,7 @@ fn a_child_meets_its_parent_only_where_no_balanced_plan_of_that_length_avoids_it
                 .as_ref()
                 .map_or(a.owner.clone(), |t| t.node.clone())
         };
+
         let meet = (0..count as u32)
             .filter(|i| home(p, *i) == home(c, *i))
             .count();
@@ -155,6 +166,7 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
             (key, owner)
         })
         .collect();
+
     let mut least = None;
     for code in 0..nodes.len().pow(owners.len() as u32) {
         let place = |at: usize| code / nodes.len().pow(at as u32) % nodes.len();
@@ -164,6 +176,7 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
             .collect();
         let mut load = vec![0_usize; nodes.len()];
         let mut moves = 0;
+
         let fits = owners.iter().enumerate().all(|(at, (key, owner))| {
             let to = place(at);
             load[to] += 1;
@@ -180,6 +193,7 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
         if !fits {
             continue;
         }
+
         let loads = load.iter().zip(&nodes);
         let (taking, leaving): (Vec<_>, Vec<_>) =
             loads.partition(|(_, id)| state.can_receive_partitions(id));
@@ -193,6 +207,7 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
             least = Some(reached);
         }
     }
+
     least.expect("everything may stay")
 }
 
@@ -209,6 +224,7 @@ fn tight(seed: u64, alike: bool) -> (World, DiskReports) {
     let mut world = owned_by(nodes, &owners);
     open_all(&mut world);
     world.done(drain(nodes, true));
+
     let mut reports = DiskReports::default();
     for key in keys(&world) {
         let size = if alike { 1 } else { 1 + rng.below(9) as u64 };
@@ -219,6 +235,7 @@ fn tight(seed: u64, alike: bool) -> (World, DiskReports) {
             }
         }
     }
+
     let most = if alike { 4 } else { 20 };
     for number in 1..=nodes {
         let room = crate::defaults::MOVE_MIN_FREE_DISK_BYTES + rng.below(most) as u64;
@@ -267,6 +284,7 @@ fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
     let mut missed = 0;
     let mut longer = 0;
     let mut compared = 0;
+
     for seed in 0..3_000 {
         let (mut world, reports) = tight(seed, false);
         let best = best(&world.state, &reports);
@@ -274,6 +292,7 @@ fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
         compared += 1;
         missed += usize::from(reached.stay > best.stay);
         longer += usize::from(reached.stay == best.stay && reached != best);
+
         // Once a partition fits nowhere, it no longer counts toward the receivers' shares.
         let mut again = whole_on(&world.state, &reports);
         if !again.is_balanced() {
@@ -282,6 +301,7 @@ fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
             again = whole_on(&world.state, &reports);
         }
         assert!(again.is_balanced(), "seed {seed}: {again:?}");
+
         let noted = |note: &PlanNote| match note {
             PlanNote::NoRoom {
                 node: of,
@@ -293,6 +313,7 @@ fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
         let noted: usize = again.notes.iter().map(noted).sum();
         assert_eq!(noted, reached.stay, "seed {seed}: {again:?}");
     }
+
     assert!(
         missed * 50 < compared && longer * 50 < compared,
         "{missed} {longer}"

@@ -22,6 +22,7 @@ fn a_long_rebalance_takes_few_plans_and_keeps_its_slots_full() {
     let mut queue = None;
     let mut plans = 0;
     let mut moves = 0;
+
     loop {
         match next(&mut queue, &world) {
             Some(steps) => carry_out(
@@ -36,12 +37,14 @@ fn a_long_rebalance_takes_few_plans_and_keeps_its_slots_full() {
                 plans += 1;
             }
         }
+
         let running = moving(&world.state);
         assert_eq!(running.len(), MAX_MOVES_OUT.min(150 - moves));
         let Some(key) = running.first() else { break };
         finish(&mut world, *key);
         moves += 1;
     }
+
     assert_eq!(spread(&world.state), 0);
     assert!(plans <= 3 + MAX_MOVES_OUT, "{plans}");
 }
@@ -66,6 +69,7 @@ fn an_unexpected_change_ends_the_queue() {
             });
         },
     ];
+
     for surprise in surprises {
         let mut world = owned_by(3, &[1; 12]);
         let mut queue = begin(&mut world);
@@ -94,6 +98,7 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
                 epoch: now.epoch,
             });
         }
+
         let state = Arc::new(world.state.clone());
         let limits = ConcurrentMoveLimits {
             small_per_slot,
@@ -101,11 +106,13 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
         };
         let first = compute_rebalance_plan(&state, Some(disks), limits);
         assert_eq!(first.steps.len(), at_once);
+
         carry_out(&mut world, &first);
         assert_eq!(
             compute_rebalance_plan(&world.state, Some(disks), limits).steps,
             []
         );
+
         for step in &first.steps[1..] {
             finish(&mut world, step.key);
         }

@@ -64,12 +64,14 @@ fn nothing_is_placed_without_reports() {
     let plan = whole_on(&world.state, &DiskReports::default());
     assert!(plan.is_balanced());
     assert_eq!(plan.notes[..], [untold]);
+
     // Free space is reported, sizes are not.
     let rooms = DiskReports {
         free: reports.free.clone(),
         ..DiskReports::default()
     };
     assert_eq!(whole_on(&world.state, &rooms).notes, plan.notes);
+
     // Only n2 has not reported, so n3 gets its share.
     let mut some = DiskReports {
         free: reports.free.clone(),
@@ -81,6 +83,7 @@ fn nothing_is_placed_without_reports() {
     assert_eq!(plan.steps.len(), 1);
     assert_eq!(plan.steps[0].target, node(3));
     assert_eq!(whole_on(&world.state, &reports).steps.len(), 2);
+
     // A partition that never had a log is empty without a report.
     let fresh = owned_by(3, &[1, 1, 1]);
     assert_eq!(whole_on(&fresh.state, &rooms).steps.len(), 2);
@@ -108,10 +111,12 @@ fn a_target_that_had_no_room_is_not_chosen_again() {
     let (mut world, mut reports) = sized(3, &[(1, 100)], &[(1, 0), (2, 500), (3, 200)]);
     world.done(drain(1, true));
     let key = keys(&world)[0];
+
     let first = whole_on(&world.state, &reports).steps[0].target.clone();
     reports.full.insert((key, first.clone()));
     let second = whole_on(&world.state, &reports).steps[0].target.clone();
     assert_ne!(first, second);
+
     reports.full.insert((key, second));
     let plan = whole_on(&world.state, &reports);
     assert!(plan.is_balanced());
@@ -125,6 +130,7 @@ fn a_target_that_had_no_room_is_not_chosen_again() {
             ..
         }]
     ));
+
     // The exclusion applies to one partition only.
     let (mut other, sizes) = sized(3, &[(1, 1), (1, 1)], &[(1, 0), (2, 500), (3, 200)]);
     other.done(drain(1, true));
@@ -146,6 +152,7 @@ fn an_operators_move_to_a_node_without_room_is_refused_before_it_begins() {
         )
     };
     assert_eq!(asked(&world, &reports, keys[0]), None);
+
     let command = world.set_target(keys[1], 2);
     world.done(command);
     let refused = crate::meta::Refusal::NoRoom {
@@ -153,6 +160,7 @@ fn an_operators_move_to_a_node_without_room_is_refused_before_it_begins() {
         room: 90,
     };
     assert_eq!(asked(&world, &reports, keys[0]), Some(refused));
+
     // Repeating a running move does not count its bytes twice.
     assert_eq!(asked(&world, &reports, keys[1]), None);
     // Without reports, the target checks its own disk.
@@ -252,6 +260,7 @@ fn twelve_topics_of_ten_on_three_nodes_and_one_that_joins() {
         .collect();
     open_all(&mut world);
     world.done(register(4, 400, 4));
+
     let sizes = keys(&world).into_iter().zip(1..);
     let plan = whole_on(
         &world.state,
@@ -259,8 +268,10 @@ fn twelve_topics_of_ten_on_three_nodes_and_one_that_joins() {
     );
     assert_eq!(plan.steps.len(), 30, "120 over 4, and not one move more");
     assert!(plan.steps.iter().all(|step| step.target == node(4)));
+
     carry_out(&mut world, &plan);
     assert_eq!(spread(&world.state), 0);
+
     for topic in topics {
         let at = |n: u64| {
             let home = |index| {
@@ -276,6 +287,7 @@ fn twelve_topics_of_ten_on_three_nodes_and_one_that_joins() {
             at(4)
         );
     }
+
     assert_eq!(
         whole(&world.state).notes,
         [PlanNote::Balanced { moving: 30 }]

@@ -8,6 +8,7 @@ fn a_fixed_limit_says_nothing_about_the_queue() {
         let mut machine = with_baseline();
         let (_, sufficient_bytes) = run_under_pressure(&mut machine, half, 60);
         let too_short_bytes = machine.queue.too_short_bytes;
+
         // In order: no limit and a high p99; a fixed limit far below the adaptive one; a harmless
         // limit; no foreground.
         for (p99_us, speed) in [(9_000, 700), (9_000, 20), (1_000, 300), (0, 300)] {
@@ -19,6 +20,7 @@ fn a_fixed_limit_says_nothing_about_the_queue() {
                 };
                 machine.record_overridden_window(window, speed == 700);
             }
+
             let limits = machine.compute_next_limits(window(9_000, 0));
             assert_eq!(
                 limits.in_flight_max_bytes, sufficient_bytes,
@@ -75,6 +77,7 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
     let (_, sufficient_bytes) = run_under_pressure(&mut machine, 64 << 10, 40);
     let last_limit = machine.limit;
     assert!(last_limit.is_some());
+
     // While a copy runs under a fixed limit, the adaptive limits are those for a copy after a
     // pause.
     for n in 0..FORGET_WINDOWS {
@@ -87,9 +90,11 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
             "{n}"
         );
     }
+
     machine.record_overridden_window(window(2_000, 20 * MB), false);
     let long_ago = machine.record_overridden_window(window(2_000, 20 * MB), false);
     assert_eq!(long_ago.bytes_per_s, Some(machine.floor()));
+
     let idle = ThrottleWindowStats {
         samples: 0,
         ..window(0, 20 * MB)
@@ -106,6 +111,7 @@ fn a_limit_that_changes_within_a_window_does_not_lower_the_peak() {
         known.compute_next_limits(window(1_000, 400 * MB));
     }
     assert_eq!(known.peak.bytes_per_s(), 400 * MB);
+
     // The fixed limit is lifted in the last fifth of a window, and the copy ends soon after.
     for windows in 1..4 {
         let mut machine = known.clone();
@@ -120,6 +126,7 @@ fn a_limit_that_changes_within_a_window_does_not_lower_the_peak() {
         machine.record_overridden_window(window(1_000, 0), true);
         assert_eq!(machine.peak.bytes_per_s(), 400 * MB, "{windows}");
     }
+
     // From the adaptive limit to none.
     let mut machine = known.clone();
     play(&mut machine, 400 * MB, 40, 50);
@@ -128,6 +135,7 @@ fn a_limit_that_changes_within_a_window_does_not_lower_the_peak() {
         machine.record_overridden_window(window(9_000, mbs * MB), true);
     }
     assert!(machine.peak.bytes_per_s() >= 390 * MB);
+
     // And back, in the middle of a window without foreground load.
     let idle = |mbs: u64| ThrottleWindowStats {
         samples: 0,

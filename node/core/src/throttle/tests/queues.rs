@@ -12,11 +12,13 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
         longer += u32::from(limits.in_flight_max_bytes > COPY_IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
+
     // p99 is high, and copies miss the floor with any queue.
     let mut machine = with_baseline();
     for _ in 0..6 {
         machine.record_overridden_window(window(9_000, 400 * MB), true);
     }
+
     let mut longer = 0;
     let mut limit = None;
     for n in 0..200 {
@@ -39,12 +41,14 @@ fn unlimited_copies_are_throttled_as_soon_as_a_foreground_starts() {
     for _ in 0..20 {
         assert_eq!(machine.compute_next_limits(idle).bytes_per_s, None);
     }
+
     // The window ends early.
     assert!(
         !machine.should_end_window_early(LATENCY_SAMPLES_MIN - 1, 400 * MB)
             && !machine.should_end_window_early(LATENCY_SAMPLES_MIN, 0)
     );
     assert!(machine.should_end_window_early(LATENCY_SAMPLES_MIN, 1));
+
     let limits = machine.compute_next_limits(ThrottleWindowStats {
         elapsed_ms: 100,
         samples: LATENCY_SAMPLES_MIN,

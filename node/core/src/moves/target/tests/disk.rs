@@ -114,11 +114,13 @@ fn an_heir_takes_a_copy_without_a_capture_back_behind_a_barrier() {
             w.one(answer),
             InboundMoveEffect::Propose(Command::CancelHandoff { .. })
         ));
+
         assert_eq!(w.done(31), InboundMoveEffect::QueryBarrier);
         assert_eq!(
             w.one(confirmed(Some(heir()))),
             InboundMoveEffect::RollBack { copy: next() }
         );
+
         // The worker cannot roll back the empty log that the shard has created, and need not.
         assert!(matches!(w.one(disk()), InboundMoveEffect::Wait { .. }));
         assert_eq!(
@@ -159,7 +161,9 @@ fn a_start_that_finds_no_capture_never_proposes_the_flip() {
         );
         w
     };
+
     start().begins_again(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
+
     // The flip did happen: the slot with the end state has since been corrupted, and this is the
     // only copy.
     let mut w = start();

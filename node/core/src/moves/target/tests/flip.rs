@@ -42,6 +42,7 @@ fn a_refused_flip_goes_back_into_staging_and_keeps_the_target() {
     w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
         Refusal::OtherHandoff { current: None },
     )));
+
     assert_eq!(
         w.one(confirmed(Some(view(None)))),
         InboundMoveEffect::RollBack { copy: next() }
@@ -50,6 +51,7 @@ fn a_refused_flip_goes_back_into_staging_and_keeps_the_target() {
         w.one(InboundMoveInput::RolledBack),
         InboundMoveEffect::Wait { .. }
     ));
+
     assert_eq!(
         w.one(InboundMoveInput::Timer),
         InboundMoveEffect::OpenStaging
@@ -85,6 +87,7 @@ fn a_move_that_is_taken_back_or_replaced_stops_its_copy_and_says_which() {
         target.move_id = MoveId(target.move_id.0 + 1);
         Some(target)
     });
+
     for (target, outcome) in [
         (taken_back, MoveOutcome::Cancelled),
         (replaced, MoveOutcome::Superseded),
@@ -93,6 +96,7 @@ fn a_move_that_is_taken_back_or_replaced_stops_its_copy_and_says_which() {
         w.opened(100);
         let mut other = view(None);
         other.target = target.expect("it moves");
+
         assert_eq!(
             w.applied(11, Some(other)),
             vec![InboundMoveEffect::Interrupt]
@@ -148,6 +152,7 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
             Some(&view(Some(20))),
         ))
     };
+
     let mut w = make();
     assert_eq!(
         w.one(InboundMoveInput::Start),
@@ -157,6 +162,7 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
         w.one(confirmed(Some(flipped()))),
         InboundMoveEffect::Serve { copy: next() }
     );
+
     let mut w = make();
     w.one(InboundMoveInput::Start);
     w.one(confirmed(Some(view(Some(20)))));
@@ -171,6 +177,7 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
             captured_end: Offset(104),
         })
     );
+
     let mut w = make();
     w.one(InboundMoveInput::Start);
     assert_eq!(
@@ -204,6 +211,7 @@ fn a_freeze_without_a_tail_is_one_call_to_the_source_and_one_raft_entry() {
     let mut effect = w.one(InboundMoveInput::Frozen {
         capture: source(100),
     });
+
     let mut entries = 0;
     let mut local = 0;
     loop {
@@ -224,5 +232,6 @@ fn a_freeze_without_a_tail_is_one_call_to_the_source_and_one_raft_entry() {
             other => panic!("not a part of a freeze: {other:?}"),
         };
     }
+
     assert_eq!((entries, local), (1, 1));
 }

@@ -34,6 +34,7 @@ fn a_promotion_needs_every_record_that_the_owner_reported() {
         w.refreshed(reported),
         InboundMoveEffect::CopyRanges { .. }
     ));
+
     w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(1),
     });
@@ -42,6 +43,7 @@ fn a_promotion_needs_every_record_that_the_owner_reported() {
         why: "gone".into(),
     });
     assert!(matches!(wait, InboundMoveEffect::Wait { .. }));
+
     assert_eq!(
         w.one(InboundMoveInput::Timer),
         InboundMoveEffect::OpenSource
@@ -73,6 +75,7 @@ fn a_promotion_installs_first_and_names_the_death() {
     let mut w = Worker::begun();
     w.opened(100);
     w.copied(100);
+
     // The source dies during a refresh.
     let prepare = unreachable_with(&mut w, 3);
     assert!(matches!(prepare, InboundMoveEffect::PrepareInstall { .. }));
@@ -83,6 +86,7 @@ fn a_promotion_installs_first_and_names_the_death() {
     };
     assert_eq!((capture.hwm, capture.frontier), (Offset(100), Offset(50)));
     assert_eq!(mark.handoff_id, None);
+
     assert_eq!(
         w.one(InboundMoveInput::Finished),
         InboundMoveEffect::Propose(Command::ForcePromote {
@@ -96,6 +100,7 @@ fn a_promotion_installs_first_and_names_the_death() {
             told_hwm: Offset(100),
         })
     );
+
     // The leader has not waited long enough itself, which is no definite refusal.
     w.one(InboundMoveInput::Proposed(ProposeOutcome::NotProposed));
     let wait = w.one(InboundMoveInput::Barrier(Some(ConfirmedAssignment {
@@ -110,6 +115,7 @@ fn a_promotion_installs_first_and_names_the_death() {
         w.one(InboundMoveInput::Timer),
         InboundMoveEffect::Propose(Command::ForcePromote { .. })
     ));
+
     // The owner lives again: that death is over.
     w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
         Refusal::OtherDeath,
@@ -144,6 +150,7 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
         )));
         w.one(confirmed(Some(view(None))))
     };
+
     // Until its death is waited out, the source is asked again.
     let wait = refused(&mut w);
     assert!(matches!(wait, InboundMoveEffect::Wait { .. }), "{wait:?}");
@@ -154,6 +161,7 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
     let prepare = w.opened(100);
     assert!(matches!(prepare, InboundMoveEffect::PrepareInstall { .. }));
     w.one(InboundMoveInput::InstallPrepared);
+
     w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(2),
     });
@@ -162,6 +170,7 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
         matches!(prepare, InboundMoveEffect::PrepareInstall { .. }),
         "{prepare:?}"
     );
+
     w.one(InboundMoveInput::InstallPrepared);
     let finish = w.one(InboundMoveInput::Installed);
     let InboundMoveEffect::FinishStaging { mark, .. } = finish else {
