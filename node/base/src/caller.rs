@@ -75,12 +75,14 @@ impl Caller {
         if self.is_granted(ctx, operation, name) {
             return Ok(());
         }
+
         let enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);
         let decided = ctx.applied_metadata().authorize(&self.who, operation, name);
         // The caller may have been granted access since the first check.
         if decided.is_ok() && !self.lacks_required_tls(ctx) {
             return Ok(());
         }
+
         // Show the supplied name only if it is a real one: a user name may be a password in the
         // wrong field.
         let is_name = match operation {
@@ -94,6 +96,7 @@ impl Caller {
         } else {
             "?"
         };
+
         let (reason, message, hint) = match decided.err().filter(|_| !self.lacks_required_tls(ctx))
         {
             None => (
@@ -103,6 +106,7 @@ impl Caller {
             ),
             Some(denial) => self.words(ctx, denial, name),
         };
+
         ctx.metrics
             .access
             .denied
@@ -116,6 +120,7 @@ impl Caller {
             details,
             reason,
         );
+
         if enforced {
             Err(denial_error(reason, message, hint))
         } else {

@@ -155,6 +155,7 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
         private::create_dirs_durably(path).map_err(io("create", path))?;
     }
     let lock = lock(path)?;
+
     // Another process may have initialised the directory between the first check and the lock.
     let (node, fresh) = match inspect(path, config)? {
         Some(node) => (node, false),
@@ -163,12 +164,14 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
             (write_node(path, config)?, true)
         }
     };
+
     if !fresh {
         sync_file_system(&lock).map_err(io("sync", path))?;
     }
     remove_leftovers(path);
     contents::clear_backup_totals(path)?;
     private::restrict_to_owner(path);
+
     Ok(DataDir {
         path: path.to_path_buf(),
         node,
@@ -282,6 +285,7 @@ fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
         path: file_path.clone(),
         reason,
     };
+
     let mut text = String::new();
     File::open(&file_path)
         .and_then(|file| {
@@ -289,8 +293,10 @@ fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
                 .read_to_string(&mut text)
         })
         .map_err(io("read", &file_path))?;
+
     let value: serde_json::Value =
         serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
+
     // Check the format version first: a newer release's file may have other fields.
     let format = value
         .get("format")
@@ -302,6 +308,7 @@ fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
             found: format,
         });
     }
+
     serde_json::from_value(value).map_err(|error| damaged(error.to_string()))
 }
 
@@ -314,6 +321,7 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         .truncate(false)
         .open(&lock_path)
         .map_err(io("open", &lock_path))?;
+
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -330,6 +338,7 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         }
         Err(TryLockError::Error(source)) => return Err(io("lock", &lock_path)(source)),
     }
+
     // The pid is only for a second process's error message. The kernel's lock works even if this
     // write fails on a full disk.
     let _ = file

@@ -98,6 +98,7 @@ impl PartitionsAtDelayLimit {
                 "send one to its owner, which names the bound",
             ),
         };
+
         let message = format!(
             "partition {} takes no more delayed records: {cause}",
             key.partition

@@ -284,11 +284,13 @@ mod tests {
                     reads.borrow_mut()[at] += 1;
                 }
             };
+
             let users = [&loud, &loud, &loud, &loud, &quiet].into_iter().enumerate();
             futures::future::join_all(
                 users.map(|(at, user)| read(at, user.clone(), reads.clone())),
             )
             .await;
+
             let [loud @ .., quiet] = reads.take();
             assert!((300..500).contains(&quiet), "{loud:?} {quiet}");
             assert!(

@@ -317,6 +317,7 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
         AppendError::Busy { .. } => (ErrorCode::Busy, "try again shortly"),
         AppendError::TooLarge { .. } => (ErrorCode::TooLarge, "send less at once"),
     };
+
     WireFault::new(code, format!("the ingress WAL: {cause}"))
         .hint(hint)
         .retry_after_ms(if code == ErrorCode::TooLarge { 0 } else { 100 })

@@ -92,12 +92,14 @@ impl ShardMemory {
             .connections
             .min(descriptors * MEMORY_PER_CONNECTION_BYTES);
         narad_storage::limit_caches(shares.caches);
+
         let memory = Rc::new(Self {
             pool: Pool::new(shares),
             users: RefCell::default(),
             memory_slots: RefCell::default(),
             published: Default::default(),
         });
+
         let metrics = &ctx.metrics.memory;
         if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
             crate::process::memory::warn_if_budget_too_large(config.memory_bytes);
@@ -116,6 +118,7 @@ impl ShardMemory {
                 .get_or_create(&[("share", name)])
                 .inc_by(0);
         }
+
         crate::task::spawn("keeping the shares", memory.clone().keep(ctx.clone()));
         crate::task::spawn("returning freed memory", Self::trim(ctx.clone()));
         crate::task::spawn(
@@ -268,7 +271,9 @@ impl ShardMemory {
                 return_freed(is_near_budget(&ctx));
                 trimmed_at = Instant::now();
             }
+
             sleep(RETRY + RETRY_PER_WAITER * self.pool.waiters.take()).await;
+
             for (share, name) in MemoryShare::ALL {
                 let count = self.pool.take_shortages(share);
                 ctx.metrics
@@ -282,6 +287,7 @@ impl ShardMemory {
                     self.log_shortage(share, name);
                 }
             }
+
             match looked_at.map(|at| at.elapsed()) {
                 Some(since) if since < STALL => {}
                 since => {
@@ -291,6 +297,7 @@ impl ShardMemory {
                     looked_at = Some(Instant::now());
                 }
             }
+
             self.pool.retry.notify_waiters();
         }
     }
@@ -329,6 +336,7 @@ impl ShardMemory {
             let before = memory_slot.progress_bytes.replace(holds.then_some(now));
             was_watched && holds && before.is_some_and(|before| now - before < PROGRESS_BYTES)
         });
+
         for share in HELD {
             let mut excess = self
                 .pool
@@ -337,11 +345,13 @@ impl ShardMemory {
             stalled.sort_by_key(|memory_slot| {
                 std::cmp::Reverse(memory_slot.connection.held_bytes(share))
             });
+
             for memory_slot in &stalled {
                 let held_bytes = memory_slot.connection.held_bytes(share);
                 if excess == 0 || held_bytes <= MEMORY_PER_CONNECTION_BYTES {
                     break;
                 }
+
                 excess = excess.saturating_sub(held_bytes);
                 tracing::warn!(
                     holder = memory_slot.describe(),
@@ -422,6 +432,7 @@ impl ConnectionMemorySlot {
         {
             return;
         }
+
         // Revoke the connection's admission. A new login, or a call of another session on it,
         // restores that.
         self.admitted.take();

@@ -310,6 +310,7 @@ mod tests {
         metrics.count_call(Call::Produce, &Ok(()));
         let busy = WireFault::new(ErrorCode::Busy, "full");
         metrics.count_call(Call::Produce, &Err::<(), _>(busy));
+
         let text = metrics.render();
         for outcome in ["ok", "busy"] {
             let line = format!(r#"narad_calls_total{{call="Produce",outcome="{outcome}"}} 1"#);

@@ -55,6 +55,7 @@ impl TlsAndLoginState {
         let Some(tls) = self.tls.clone() else {
             return Ok(());
         };
+
         let mut told = None;
         let mut measured = None;
         let follow = move || loop {
@@ -69,6 +70,7 @@ impl TlsAndLoginState {
                 );
                 measured = Some(current);
             }
+
             std::thread::sleep(RELOAD);
             let reloaded = tls.reload();
             match &reloaded {
@@ -83,6 +85,7 @@ impl TlsAndLoginState {
             }
             told = reloaded.err();
         };
+
         std::thread::Builder::new()
             .name("certificates".into())
             .spawn(follow)

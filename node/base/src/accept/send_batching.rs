@@ -282,10 +282,12 @@ mod tests {
                 }
                 near.close().await.unwrap();
             };
+
             let mut got = Vec::new();
             join(write, far.read_to_end(&mut got)).await.1.unwrap();
             assert!(got == sent);
         };
+
         LocalExecutor::default().run(async {
             for has_ring in [true, false] {
                 join_all(pairs(BATCH_MAX + 2).await.into_iter().map(&talk)).await;

@@ -40,6 +40,7 @@ pub(super) fn advertised_addresses(
         }
         (None, None) => (bracket(&listen.ip().to_string()), listen.port()),
     };
+
     // Port forwarding is assumed to shift all ports by the same amount.
     let at = |bind: SocketAddr| {
         if bind.ip() != listen.ip() && !bind.ip().is_unspecified() {
@@ -51,6 +52,7 @@ pub(super) fn advertised_addresses(
             u16::try_from(shifted).ok().filter(|port| *port > 0)?,
         ))
     };
+
     let bulk = match &args.advertise_bulk {
         Some(text) => given("--advertise-bulk", text, binds.bulk.port(), problems)?,
         None => at(binds.bulk).or_else(|| {
@@ -61,10 +63,12 @@ pub(super) fn advertised_addresses(
             None
         })?,
     };
+
     check_reach("--advertise", &host, listen, &others, problems);
     if bulk.0 != host {
         check_reach("--advertise-bulk", &bulk.0, binds.bulk, &others, problems);
     }
+
     let text = |(host, port): (String, u16)| format!("{host}:{port}");
     let http = binds.http.and_then(at).map(text).unwrap_or_default();
     Some((text((host, port)), text(bulk), http))
@@ -111,6 +115,7 @@ fn given(
     } else {
         user_input::split_host_and_port(text)
     };
+
     let why = match parsed {
         Ok((host, _))
             if user_input::parse_ip(host)
@@ -142,6 +147,7 @@ fn check_reach(
     if !told_local && !bind.ip().is_loopback() {
         return;
     }
+
     match others.iter().find(|addr| is_elsewhere(addr)) {
         Some(other) if told_local => problems.add(
             flag,

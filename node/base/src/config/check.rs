@@ -25,12 +25,14 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
             None => return Err(ConfigErrors(problems.0)),
         },
     };
+
     let timings = timings(&args, &mut problems);
     let moves = moves(&args, &timings, &mut problems);
     let movers = movers(&args, moves.max_in, &mut problems);
     let storage = storage(&args, &mut problems);
     let (min_voters, max_voters) = voters(&args, &mut problems);
     let node_id = node_id(&args, &mut problems);
+
     // Make the path absolute, because the runtime does not open relative paths.
     let data_dir = args.data_dir.as_ref().map(|dir| {
         let absolute = |dir| std::path::absolute(dir).map_err(|error| error.to_string());
@@ -47,6 +49,7 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
             "is missing: say where this node keeps its data",
         );
     }
+
     let start = parse_bootstrap_mode(&args, &node_id, &mut problems);
     let security = super::SecuritySettings::from_args(&args, &mut problems);
     let binds = resolve_listen_addresses(&args, security.requires_tls_and_login(), &mut problems);
@@ -54,6 +57,7 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
     let addrs = binds.as_ref().and_then(|binds| {
         advertised_addresses(&args, binds, &start, node_id.as_ref(), &mut problems)
     });
+
     if let (Some(node_id), Some(data_dir), Some(binds), Some(addrs), Some(start), true) = (
         node_id,
         data_dir,
@@ -120,6 +124,7 @@ fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<Serve
             return None;
         }
     };
+
     let table = match user_input::parse_toml(&text) {
         Ok(table) => table,
         Err(why) => {
@@ -127,6 +132,7 @@ fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<Serve
             return None;
         }
     };
+
     let mut all = ServeArgs::default();
     for (key, value) in table {
         match setting(&key, value) {
@@ -147,6 +153,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
             "there is no such setting (narad serve --help lists them){meant}"
         ));
     };
+
     let text = match &value {
         toml::Value::String(text) => Some(text.clone()),
         toml::Value::Integer(number) => Some(number.to_string()),
@@ -168,6 +175,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
         (_, Some(text)) if value.is_integer() => text.into(),
         _ => value,
     };
+
     let table = toml::Table::from_iter([(key.to_owned(), value)]);
     table
         .try_into()
@@ -210,6 +218,7 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         planner_tick_ms: args.planner_tick_ms.unwrap_or(5_000),
         stop_timeout_ms: args.stop_timeout_ms.unwrap_or(30_000),
     };
+
     problems.add_unless(t.heartbeat_ms >= 10, "--heartbeat-ms", || {
         "must be 10 or more".into()
     });
@@ -221,6 +230,7 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         "--election-max-ms",
         || format!("must be above --election-min-ms ({})", t.election_min_ms),
     );
+
     problems.add_unless(
         t.move_lease_ms > t.heartbeat_ms.saturating_mul(2),
         "--move-lease-ms",
@@ -257,11 +267,13 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
             )
         },
     );
+
     problems.add_unless(
         t.force_promote_after_ms > t.dead_after_ms,
         "--force-promote-after-ms",
         || format!("must be above --dead-after-ms ({})", t.dead_after_ms),
     );
+
     for (flag, value) in [
         ("--disk-hung-after-ms", t.disk_hung_after_ms),
         ("--planner-tick-ms", t.planner_tick_ms),
@@ -322,6 +334,7 @@ fn moves(
         },
         copy_path: copy_path(args, problems),
     };
+
     problems.add_unless(
         m.freeze_budget_ms >= 1 && m.freeze_budget_ms < m.freeze_ttl_ms,
         "--freeze-budget-ms",
@@ -342,6 +355,7 @@ fn moves(
             )
         },
     );
+
     problems.add_unless(
         (4_096..=1 << 30).contains(&m.lag_bound_max_bytes),
         "--lag-bound-max-bytes",
@@ -350,6 +364,7 @@ fn moves(
     problems.add_unless((1..=1_000).contains(&m.passes_max), "--passes-max", || {
         "must be 1 to 1000".into()
     });
+
     problems.add_unless(
         (1..=256).contains(&m.max_in_flight),
         "--max-in-flight-moves",
@@ -384,6 +399,7 @@ fn storage(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> StorageSe
             .snapshot_entries
             .unwrap_or(limits::RAFT_ENTRIES_PER_SNAPSHOT),
     };
+
     let (least, most) = limits::SNAPSHOT_ENTRIES_RANGE;
     problems.add_unless(
         (least..=most).contains(&s.snapshot_entries),

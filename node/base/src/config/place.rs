@@ -57,6 +57,7 @@ fn founders(
             );
             continue;
         };
+
         check_addr("--peers", addr, problems);
         match NodeId::parse(id) {
             Ok(id) => {
@@ -71,6 +72,7 @@ fn founders(
             Err(error) => problems.add("--peers", format!("{id:?} {error}")),
         }
     }
+
     problems.add_unless(
         (1..=limits::SEED_ADDRESSES_MAX).contains(&peers.len()),
         "--peers",
@@ -148,6 +150,7 @@ pub(super) fn resolve_listen_addresses(
         }
         Some(text) => bind_addr("--listen", text, problems),
     };
+
     let bulk = match &args.bulk {
         Some(text) => bind_addr("--bulk", text, problems),
         None => listen.and_then(|listen| match listen.port().checked_add(1) {
@@ -161,10 +164,12 @@ pub(super) fn resolve_listen_addresses(
             }
         }),
     };
+
     let http = args
         .http
         .as_ref()
         .and_then(|text| bind_addr("--http", text, problems));
+
     for (flag, addr) in [("--listen", listen), ("--bulk", bulk), ("--http", http)] {
         if let Some(addr) = addr
             && !addr.ip().is_loopback()
@@ -180,6 +185,7 @@ pub(super) fn resolve_listen_addresses(
             );
         }
     }
+
     let listen = listen?;
     let bulk = bulk?;
     problems.add_unless(listen != bulk, "--bulk", || {
@@ -209,6 +215,7 @@ pub(super) fn resolve_shards_cpus_memory(
             }
         },
     };
+
     let usable = match &cpus {
         CpuPinning::List(list) => list.len(),
         CpuPinning::Auto | CpuPinning::None => {
@@ -223,11 +230,13 @@ pub(super) fn resolve_shards_cpus_memory(
         .rev()
         .find(|shards| min_memory_budget_bytes(*shards) <= memory);
     let shards = args.shards.or(fitting).unwrap_or(1);
+
     problems.add_unless(
         (1..=limits::SHARDS_MAX).contains(&shards),
         "--shards",
         || format!("must be 1 to {}", limits::SHARDS_MAX),
     );
+
     let least = min_memory_budget_bytes(shards.min(limits::SHARDS_MAX));
     problems.add_unless(args.memory.is_none() || memory >= least, "--memory", || {
         let least_mib = least.div_ceil(1 << 20);
@@ -248,6 +257,7 @@ fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
         if first > last || last >= nix::sched::CpuSet::count() {
             return Err(format!("{part:?} is not a range of CPUs"));
         }
+
         for cpu in first..=last {
             if list.contains(&cpu) {
                 return Err(format!("CPU {cpu} is named twice"));

@@ -34,6 +34,7 @@ impl SecuritySettings {
         } else {
             AccessControlMode::Off
         });
+
         problems.add_unless(!on || args.certs_dir.is_some(), "--certs-dir", || {
             "is missing, and TLS needs it; narad cert makes the files".into()
         });
@@ -46,12 +47,14 @@ impl SecuritySettings {
             "--access",
             || "must be named beside --tls optional: off, log or required".into(),
         );
+
         let private_topics = args.private_topics.unwrap_or(false);
         problems.add_unless(
             !private_topics || access == AccessControlMode::Required,
             "--private-topics",
             || "needs --access required, or callers without a login would see everything".into(),
         );
+
         let certs_dir = args.certs_dir.clone().filter(|_| on).and_then(|dir| {
             narad_text::user_input::expand_tilde(dir)
                 .map_err(|why| problems.add("--certs-dir", why))

@@ -84,6 +84,7 @@ fn timings_that_fence_each_other_keep_their_order() {
         flags(&with(&["--heartbeat-ms", "3000"])),
         ["--move-lease-ms"]
     );
+
     let scaled = [
         "--heartbeat-ms=100",
         "--election-min-ms=300",
@@ -143,14 +144,17 @@ fn founders_name_this_node_where_it_listens() {
     .expect("good");
     assert_eq!(config.addr, "localhost:7000");
     assert!(matches!(config.start, BootstrapMode::Found(founders) if founders.len() == 2));
+
     assert_eq!(flags(&with(&["--peers", "b=localhost:7002"])), ["--peers"]);
     assert_eq!(flags(&with(&["--peers", "a=localhost:7009"])), ["--peers"]);
+
     // It moved to another machine, and the entry stayed: the others would look for it at the old
     // one.
     let moved = with(&["--peers", "a=127.0.0.9:7000"]);
     assert_eq!(flags(&moved), ["--peers"]);
     let meant = [moved, vec!["--advertise", "127.0.0.9"]].concat();
     assert_eq!(flags(&meant), [""; 0]);
+
     assert_eq!(
         flags(&with(&["--peers", "a=localhost:7000,a=localhost:7002"])),
         ["--peers"]
@@ -171,6 +175,7 @@ fn ports_that_collide_are_told() {
 fn a_flag_beats_the_file_and_an_unknown_key_is_told() {
     let dir = std::env::temp_dir().join(format!("narad-config-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
+
     let good = dir.join("good.toml");
     std::fs::write(&good, "heartbeat_ms = 500\nshards = 3\n").unwrap();
     let config = Config::from_args_and_file(args(&with(&[
@@ -181,12 +186,14 @@ fn a_flag_beats_the_file_and_an_unknown_key_is_told() {
     ])))
     .expect("good");
     assert_eq!((config.timings.heartbeat_ms, config.shards), (500, 2));
+
     let bad = dir.join("bad.toml");
     std::fs::write(&bad, "heartbeat = 500\n").unwrap();
     assert_eq!(
         flags(&with(&["--config", bad.to_str().unwrap()])),
         ["--config"]
     );
+
     // What the rest of it would have said is not called missing.
     std::fs::write(&bad, "listen = \n").unwrap();
     assert_eq!(flags(&["--config", bad.to_str().unwrap()]), ["--config"]);
@@ -219,9 +226,11 @@ fn every_wrong_key_of_a_file_is_told_beside_every_other_problem() {
         "colour = 'red'\nshards = 'many'\nheartbeat_ms = 1\nwal_cap = 5\nlisten = '127.0.0.1:7000'\n",
     )
     .expect("the target directory can be written");
+
     let words = ["--node-id", "a", "--config", path.to_str().expect("text")];
     let errors = Config::from_args_and_file(args(&words)).expect_err("wrong");
     std::fs::remove_file(&path).expect("it is ours");
+
     let text = errors.to_string();
     for part in [
         "colour",
@@ -260,6 +269,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
         all.push('\n');
     }
     let table: toml::Table = toml::from_str(&all).expect("TOML");
+
     let knobs = knobs();
     for knob in &knobs {
         assert!(table.contains_key(knob), "{knob} is not in the sample file");
@@ -267,6 +277,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     for key in table.keys() {
         assert!(knobs.contains(key), "{key} is no setting");
     }
+
     let mut file: ServeArgs = table.try_into().expect("every value has the right type");
     // Founding and joining exclude each other; the sample shows both.
     file.join = None;
@@ -279,6 +290,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     // A limit that is set counts partitions, as the sample says.
     assert_eq!(shown.moves.small_per_slot, 1);
     shown.moves.small_per_slot = narad_core::defaults::SMALL_MOVES_PER_SLOT;
+
     let bare = ServeArgs {
         node_id: Some("n1".into()),
         data_dir: Some("/var/lib/narad".into()),
@@ -293,6 +305,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
         ..ServeArgs::default()
     };
     let plain = Config::from_args_and_file(bare).expect("valid");
+
     assert_eq!(
         (shown.timings, shown.moves, shown.storage.segment_bytes),
         (plain.timings, plain.moves, plain.storage.segment_bytes),
@@ -310,6 +323,7 @@ fn what_is_advertised_is_a_host_with_or_without_a_port() {
         Config::from_args_and_file(args(&with(more)))
             .map(|config| format!("{} {}", config.addr, config.bulk_addr))
     };
+
     for (given, addrs) in [
         ("h", "h:7000 h:7001"),
         (" h:9000", "h:9000 h:9001"),
@@ -318,10 +332,12 @@ fn what_is_advertised_is_a_host_with_or_without_a_port() {
     ] {
         assert_eq!(told(&["--advertise", given]).unwrap(), addrs);
     }
+
     assert_eq!(
         told(&["--advertise=h:9", "--advertise-bulk=g:5"]).unwrap(),
         "h:9 g:5"
     );
+
     for given in [
         "",
         "7000",
@@ -339,6 +355,7 @@ fn what_is_advertised_is_a_host_with_or_without_a_port() {
             "{given}"
         );
     }
+
     // An address for documentation; nothing is sent there.
     assert_eq!(
         flags(&with(&["--join", "203.0.113.9:7000"])),

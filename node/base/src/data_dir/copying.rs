@@ -70,6 +70,7 @@ impl DirectoryCopy {
                 "it lies inside the directory that is copied",
             )));
         }
+
         let partial = to.with_added_extension("partial");
         to.parent()
             .map_or(Ok(()), super::private::create_dirs_durably)
@@ -78,6 +79,7 @@ impl DirectoryCopy {
             .mode(0o700)
             .create(&partial)
             .map_err(at(&partial))?;
+
         let mut copying = Self {
             from: from.into(),
             to: to.into(),
@@ -126,6 +128,7 @@ impl DirectoryCopy {
     /// readings agree.
     pub fn copy_files_when_stable(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
         self.create_directory(dir)?;
+
         let read = || {
             let files = entries(dir)?.into_iter().filter(|path| {
                 path.is_file()
@@ -138,6 +141,7 @@ impl DirectoryCopy {
                 .map(|path| Ok((fs::read(&path).map_err(at(&path))?, path)))
                 .collect::<io::Result<Vec<_>>>()
         };
+
         let mut last = None;
         for _ in 0..READINGS_MAX {
             match read() {
@@ -180,10 +184,12 @@ impl DirectoryCopy {
             .map_or(Ok(()), |dir| self.create_directory(dir))?;
         let from = File::open(path).map_err(at(path))?;
         let mut to = File::create_new(self.place(path)?)?;
+
         while bytes > 0 {
             if !waits() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
+
             // Other writers use the disk too, and a file system may refuse to clone one file.
             self.check_free_space([bytes])?;
             match io::copy(&mut (&from).take(bytes.min(STEP_BYTES)), &mut to).map_err(at(path))? {
@@ -191,6 +197,7 @@ impl DirectoryCopy {
                 copied => bytes -= copied,
             }
             to.sync_data()?;
+
             // Cached pages would slow the node's direct writes.
             for file in [&from, &to] {
                 let _ = nix::fcntl::posix_fadvise(

@@ -97,12 +97,14 @@ mod tests {
         assert_eq!(risk("ext4 /dev/sda rw,data=ordered", true), None);
         assert_eq!(risk("xfs /dev/sda rw,attr2", true), None);
         assert_eq!(risk("ext4 /dev/sda rw,nobarrier", false), None);
+
         let stored = |has_cache| {
             let line = "2 1 259:2 / /data rw - ext4 /dev/sda rw";
             PowerLossRisk::judge(line, "rw\nnobarrier\n", has_cache, false)
         };
         assert_eq!(stored(true), Some(PowerLossRisk::NoBarriersInSuperblock));
         assert_eq!(stored(false), None);
+
         for (mount, cause) in [
             ("ext4 /dev/sda rw,nobarrier", "with nobarrier"),
             ("f2fs /dev/sda rw,fsync_mode=nobarrier", "with fsync_mode="),

@@ -57,6 +57,7 @@ pub(super) fn detect_copy_and_retire_wals(
     if copy && !restored && dir.join(RENAMED).exists() {
         return Err(DataDirError::NotOriginal { path: dir.into() });
     }
+
     // Retire a copy's WALs despite `--restored=false`, which may be left from an earlier start.
     // That is harmless for an exact copy.
     let shards = dir.join("shards");
@@ -64,6 +65,7 @@ pub(super) fn detect_copy_and_retire_wals(
         retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
         sync_dir(&shards)?;
     }
+
     if said.is_some() {
         tracing::warn!(
             restored,
@@ -71,11 +73,13 @@ pub(super) fn detect_copy_and_retire_wals(
             "`restored` is meant for one start: take it out of the settings now"
         );
     }
+
     match set_restored(dir, restored) {
         // The disk may be full. The existing file records the same state, so the start continues.
         Err(error) if restored == copy => tracing::warn!(%error, "this start is not noted"),
         noted => noted?,
     }
+
     if restored {
         tracing::warn!(
             "the data directory is a restored copy: what was stored on this node since it was made is lost"

@@ -173,6 +173,7 @@ fn a_listener_that_would_share_its_port_is_seen() {
         setsockopt, socket, sockopt,
     };
     use std::os::fd::AsRawFd;
+
     let shared = socket(
         AddressFamily::Inet,
         SockType::Stream,
@@ -184,10 +185,12 @@ fn a_listener_that_would_share_its_port_is_seen() {
     bind(shared.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).unwrap();
     let addr: SockaddrIn = getsockname(shared.as_raw_fd()).unwrap();
     let addr = SocketAddr::from((addr.ip(), addr.port()));
+
     assert!(
         ports::check_port_free(addr).is_ok(),
         "bound, but nobody listens"
     );
+
     listen(&shared, Backlog::new(8).unwrap()).unwrap();
     let error = ports::check_port_free(addr).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);

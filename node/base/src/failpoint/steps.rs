@@ -101,6 +101,7 @@ pub async fn run_with_move_failpoint<F: Future<Output = InboundMoveInput>>(
         }),
         _ => None,
     };
+
     let answer = perform(effect).await;
     lost.unwrap_or(answer)
 }

@@ -9,6 +9,7 @@ pub fn topic_at_quota(topic: &Topic) -> Option<WireFault> {
     let name = &topic.name;
     let settings = &topic.settings;
     let quota = format_size(settings.quota_bytes?);
+
     let mut waits = Vec::new();
     if !topic.only_feeds_children() {
         waits.push(match (settings.feed_only, settings.paused) {
@@ -26,6 +27,7 @@ pub fn topic_at_quota(topic: &Topic) -> Option<WireFault> {
             "its dedup id, if it has one, has left the --dedup-window of {window}"
         ));
     }
+
     let then = match settings.delete_acked {
         true => "it is then deleted within about a minute",
         false => "narad topic trim then deletes it",

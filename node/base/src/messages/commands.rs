@@ -168,6 +168,7 @@ impl QueueCommandOutcome {
         self.records = self.records.saturating_add(other.records);
         self.cancelled = self.cancelled.max(other.cancelled);
         self.has_ids |= other.has_ids;
+
         for (holder, more) in other.seen {
             let all = self.seen.entry(holder).or_insert(ConsumerActivity {
                 idle_ms: u64::MAX,
@@ -180,12 +181,15 @@ impl QueueCommandOutcome {
         for (holder, more) in other.held {
             self.add_consumer_lease_summary(holder, more);
         }
+
         keep_first(&mut self.seen, |consumer| consumer.idle_ms);
         keep_first(&mut self.held, |leases| u64::MAX - leases.oldest.0);
+
         self.jobs.extend(other.jobs);
         self.jobs
             .sort_by_key(|(partition, job)| (*partition, job.offset));
         self.jobs.truncate(LISTED_JOBS_MAX + 1);
+
         self.reasons.extend(other.reasons);
         self.reasons.sort_by_key(|(place, _)| *place);
         self.reasons.truncate(LISTED_JOBS_MAX + 1);

@@ -74,6 +74,7 @@ impl ChildMetrics {
     ) {
         let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();
         lags.for_each(|lag| *sums.entry(lag.epoch).or_default() += *lag);
+
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *shown);
         let mut labelled: HashMap<ChildLabel, Lag> = HashMap::new();
@@ -84,6 +85,7 @@ impl ChildMetrics {
                     sums.remove(&child.epoch).unwrap_or_default();
             }
         }
+
         for (label, lag) in labelled {
             self.lag_records
                 .get_or_create(&label)
@@ -99,6 +101,7 @@ impl ChildMetrics {
             self.dropped_records.get_or_create(&label).inc_by(0);
             shown.insert(label);
         }
+
         for gone in before.difference(&shown) {
             self.lag_records.remove(gone);
             self.not_due_records.remove(gone);

@@ -196,6 +196,7 @@ impl TopicMetrics {
                 )
             })
             .collect();
+
         let mut labels = self.labels();
         let kept = chosen.values().collect::<std::collections::HashSet<_>>();
         for gone in labels.values().filter(|label| !kept.contains(label)) {
@@ -206,6 +207,7 @@ impl TopicMetrics {
                 family.remove(gone);
             }
         }
+
         *labels = chosen;
         self.without_series
             .set(state.topics.len().saturating_sub(most) as i64);
@@ -237,6 +239,7 @@ impl TopicMetrics {
             .map(|label| (label, Default::default()))
             .collect();
         let mut worst: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
+
         for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
         {
             if depth.backlog.pinned_bytes >= UNDELETABLE_ACKED_WARN_BYTES {
@@ -247,6 +250,7 @@ impl TopicMetrics {
                 *value = add(*value, &depth);
             }
         }
+
         self.pinned.clear();
         for ([topic], (bytes, (partition, offset))) in worst {
             let record = [
@@ -256,6 +260,7 @@ impl TopicMetrics {
             ];
             self.pinned.get_or_create(&record).set(bytes as i64);
         }
+
         for (label, values) in sums {
             for (family, value) in self.gauges.iter().zip(values) {
                 family.get_or_create(label).set(value as i64);

@@ -56,6 +56,7 @@ pub fn spawn_executor_thread(
             CpuSet::online()?.filter(|at| allowed.contains(&at.cpu)),
         ),
     };
+
     LocalExecutorBuilder::new(placement)
         .name(name)
         .io_memory(match work {

@@ -106,6 +106,7 @@ impl Write for StderrLogWriter {
             ))
         });
         let line = named.as_ref().map_or(text.as_bytes(), String::as_bytes);
+
         let kept = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
             .trim_end()
             .to_owned();
@@ -115,6 +116,7 @@ impl Write for StderrLogWriter {
         }
         latest.push_back(kept);
         drop(latest);
+
         io::stderr().write_all(line).map(|()| given.len())
     }
 

@@ -168,6 +168,7 @@ mod tests {
                     executors, movers, ..
                 } = budget;
                 assert_eq!(movers == 4, limit_bytes >= (executors + 4 - movers) << 20);
+
                 let buffers = (executors - movers) * budget.request_executor_buffer_bytes() as u64
                     + movers * budget.mover_buffer_bytes() as u64;
                 assert!(!budget.is_insufficient());

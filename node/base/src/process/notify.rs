@@ -49,6 +49,7 @@ pub fn send_state_to_systemd(state: SystemdServiceState, status: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
     };
+
     let state = match state {
         SystemdServiceState::Ready => "READY=1".to_owned(),
         SystemdServiceState::Stopping => "STOPPING=1".to_owned(),
@@ -59,6 +60,7 @@ pub fn send_state_to_systemd(state: SystemdServiceState, status: &str) {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&socket),
     };
+
     let sent = addr.and_then(|addr| {
         let from = UnixDatagram::unbound()?;
         // Do not block if the socket's queue is full.

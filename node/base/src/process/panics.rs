@@ -23,11 +23,13 @@ pub fn abort_on_panic() {
             tracing::debug!("the RPC library panicked at {file}: {message}");
             return;
         }
+
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed").to_owned();
         let place = info
             .location()
             .map_or_else(String::new, |at| format!(" at {}:{}", at.file(), at.line()));
+
         tracing::error!(
             thread = name,
             "{message}{place}; an invariant of this node is broken, so it ends now"
@@ -74,6 +76,7 @@ mod tests {
             let message = info.payload_as_str().unwrap_or("");
             let _ = tell.send((file.to_owned(), message.to_owned()));
         }));
+
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
             .spawn(|| async {
@@ -85,10 +88,12 @@ mod tests {
                 glommio::timer::sleep(Duration::from_millis(100)).await;
             });
         executor.expect("it starts").join().expect("it ends");
+
         let (file, message) = told
             .recv_timeout(Duration::from_secs(60))
             .expect("the helper panics; the exception in the hook is not needed any more");
         std::panic::set_hook(before);
+
         assert!(is_late_helper(&file, &message), "{file}: {message}");
         assert!(!is_late_helper(
             "node/shard/src/lib.rs",
@@ -173,6 +178,7 @@ mod tests {
             executor.expect("it starts").join().expect("it ends");
             return;
         }
+
         let run = |way: &str| {
             let name = concat!(
                 "process::panics::tests::",
@@ -182,10 +188,12 @@ mod tests {
             child.args(["--exact", "--nocapture", name]).env(CHILD, way);
             child.output().expect("it runs")
         };
+
         let library = run("library");
         let told = String::from_utf8_lossy(&library.stdout);
         assert!(library.status.success(), "{library:?}");
         assert!(told.contains("1 passed"), "{told}");
+
         let handler = run("handler");
         assert_eq!(
             handler.status.signal(),

@@ -156,6 +156,7 @@ impl PasswordHashThread {
             // dropped.
             let _ = self.jobs.set(jobs);
         }
+
         let (answer, done) = oneshot::channel();
         let job = Box::new(move || {
             if !answer.is_closed() {
