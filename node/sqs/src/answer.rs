@@ -130,6 +130,7 @@ impl Answer {
             serde_json::to_writer(&mut self.bytes, text).expect("memory takes every write");
             return;
         }
+
         let mut from = 0;
         for (at, c) in text.char_indices() {
             let escape = match c {
@@ -310,6 +311,7 @@ impl Answer {
         if let Some((_, first)) = ours.first().filter(|_| ours.len() == outcomes.len()) {
             return Err((*first).clone());
         }
+
         self.has_failed_entry = failed.clone().next().is_some();
         let done = outcomes
             .iter()
@@ -318,6 +320,7 @@ impl Answer {
             entry.text("Id", id);
             fields(entry, value);
         });
+
         self.list(
             ["Failed", "BatchResultErrorEntry"],
             failed,

@@ -116,6 +116,7 @@ impl Draft {
         if let Some(why) = breach {
             return Err(Error::invalid("QueueName", name, why));
         }
+
         let mut draft = Self {
             name: TopicName(name.into()),
             settings: TopicSettings {
@@ -132,6 +133,7 @@ impl Draft {
         draft.settings.max_leases =
             (IN_FLIGHT_MAX / draft.partitions()).min(CONFIGURABLE_LEASES_MAX);
         draft.queue.dedup.across_keys = is_fifo;
+
         draft.set(attributes, now)?;
         Ok(draft)
     }
@@ -245,6 +247,7 @@ impl Draft {
         } else {
             "messageGroup"
         };
+
         vec![
             ("QueueArn", Some(site.arn(self.name.as_str()))),
             ("CreatedTimestamp", seconds(queue.created.0)),
@@ -316,6 +319,7 @@ impl Draft {
                 .1?;
             Some(serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text)))
         };
+
         for (name, text) in attributes {
             let mut wanted = self.clone();
             let is_same = wanted.set_one(name, text).is_ok()

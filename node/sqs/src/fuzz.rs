@@ -31,6 +31,7 @@ pub fn request(body: &[u8]) {
         let Ok(request) = Request::read(target, "/", "", body) else {
             continue;
         };
+
         let params = request.params();
         let entries = params
             .entries("SendMessageBatchRequestEntry")
@@ -40,6 +41,7 @@ pub fn request(body: &[u8]) {
             .map(|entry| entry.1)
             .chain([params])
             .for_each(message);
+
         let attributes = params
             .text_map(["Attributes", "Attribute"], "Name")
             .unwrap_or_default();
@@ -59,6 +61,7 @@ pub fn request(body: &[u8]) {
                 .collect();
             assert_eq!(draft.check_same(&last, &SITE), Ok(()));
         }
+
         let handle = params.required("ReceiptHandle").unwrap_or_default();
         request.for_each_unread(&mut |_| {});
         drop((request.queue(), read_task_handle(handle)));
@@ -83,6 +86,7 @@ fn message(params: Params<'_>) {
     let Ok(message) = Message::read(params, &topic) else {
         return;
     };
+
     let id = crate::handles::uuid(1);
     let action = Action::ReceiveMessage;
     let extras = message.extras(&id, None, None);
@@ -92,6 +96,7 @@ fn message(params: Params<'_>) {
         deliveries: 1,
         first_delivered: None,
     };
+
     let all = Request::read(
         None,
         "/",
@@ -100,21 +105,25 @@ fn message(params: Params<'_>) {
     )
     .expect("a form");
     let wanted = Wanted::read(all.params()).expect("texts");
+
     let json = |write: &dyn Fn(&mut Answer)| {
         let mut answer = Answer::begin(Protocol::Json, action);
         write(&mut answer);
         serde_json::from_slice::<Value>(&answer.end(action, "")).expect("an answer is JSON")
     };
+
     let digests = crate::digests::of_bodies(&[message.body(); 5]);
     let sent = json(&|answer| message.write_sent(answer, &id, &digests[4], None));
     let received = [received];
     let got = json(&|answer| crate::received::write(answer, &received, &topic, &wanted, &SITE));
+
     let got = &got["Messages"][0];
     assert_eq!(got["Body"].as_str(), params.required("MessageBody").ok());
     assert_eq!(
         (&got["MessageId"], &got["MD5OfBody"]),
         (&sent["MessageId"], &sent["MD5OfMessageBody"])
     );
+
     // The node refuses a header with Narad's own prefix.
     if !extras
         .headers()
@@ -137,6 +146,7 @@ pub fn signature(bytes: &[u8]) {
     let [path, query, headers @ .., body] = &lines[..] else {
         return;
     };
+
     let headers = headers.iter().filter_map(|line| line.split_once(':'));
     let headers: Vec<_> = headers
         .map(|(name, value)| (name, value.as_bytes()))
@@ -147,6 +157,7 @@ pub fn signature(bytes: &[u8]) {
         query,
         headers: &headers,
     };
+
     if let Some(signature) =
         Signature::read(&head).filter(|signature| signature.check(&head, NOW).is_ok())
     {

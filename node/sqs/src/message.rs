@@ -84,10 +84,12 @@ impl<'a> Attribute<'a> {
                 "needs a name of up to 256 letters, digits, hyphens, underscores and inner dots, which begins with neither AWS. nor Amazon.",
             ));
         }
+
         let data_type = params.text("DataType")?.unwrap_or_default();
         let base = base_type(data_type).ok_or_else(|| {
             invalid("needs the DataType String, Number or Binary; a dot and a suffix may follow")
         })?;
+
         let field = if base == "Binary" {
             "BinaryValue"
         } else {
@@ -112,6 +114,7 @@ impl<'a> Attribute<'a> {
             }
             _ => text.as_bytes().into(),
         };
+
         Ok(Self {
             name,
             data_type: data_type.into(),
@@ -207,6 +210,7 @@ impl<'a> Message<'a> {
                 "A body may have tab, line feed, carriage return and the characters from U+0020 on, but for U+FFFE and U+FFFF; send other bytes as base64.",
             ));
         }
+
         let is_fifo = topic.settings.ordered;
         let queue = topic.queue.as_deref();
         let delay_s = match params.number("DelaySeconds", DELAY_S)? {
@@ -220,6 +224,7 @@ impl<'a> Message<'a> {
             Some(given) if !is_fifo => given,
             _ => queue.map_or(0, |queue| queue.delay_s),
         };
+
         let dedup_id = match read_id(params, "MessageDeduplicationId")? {
             Some(id) if !is_fifo => {
                 return Err(Error::invalid(
@@ -233,6 +238,7 @@ impl<'a> Message<'a> {
             ),
             id => id.map(Cow::from),
         };
+
         Ok(Self {
             body,
             group: read_id(params, "MessageGroupId")?,
@@ -280,6 +286,7 @@ impl<'a> Message<'a> {
             .collect();
         let types =
             (!types.is_empty()).then(|| serde_json::to_vec(&types).expect("texts are JSON"));
+
         let own = [
             (header::ID, Some(id.as_bytes())),
             (header::SENDER, sender.map(str::as_bytes)),
@@ -295,6 +302,7 @@ impl<'a> Message<'a> {
         let own = own
             .into_iter()
             .filter_map(|(name, value)| Some((name.as_bytes(), value?)));
+
         let fields = Fields {
             delay_ms: u64::from(self.delay_s) * 1_000,
             dedup_id: self.dedup_id.as_deref().map(str::as_bytes),
@@ -347,11 +355,13 @@ fn read_attributes(params: Params<'_>) -> Result<Vec<Attribute<'_>>> {
         );
         return Err(Kind::InvalidParameterValue.says(message));
     }
+
     let mut attributes = given
         .into_iter()
         .map(|(name, params)| Attribute::read(name, params))
         .collect::<Result<Vec<_>>>()?;
     attributes.sort_unstable_by_key(|attribute| attribute.name);
+
     match attributes
         .windows(2)
         .find(|pair| pair[0].name == pair[1].name)

@@ -141,6 +141,7 @@ impl<'a> Params<'a> {
             );
             return Err(Kind::TooManyEntriesInBatchRequest.says(message));
         }
+
         for value in items {
             let entry = self.inside(value, item)?;
             let id = entry.text("Id")?.unwrap_or_default();

@@ -140,6 +140,7 @@ impl<'a> Received<'a> {
     ) {
         let place = (self.receipt.partition, self.receipt.offset);
         let id = message_id(topic.name.as_str(), place, self.record);
+
         let mut attributes = self.attributes(wanted);
         // Base64 is longer than what it stands for.
         if body.len() != self.record.value.len() {
@@ -150,10 +151,12 @@ impl<'a> Received<'a> {
             });
         }
         attributes.sort_unstable_by_key(|attribute| attribute.name);
+
         answer.text("MessageId", &id);
         answer.text("ReceiptHandle", &self.receipt.handle());
         answer.text("MD5OfBody", body_digest);
         answer.text("Body", body);
+
         if !wanted.system.is_empty() {
             let all = self.system_attributes(&id, topic, site).into_iter();
             let given = all.filter_map(|(name, value)| {
@@ -161,6 +164,7 @@ impl<'a> Received<'a> {
             });
             answer.text_map(["Attributes", "Attribute"], "Name", given);
         }
+
         answer.optional("MD5OfMessageAttributes", digest(&attributes));
         answer.struct_map(
             ATTRIBUTES,
@@ -182,6 +186,7 @@ impl<'a> Received<'a> {
         if wanted.attributes.is_empty() {
             return Vec::new();
         }
+
         let types = self
             .record
             .extras
@@ -194,6 +199,7 @@ impl<'a> Received<'a> {
                 && !value.is_empty()
                 && is_message_text(name)
         });
+
         let mut data_type = |name: &str, value: &[u8]| {
             let is_text = message_text(value).is_some();
             let fits =
@@ -204,6 +210,7 @@ impl<'a> Received<'a> {
                 .filter(fits)
                 .map_or(Cow::from(plain), Cow::from)
         };
+
         let attributes = headers.map(|(name, value)| Attribute {
             name,
             data_type: data_type(name, value),
@@ -236,6 +243,7 @@ impl<'a> Received<'a> {
             .and_then(message_text)
             .unwrap_or(id);
         let place = (self.receipt.partition, self.receipt.offset);
+
         [
             (
                 "SenderId",

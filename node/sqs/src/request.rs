@@ -73,6 +73,7 @@ impl<'a> Request<'a> {
             Some(_) => (Protocol::Json, tree::from_json(body)?),
             None => (Protocol::Query, tree::from_forms([query.as_bytes(), body])?),
         };
+
         let params = Params {
             fields: &fields,
             is_form: true,
@@ -84,6 +85,7 @@ impl<'a> Request<'a> {
                     .says("A call to SQS needs the parameter Action, or the header X-Amz-Target.")
             })?,
         };
+
         let addressed = names::in_path(path);
         let is_elsewhere = |action: &Action| {
             protocol == Protocol::Query
@@ -99,6 +101,7 @@ impl<'a> Request<'a> {
                 shown(name)
             ))
         })?;
+
         Ok(Self {
             action,
             protocol,

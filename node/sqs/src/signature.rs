@@ -65,10 +65,12 @@ impl<'a> Head<'a> {
         } else {
             ""
         };
+
         let query = pairs(self.query.as_bytes()).filter(|pair| *pair[0] != *IN_QUERY.as_bytes());
         let mut query: Vec<_> = query.map(|pair| pair.map(|half| encoded(&half))).collect();
         query.sort_unstable();
         let query: Vec<_> = query.iter().map(|pair| pair.join("=")).collect();
+
         let mut text = Vec::with_capacity(512);
         for part in [
             self.method,
@@ -81,6 +83,7 @@ impl<'a> Head<'a> {
         ] {
             text.extend_from_slice(part.as_bytes());
         }
+
         for name in signed_headers.split(';') {
             text.extend_from_slice(name.as_bytes());
             text.push(b':');
@@ -102,6 +105,7 @@ impl<'a> Head<'a> {
             }
             text.push(b'\n');
         }
+
         for part in [
             "\n",
             signed_headers,
@@ -206,6 +210,7 @@ impl<'a> Signature<'a> {
                 expires_s: None,
             });
         }
+
         let part = |name| head.parameter(name).unwrap_or_default();
         Some(Self {
             value: head.parameter(IN_QUERY)?,
@@ -252,12 +257,14 @@ impl<'a> Signature<'a> {
                 "A signature needs X-Amz-Date, and SignedHeaders in sorted order with host and any x-amz-target.",
             ));
         };
+
         if !matches!(self.scope().split('/').collect::<Vec<_>>()[..], [day, _, "sqs", "aws4_request"] if self.time.get(..8) == Some(day))
         {
             return Err(Kind::SignatureDoesNotMatch.says(
                 "The Credential must be for the day of X-Amz-Date, and for the service sqs.",
             ));
         }
+
         let life_ms = match self.expires_s.as_deref().map(str::parse::<u64>) {
             None => SKEW_MAX_MS,
             Some(Ok(seconds @ ..=EXPIRES_MAX_S)) => seconds * 1_000,
@@ -270,6 +277,7 @@ impl<'a> Signature<'a> {
         if (signed.saturating_sub(SKEW_MAX_MS)..=signed + life_ms).contains(&now.0) {
             return Ok(());
         }
+
         // SDKs correct their clocks when they read these words.
         let state = if signed < now.0 {
             "expired"

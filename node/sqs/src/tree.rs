@@ -173,6 +173,7 @@ pub(crate) fn from_forms<'a>(forms: [&'a [u8]; 2]) -> Result<Vec<Field<'a>>> {
         }) else {
             return Err(malformed("they are not UTF-8".into()));
         };
+
         // Some clients do not flatten lists and maps.
         let path = name
             .split('.')
@@ -182,9 +183,11 @@ pub(crate) fn from_forms<'a>(forms: [&'a [u8]; 2]) -> Result<Vec<Field<'a>>> {
         if count >= VALUES_MAX || path.len() > DEPTH_MAX {
             return Err(malformed("there are too many".into()));
         }
+
         let twice = || malformed(format!("{} is given twice", crate::text::shown(&name)));
         insert(&mut top, &path, value).ok_or_else(twice)?;
     }
+
     top.iter_mut().for_each(|field| number(&mut field.value));
     Ok(top)
 }

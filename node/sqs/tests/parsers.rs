@@ -49,6 +49,7 @@ fn requests_that_are_too_deep_too_many_or_ambiguous_are_refused() {
             "{rest:.30}"
         );
     }
+
     let many = format!("[{}0]", "0,".repeat(1_000));
     let deep = "[".repeat(9) + &"]".repeat(9);
     let nulls = format!("{{{}\"a\":1}}", "\"a\":null,".repeat(1_000));
@@ -78,17 +79,21 @@ fn verdict(changed: (&str, &str), body: &[u8], now: WallMs) -> Result<(), Kind> 
         query: "b=1&a=%20",
         headers,
     };
+
     let signed = headers.clone();
     let authorization = key.authorization("ID", &head(&signed), b"body");
     headers.push(("authorization", authorization.as_bytes()));
+
     headers.retain(|header| header.0 != changed.0);
     headers.push((changed.0, changed.1.as_bytes()));
     let head = head(&headers);
+
     let signature = Signature::read(&head).unwrap();
     assert_eq!(
         (signature.key_id(), signature.region()),
         ("ID", Some("eu-west-1"))
     );
+
     let checked = signature
         .check(&head, now)
         .and_then(|()| signature.verify(&key, &head, body));
@@ -131,6 +136,7 @@ fn random_changes_of_the_corpus_keep_what_the_fuzzers_check() {
             .map(|file| std::fs::read(file.unwrap().path()).unwrap())
             .collect();
         seeds.sort();
+
         for round in 0..5_000 {
             let mut bytes = seeds[round % seeds.len()].clone();
             for _ in 0..round / seeds.len() % 4 {

@@ -71,12 +71,14 @@ pub(crate) fn allowed_sources(text: &str) -> Result<Option<Vec<String>>> {
     let Some(policy) = object(text).map_err(|why| invalid(&why))? else {
         return Ok(None);
     };
+
     let arns = policy["sourceQueueArns"]
         .as_array()
         .map_or(&[][..], Vec::as_slice);
     let name = |arn: &Value| {
         Ok(names::in_arn("RedriveAllowPolicy", arn.as_str().unwrap_or_default())?.into())
     };
+
     has_only(&policy, ["redrivePermission", "sourceQueueArns"]).map_err(|why| invalid(&why))?;
     match (policy["redrivePermission"].as_str(), arns.len()) {
         (Some("allowAll"), 0) => Ok(None),
@@ -164,6 +166,7 @@ impl Draft {
             || json!({ "Version": "2008-10-17", "Id": format!("{arn}/SQSDefaultPolicy") }),
         );
         let mut all = statements(&policy);
+
         let is_action = |name: &str| {
             name == "*"
                 || crate::request::Action::ALL
@@ -191,6 +194,7 @@ impl Draft {
         } else if let Some(action) = actions.iter().find(|action| !is_action(action)) {
             return Err(Error::invalid("Actions", action, "SQS has no such action"));
         }
+
         let principals = accounts
             .iter()
             .map(|account| format!("arn:aws:iam::{account}:root"));
