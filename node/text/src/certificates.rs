@@ -51,6 +51,7 @@ impl Link<'_> {
             None => usage.is_some() || certificate.version() == X509Version::V1,
         };
         let path_length = constraints.and_then(|all| all.value.path_len_constraint);
+
         let why = if certificate_expiry_s(certificate) < now() {
             format!(
                 "expired at {}",
@@ -69,6 +70,7 @@ impl Link<'_> {
         } else {
             return Ok(());
         };
+
         let name = certificate.subject().to_string();
         let place = if self.trusted { " in ca.crt" } else { "" };
         Err(format!("the authority {name:?}{place} {why}"))
@@ -95,6 +97,7 @@ impl<'a> CertificateChain<'a> {
         let leaf = Vec::from_iter(own.first().and_then(link));
         let issuers = own.iter().skip(1).filter(|der| !authorities.contains(der));
         let issuers: Vec<_> = authorities.iter().chain(issuers).filter_map(link).collect();
+
         let mut open = vec![leaf.clone()];
         let mut found = Vec::new();
         for _ in 0..SEARCH_STEPS_MAX {
@@ -111,6 +114,7 @@ impl<'a> CertificateChain<'a> {
             // the holder sends a renewal.
             let has_trusted = above.clone().any(|issuer| issuer.trusted);
             let above = above.filter(|issuer| issuer.trusted || !has_trusted);
+
             let before = open.len();
             open.extend(above.map(|issuer| [&path[..], std::slice::from_ref(issuer)].concat()));
             if open.len() == before
@@ -119,6 +123,7 @@ impl<'a> CertificateChain<'a> {
                 found.push(Self(path[..=last].to_vec()));
             }
         }
+
         let best = found.into_iter().max_by_key(|chain| {
             let begun = chain
                 .0

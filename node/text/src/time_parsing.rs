@@ -101,6 +101,7 @@ fn date(text: &str) -> Option<u64> {
         Some(_) => iso,
         None => iso.replacen(' ', "T", 1),
     };
+
     let mut words = iso.split_whitespace();
     let iso = match (words.next()?, words.next(), words.next()) {
         (time, None, _) => time.replace("UTC", "Z"),
@@ -109,6 +110,7 @@ fn date(text: &str) -> Option<u64> {
         // An unescaped + in a query arrives as a blank.
         (time, Some(offset), _) => format!("{time}+{offset}"),
     };
+
     let formats = [
         "%Y-%m-%dT%H:%M:%S%.f%#z",
         "%Y-%m-%dT%H:%M%#z",
@@ -153,6 +155,7 @@ mod tests {
         assert_eq!(parse("2h"), Some(now - 7_200_000));
         assert_eq!(parse("99999d"), Some(0), "older than everything");
         assert_eq!(parse("1970-01-01T00:00:00Z"), Some(0));
+
         for same in [
             "2000-03-01T05:30:00+05:30",
             "2000-02-29T16:00:00-0800",
@@ -172,6 +175,7 @@ mod tests {
         }
         assert_eq!(parse("2000-03-01T00:00:00Z"), Some(951_868_800_000));
         assert_eq!(parse("2026-11-29T14:30:05.25Z"), Some(1_795_962_605_250));
+
         for wrong in [
             "",
             "yesterday",

@@ -42,6 +42,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
             truncated_and_redacted(text)
         )
     };
+
     let (digits, unit) = text
         .trim()
         .split_at(number::numeric_prefix_len(text.trim()));
@@ -49,6 +50,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     if unit.is_empty() && !digits.is_empty() {
         return number::parse_integer(digits);
     }
+
     let number = number::normalize_number_text(digits, false)?.ok_or_else(wrong)?;
     if let "k" | "m" | "g" | "t" = unit.as_str() {
         let unit = unit.to_uppercase();
@@ -60,6 +62,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         .iter()
         .find(|(name, _)| *name == unit)
         .ok_or_else(wrong)?;
+
     if let Ok(whole) = number.parse::<u64>() {
         return whole.checked_mul(factor).ok_or_else(wrong);
     }
@@ -285,6 +288,7 @@ mod tests {
         ] {
             assert_eq!(parse_ms::<u64>(text), Ok(ms), "{text}");
         }
+
         assert_eq!(parse_seconds("90"), parse_seconds("1m30s"));
         for text in ["", "5M", "-1s", "1.5", "7 apples", "50d"] {
             assert!(parse_ms::<u32>(text).is_err(), "{text}");
@@ -313,6 +317,7 @@ mod tests {
                 "{cause}: {parsed:?}"
             );
         }
+
         assert_eq!(parse_seconds("1.5"), parse_seconds("1500ms"));
         assert_eq!(
             normalize_backoff_text("PT1S .. 10 Min"),

@@ -187,6 +187,7 @@ mod tests {
         ] {
             assert!(split_host_and_port(good).is_ok(), "{good}");
         }
+
         for bad in [
             "",
             "host",

@@ -130,6 +130,7 @@ impl GivenHeaders<'_> {
             #[serde(borrow)]
             base64: &'a RawValue,
         }
+
         let kept = self
             .0
             .iter()
@@ -149,6 +150,7 @@ impl GivenHeaders<'_> {
             ))
         });
         let decoded: Vec<(_, Cow<'_, [u8]>)> = decoded.collect::<Result<_, InputError>>()?;
+
         let headers = decoded
             .iter()
             .map(|(name, value)| (name.as_bytes(), &**value));
@@ -172,6 +174,7 @@ pub fn parse_delay_and_due_time(
         parsed
             .map_err(|why| InputError::new(why, "correct it, or give a delay").with_location("at"))
     });
+
     let is_set = |ms: &u64| *ms > 0;
     let delay_ms = merge_alias_fields([
         ("delay", delay.transpose()?.filter(is_set)),
@@ -181,6 +184,7 @@ pub fn parse_delay_and_due_time(
         ("at", at.transpose()?.filter(is_set)),
         ("at_ms", at_ms.filter(is_set)),
     ])?;
+
     Ok(Fields {
         at: at_ms.map(WallMs),
         delay_ms: delay_ms.unwrap_or(0),

@@ -85,9 +85,11 @@ impl CheckedJsonParser {
                 "send one object; jq -c '.[]' makes lines of an array",
             ));
         }
+
         let mut json = serde_json::Deserializer::from_str(text);
         let object = Object(self, PhantomData).deserialize(&mut json);
         let object = object.map_err(|error| self.explain(&error, "", text))?;
+
         let rest = &text[json.into_iter::<IgnoredAny>().byte_offset()..];
         let found = match rest
             .trim_start_matches([' ', '\t', '\r', '\n'])
@@ -123,6 +125,7 @@ impl CheckedJsonParser {
                 let object = Object(self, PhantomData).deserialize(&mut json);
                 object.map(|object| all.push(object))
             };
+
             if all.len() > most {
                 break;
             }
@@ -141,6 +144,7 @@ impl CheckedJsonParser {
         if let Some(refusal) = self.refusal.take() {
             return refusal;
         }
+
         let first_word = text
             .split(|c: char| !c.is_alphanumeric() && !"_%".contains(c))
             .next();
@@ -173,6 +177,7 @@ impl CheckedJsonParser {
                 format!("{}{why}{place}", field.unwrap_or_default())
             }
         };
+
         let fields = self.names.comma_separated();
         InputError::new(
             cause,
@@ -206,6 +211,7 @@ impl CheckedJsonParser {
             self.seen.insert(name.into(), refusal);
             self.ignored.note(name);
         }
+
         let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
             || is_no_op_value(name, value.trim_matches('"'));
         let ignorable =

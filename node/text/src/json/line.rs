@@ -185,6 +185,7 @@ impl<'a> NewRecord<'a> {
                 ));
             }
         }
+
         let key = merge_alias_fields([
             from_json("key", self.key, self.key_encoding)?,
             from_hex("key_hex", self.key_hex.as_deref())?,
@@ -194,6 +195,7 @@ impl<'a> NewRecord<'a> {
             from_json("value", self.value, self.payload_encoding)?,
             from_hex("value_hex", self.value_hex.as_deref())?,
         ])?;
+
         let missing = || {
             InputError::new(
                 "it has no payload, value or value_hex",
@@ -220,6 +222,7 @@ impl<'a> NewRecord<'a> {
         fields
             .at
             .take_if(|at| self.offset.is_some() && *at <= crate::wall_clock::wall_ms());
+
         // A consumed record is re-submitted on purpose, so its old dedup id must not make it a
         // duplicate.
         let (_, id) = from_json(
@@ -231,6 +234,7 @@ impl<'a> NewRecord<'a> {
             dedup_id: id.as_deref().filter(|id| !id.is_empty()),
             ..fields
         };
+
         // The dead-letter headers of a re-submitted record are informational too, and are dropped.
         let is_story =
             |name: &str| self.offset.is_some() && name.starts_with(RESERVED_HEADER_PREFIX);

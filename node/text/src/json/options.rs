@@ -378,6 +378,7 @@ impl AcceptedFieldNames {
     ) -> Self {
         let properties = || schema["properties"].as_object().into_iter().flatten();
         let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
+
         let known = |name: &str| KnownRequestOption::new(name, format!("write {name}"));
         let mut near: Vec<KnownRequestOption> = own.iter().map(|name| known(name)).collect();
         for (name, synonyms) in SYNONYMS {
@@ -389,6 +390,7 @@ impl AcceptedFieldNames {
                 }));
             }
         }
+
         for (marks, names, hint) in FOREIGN {
             if own.iter().any(|own| marks.contains(&own.as_str())) {
                 near.extend(names.iter().map(|name| KnownRequestOption {
@@ -397,6 +399,7 @@ impl AcceptedFieldNames {
                 }));
             }
         }
+
         Self {
             own,
             scalars: properties()
@@ -475,6 +478,7 @@ impl AcceptedFieldNames {
                 (known.slips || !slip).then_some(((slip, far, difference, known.name.len()), known))
             });
         let meant = ranked.min_by_key(|(rank, _)| *rank).map(|(_, known)| known);
+
         let refused = format!("{} is not taken here", quote_truncated(name));
         let Some(KnownRequestOption {
             name: meant, hint, ..
@@ -483,6 +487,7 @@ impl AcceptedFieldNames {
             let hint = || format!("the fields are {}", self.comma_separated());
             return self.closed.then(|| InputError::new(refused, hint()));
         };
+
         let message = if self.own.contains(meant) {
             format!("{refused}; did you mean {meant}?")
         } else if meant == name {

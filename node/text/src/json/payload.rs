@@ -39,6 +39,7 @@ pub fn decode_json_to_bytes(
             .into_bytes()
             .into(),
     };
+
     match encoding {
         None => Ok(text),
         Some(Encoding::Base64) => BASE64_STANDARD

@@ -42,11 +42,13 @@ impl NumberOrBoolField {
         if self.optional && text.is_empty() {
             return Ok(Value::Null);
         }
+
         let Some(range) = &self.range else {
             let hint = || format!("write {name}=true or {name}=false");
             let value = crate::user_input::parse_boolean(text).map(Value::from);
             return value.ok_or_else(|| wrong("it is neither true nor false", hint()));
         };
+
         let hint = || {
             format!(
                 "write a whole number from {} to {}",

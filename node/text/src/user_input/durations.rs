@@ -15,10 +15,12 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
             truncated_and_redacted(text)
         ));
     }
+
     let rewritten = match text.strip_prefix(['P', 'p']) {
         Some(period) => iso(&period.to_ascii_lowercase())?,
         None => clock(text),
     };
+
     let mut rest = rewritten.as_deref().unwrap_or(text);
     let mut all = String::new();
     while !rest.is_empty() {
@@ -29,6 +31,7 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
                 .find(|c: char| !c.is_alphabetic())
                 .unwrap_or(after.len()),
         );
+
         let Some(digits) =
             number::normalize_number_text(digits, false)?.filter(|_| !unit.is_empty())
         else {
@@ -40,6 +43,7 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
                 truncated_and_redacted(text)
             ));
         }
+
         all += &(digits + &unit.to_lowercase().replace(['µ', 'μ'], "u"));
         rest = after.trim_start_matches([' ', ',']);
     }

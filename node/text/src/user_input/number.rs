@@ -40,6 +40,7 @@ pub(crate) fn normalize_number_text(text: &str, is_count: bool) -> Result<Option
     if text.is_empty() || numeric_prefix_len(text) < text.len() {
         return Ok(None);
     }
+
     let digits = text.strip_prefix('+').unwrap_or(text).replace('_', "");
     let mark = [',', '.']
         .into_iter()
@@ -56,6 +57,7 @@ pub(crate) fn normalize_number_text(text: &str, is_count: bool) -> Result<Option
         }
         _ => digits.replace(',', ".").replace(' ', "+"),
     };
+
     // A float would round the last digits of a large whole number.
     if let Ok(whole) = digits.strip_suffix(".0").unwrap_or(&digits).parse::<u64>() {
         return Ok(Some(whole.to_string()));
@@ -111,6 +113,7 @@ mod tests {
         }
         assert_eq!(parse_integer("1.000.000"), Ok(1_000_000_u32));
         assert_eq!(parse_integer("9007199254740993.0"), Ok((1_u64 << 53) + 1));
+
         for (text, cause) in [
             ("1.000", "write 1000 or 1"),
             ("1.5", "not a whole number"),
