@@ -129,6 +129,7 @@ mod tests {
             }
             quiet()
         });
+
         let second = LocalExecutorBuilder::new(Placement::Unbound).spawn(move || async move {
             let caught = caught.connect().await;
             let back = back.connect().await;
@@ -137,6 +138,7 @@ mod tests {
             }
             quiet()
         });
+
         let (tell, told) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let both = [first, second].map(|player| player.unwrap().join().unwrap());

@@ -82,6 +82,7 @@ impl Standing {
             }
             Request::Cancel { .. } | Request::Other => return Fate::Sent(user_data),
         };
+
         self.completed.push(user_data);
         own.map_or(Fate::Dropped, Fate::Sent)
     }
@@ -149,6 +150,7 @@ impl Rings {
             if std::mem::take(&mut is_chained) {
                 continue;
             }
+
             let request = self.classify(ring.fd, &entry);
             match self.of(ring.fd).decide(request, entry.user_data) {
                 Fate::Sent(user_data) => {
@@ -159,6 +161,7 @@ impl Rings {
                 Fate::Dropped => is_chained = entry.flags & IO_LINK != 0,
             }
         }
+
         ring.tail = to;
         from.wrapping_sub(to)
     }
@@ -202,6 +205,7 @@ pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
         true => 0,
         false => RINGS.with_borrow_mut(|rings| rings.sift(filled)) as c_int,
     };
+
     let fd = filled.fd;
     let unsent = filled.unsent() as c_int;
     if dropped > 0 && unsent == 0 {
@@ -212,6 +216,7 @@ pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
         }
         return dropped;
     }
+
     SUBMISSIONS.set(SUBMISSIONS.get() + 1);
     // SAFETY: the caller's promise.
     let sent = unsafe { real(ring) };
@@ -224,6 +229,7 @@ pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
         });
         IS_BEHIND.set(true);
     }
+
     if dropped == 0 {
         sent
     } else {
@@ -248,6 +254,7 @@ pub unsafe fn peek(real: Peek, seen: Seen, ring: *mut Ring, found: *mut *mut Com
         unsafe { *found = MADE.with(Cell::as_ptr) };
         return 0;
     }
+
     loop {
         // SAFETY: the caller's promise. After a success `found` points to a completion, which stays
         // until it is seen.
