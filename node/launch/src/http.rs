@@ -28,6 +28,7 @@ pub fn request(
     let stream = TcpStream::connect_timeout(&addr.parse().map_err(Error::other)?, CONNECT_WITHIN)?;
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
     stream.set_write_timeout(Some(ANSWER_WITHIN))?;
+
     let length = body.len();
     let request = format!(
         "{call} HTTP/1.1\r\nHost: narad\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
@@ -40,6 +41,7 @@ pub fn request(
             exchange(rustls::StreamOwned::new(session, stream), &request)?
         }
     };
+
     let parse = || {
         let (head, body) = answer.split_once("\r\n\r\n")?;
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
