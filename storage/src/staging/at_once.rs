@@ -47,6 +47,7 @@ impl Staging {
         if list.len() > room || room > IO_CHUNK_BYTES {
             return None;
         }
+
         let mut list = list.to_vec();
         list.resize(room, 0);
         let overwrite = |file: &Option<Rc<DiskFile>>, at, bytes| {
@@ -56,6 +57,7 @@ impl Staging {
                 at,
             })
         };
+
         let mark = meta.encode();
         let mut all = vec![
             overwrite(&self.list_file, 0, list)?,
@@ -91,12 +93,14 @@ impl Staging {
             cold::join_all(small),
         )
         .await;
+
         self.written += self.pending.drain(..).count() as u64;
         self.written_list = list;
         [tail, footers, small]
             .into_iter()
             .flatten()
             .collect::<Result<(), _>>()?;
+
         let changed = self
             .segments
             .iter()
@@ -111,6 +115,7 @@ impl Staging {
         };
         let (files, names) = join(disk::sync_together(changed.collect(), overwritten), names).await;
         files.and(names)?;
+
         self.dir_dirty = false;
         self.segments
             .iter_mut()

@@ -54,9 +54,11 @@ impl Staging {
             return Err(StageError::RealCopyExists { copy });
         }
         disk::create_dir(&layout::partitions_root(root)).await?;
+
         self.drain().await?;
         self.join_checkpoint().await?;
         self.check_usable()?;
+
         let result = async {
             self.prepare_tail().await?;
             Ok::<_, StageError>(self.prepare_files(next, reported).await?)
@@ -64,6 +66,7 @@ impl Staging {
         .await;
         self.failed |= result.is_err();
         let end = result?;
+
         self.sync().await?;
         self.prepared = Some(Prepared {
             copy: next,
@@ -96,6 +99,7 @@ impl Staging {
         };
         let end = list.entries.last().map_or(reported.start, |e| e.totals.end);
         let meta = meta_of(reported, InstallMark::no_capture(self.move_id), next, end);
+
         let file = small_file(
             &mut self.meta_file,
             &self.dir,
@@ -110,6 +114,7 @@ impl Staging {
             let acked = self.open_acked().await?;
             disk::write_whole(&acked, &[], ACKED_SLOT_BYTES as u64).await?;
         }
+
         let (slots, written_list) = join(
             disk::write_whole(&file, &meta.encode_file(), 0),
             self.write_list(list.encode()),
@@ -128,6 +133,7 @@ impl Staging {
             &mut self.dir_dirty,
         )
         .await?;
+
         let listing = async {
             if bytes == self.written_list {
                 Ok(self.list_file_bytes)
@@ -137,6 +143,7 @@ impl Staging {
                 disk::write_whole(&file, &bytes, room).await
             }
         };
+
         let data = async {
             let footers =
                 cold::join_all(self.segments.iter_mut().map(StagedSegment::complete)).await;
@@ -144,6 +151,7 @@ impl Staging {
             let synced = cold::join_all(self.segments.iter_mut().map(StagedSegment::sync)).await;
             synced.into_iter().collect()
         };
+
         // All writes end before a failure is returned, because the caller may then reopen the
         // files.
         let (data, room) = join(data, listing).await;
@@ -294,10 +302,12 @@ impl Staging {
         } else {
             Some(self.open_acked().await?)
         };
+
         self.write_list(list).await?;
         if std::mem::take(&mut self.dir_dirty) {
             disk::sync_dir(&self.dir).await?;
         }
+
         // Concurrent with the mark: if a power cut loses only the ranges, their records are
         // delivered again.
         let mark = meta.encode();
@@ -346,6 +356,7 @@ impl Staging {
                 }
             }
         }
+
         for staged in &self.segments {
             let wanted = capture.segments.iter().any(|s| s.id == staged.id());
             if !wanted && staged.len() > 0 {
@@ -369,6 +380,7 @@ impl Staging {
             let want = capture.segments.iter().find(|s| s.id == segment.id());
             let mut totals = self.end_totals(segment, want)?;
             totals.missing = self.lost_records(segment.id(), totals.missing);
+
             if let Some(last) = entries.last()
                 && last.totals.end > segment.id().base
             {
@@ -380,6 +392,7 @@ impl Staging {
             if totals.end == segment.id().base {
                 continue;
             }
+
             // The store times of a promotion say nothing about the records that it hides.
             let stored = stored
                 .get(&segment.id())
@@ -412,6 +425,7 @@ impl Staging {
                 ),
             });
         }
+
         Ok(Totals {
             end,
             missing: whole.missing + (end.0 - whole.end.0),
@@ -446,6 +460,7 @@ impl Staging {
         self.prepared_for(next)?;
         self.drain().await?;
         self.join_checkpoint().await?;
+
         let base = root.to_path_buf();
         let key = self.key;
         layout::copy_index::add(root, next);
@@ -454,6 +469,7 @@ impl Staging {
         if let Some(copy) = disk::rename_if(&self.dir, &to, find_conflict).await? {
             return Err(StageError::RealCopyExists { copy });
         }
+
         let small = [
             &mut self.meta_file,
             &mut self.list_file,

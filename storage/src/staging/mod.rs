@@ -86,6 +86,7 @@ impl Staging {
         if let Some(copy) = layout::real_copy(root, key).await? {
             return Err(StageError::RealCopyExists { copy });
         }
+
         let dir = layout::staging_dir(root, key, move_id);
         disk::create_dir(&dir).await?;
         let mut staging = Self {
@@ -112,6 +113,7 @@ impl Staging {
             failed: false,
             dir_dirty: false,
         };
+
         staging.resume().await?;
         Ok(staging)
     }
@@ -248,10 +250,12 @@ impl Staging {
         if bytes.is_empty() {
             return Ok(());
         }
+
         let end = at + bytes.len() as u64;
         let room = staged.reserve(&self.dir, end, &self.options).await;
         self.failed |= matches!(&room, Err(e) if !matches!(e, StageError::Full { .. }));
         room?;
+
         let staged = &mut self.segments[i];
         let declared = self
             .declared
@@ -264,6 +268,7 @@ impl Staging {
             self.drop_high_marks();
             return Err(StageError::BadBytes { segment, at, what });
         }
+
         for (origin, end) in marks {
             crate::store::queued::raise_mark(&mut self.marks, origin, end);
         }
@@ -375,10 +380,12 @@ impl Staging {
         if names.is_empty() {
             return Ok(());
         }
+
         let saved = match disk::read_small(&path, limit).await? {
             Some(bytes) => Progress::decode(&path, &bytes)?,
             None => Progress::default(),
         };
+
         for name in &names {
             // A list or meta file is left from an install that did not happen or was rolled back.
             let known =
@@ -392,6 +399,7 @@ impl Staging {
                 disk::remove_file(&self.dir.join(name)).await?;
             }
         }
+
         for s in &saved.segments {
             let path = self.dir.join(file_name(s.id()));
             if !disk::exists(&path).await? {
@@ -408,6 +416,7 @@ impl Staging {
             }
             self.segments.push(segment);
         }
+
         self.segments.sort_by_key(StagedSegment::id);
         self.marks = saved.marks();
         self.drop_high_marks();
@@ -471,6 +480,7 @@ impl Staging {
     ) -> Result<Vec<PathBuf>, StageError> {
         self.drain().await?;
         self.join_checkpoint().await?;
+
         let mut kept = Vec::new();
         let whole = |s: &StagedSegment| s.len() > 0 && s.scanner.edge().missing == 0;
         for id in ids {
@@ -482,11 +492,13 @@ impl Staging {
             let Some(to) = to else {
                 continue;
             };
+
             self.segments[at].sync().await?;
             disk::rename(&self.dir.join(file_name(*id)), &to).await?;
             self.segments.remove(at);
             kept.push(to);
         }
+
         self.drop_high_marks();
         Ok(kept)
     }

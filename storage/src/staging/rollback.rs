@@ -48,12 +48,14 @@ pub async fn installed_manifest(
     {
         return Ok(None);
     }
+
     let list = disk::read_small(&dir.join(LIST_FILE), MAX_LIST_BYTES).await?;
     let list = list.and_then(|bytes| SegmentList::decode(&bytes).ok());
     let entries = list.iter().flat_map(|list| &list.entries);
     let stored = entries.map(|entry| (entry.id, entry.stored)).collect();
     let marks = list.map(|list| list.marks).unwrap_or_default();
     let acked = disk::read_small(&dir.join(ACKED_FILE), 2 * ACKED_SLOT_BYTES).await?;
+
     Ok(Some(Manifest {
         acked: Acked::decode_file(&acked.unwrap_or_default(), meta.owner, meta.epoch).ranges,
         segments: Vec::new(),
@@ -82,6 +84,7 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
     if !disk::exists(&from).await? {
         return Ok(());
     }
+
     let meta_path = from.join(META_FILE);
     let mark = read_meta(&from).await?.and_then(|m| m.install);
     if mark.is_none_or(|m| m.move_id != to) {
@@ -90,10 +93,12 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
             format!("{copy} was not installed by move {to}; it is not taken back"),
         ));
     }
+
     let dir = layout::staging_dir(root, copy.key, to);
     if disk::exists(&dir).await? {
         return Err(StorageError::Exists { path: dir });
     }
+
     let list = disk::read_small(&from.join(LIST_FILE), MAX_LIST_BYTES).await?;
     // Without a capture the list may be ahead of the bytes. A promotion's may end with zeros where
     // the source has a frame.
@@ -102,6 +107,7 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
         let saved = Progress::of_list(&list.entries, &list.marks);
         disk::replace_file(&from.join(layout::STAGED_FILE), saved.encode()).await?;
     }
+
     if let Some(parent) = dir.parent() {
         disk::create_dir(parent).await?;
     }

@@ -208,6 +208,7 @@ impl StagedSegment {
                 verdict.bad.get_or_insert((pos, what));
             }
         };
+
         // Check for a frame boundary at every multiple of the smallest block size.
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -221,17 +222,20 @@ impl StagedSegment {
                         .next_multiple_of(MIN_BLOCK_BYTES),
                 )
             };
+
             let (now, later) = rest.split_at(rest.len().min(step as usize));
             if let Err(error) = self.scanner.feed(now, &mut sink) {
                 verdict.bad = Some((before.len, error.to_string()));
                 break;
             }
             rest = later;
+
             let fed = self.scanner.fed();
             if fed.is_multiple_of(MIN_BLOCK_BYTES) && self.scanner.between_frames() {
                 self.resume_point = self.scanner.totals();
             }
         }
+
         if verdict.bad.is_some() {
             self.resume_point = before;
             self.rewind();
@@ -268,11 +272,13 @@ impl StagedSegment {
         let Some(needed) = end.checked_sub(self.allocated).filter(|n| *n > 0) else {
             return Ok(());
         };
+
         let free = disk::available_bytes(dir).await?;
         let available = free.saturating_sub(options.staging_reserve_bytes);
         if available < needed {
             return Err(StageError::Full { needed, available });
         }
+
         let max_step = options.extent_bytes;
         // Many partitions are tiny, and space reserved here stays with the sealed segment.
         let step = match self.allocated {
@@ -283,6 +289,7 @@ impl StagedSegment {
         let wanted = end
             .max(self.allocated + step.min(available))
             .next_multiple_of(PAGE_BYTES);
+
         let mut reached = wanted;
         let mut result = self.file.allocate(wanted).await;
         if result.as_ref().is_err_and(StorageError::is_full) {
@@ -362,12 +369,14 @@ impl StagedSegment {
         if self.footer || self.completed {
             return Ok(());
         }
+
         let end = footer_at(self.len());
         let footer = (self.indexed && self.len() > 0).then(|| {
             let bytes = encode_footer(self.ident.seed(), self.len(), &self.index);
             disk::buffer_of(&bytes, PAGE_BYTES)
         });
         let whole = end + footer.as_ref().map_or(0, |bytes| bytes.len() as u64);
+
         // A footer that was written earlier ends before this one: the index only grows.
         if self.stale_to > whole {
             self.file.truncate(end).await?;
@@ -375,6 +384,7 @@ impl StagedSegment {
             self.dirty = true;
         }
         self.stale_to = whole;
+
         if let Some(bytes) = footer {
             self.file.write(bytes, end).await?;
             self.allocated = self.allocated.max(whole);

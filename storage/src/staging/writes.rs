@@ -28,6 +28,7 @@ impl Staging {
             Some(gate) => Some(gate.acquire(bytes.len() as u64).await),
             None => None,
         };
+
         let (file, buffer, pos) = self.segments[i].prepare_write(at, bytes);
         self.queued += 1;
         self.segments[i].last_write = self.queued;
@@ -41,6 +42,7 @@ impl Staging {
                 None => file.write(buffer, pos).await,
             }
         }));
+
         self.reap()?;
         self.poll_checkpoint()
     }
