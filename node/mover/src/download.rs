@@ -128,11 +128,13 @@ impl Lanes {
             let Some(range) = self.requests.next(sizes.stripe_bytes) else {
                 break;
             };
+
             // The second stream connects while the first one's request is on its way.
             if lane == self.streams.len() {
                 let stream = BulkStream::connect_secure(&source.addr, source.tls.as_ref()).await?;
                 self.streams.push(stream);
             }
+
             let request = RangeRequest {
                 segment: range.segment,
                 from: range.from,
@@ -153,12 +155,14 @@ impl Lanes {
             if self.request_error.is_none() {
                 self.request_error = self.fill_pipeline(sizes).await.err();
             }
+
             let Some(stream) = self.asked.front().map(|lane| &mut self.streams[*lane]) else {
                 return self.request_error.clone().map_or(Ok(None), Err);
             };
             let Some(piece) = stream.next_piece().await? else {
                 return Ok(None);
             };
+
             // An unaligned write needs exclusive access to the file, so a long piece goes on at a
             // page.
             let room = sizes.chunk_bytes - (piece.from % PAGE_BYTES) as usize;
@@ -168,6 +172,7 @@ impl Lanes {
             if piece.rest == 0 && piece.len == len as u64 {
                 self.asked.pop_front();
             }
+
             if len > 0 {
                 return Ok(Some(Chunk {
                     segment: piece.segment,

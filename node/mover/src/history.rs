@@ -126,6 +126,7 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
         .filter(|t| t.move_id == progress.move_id);
     let elapsed_ms = micros_since(stats.began) / 1_000;
     let so_far = stats.copied.bytes_per_s();
+
     MoveView {
         topic: topic.map_or_else(String::new, |topic| topic.name.0.clone()),
         partition: progress.key.partition.0,
@@ -183,8 +184,10 @@ impl FinishedMoveHistory {
             MoveOutcome::Cancelled | MoveOutcome::TopicGone => ("cancelled", Ended::Cancelled),
             MoveOutcome::Stopped => return,
         };
+
         view.progress.outcome = name.into();
         view.progress.phase = "done".into();
+
         m.moves_ended
             .get_or_create(&MoveLabel { outcome: label })
             .inc();
@@ -197,6 +200,7 @@ impl FinishedMoveHistory {
                 m.moves_not_converged.inc();
             }
         }
+
         if self.finished.len() == FINISHED_MOVES_KEPT {
             self.finished.pop_front();
         }
@@ -266,6 +270,7 @@ mod tests {
             requested_at: Some(requested_at),
             ..MoveFreezeTimings::default()
         };
+
         for phase in [
             MovePhase::Freezing,
             MovePhase::Finalizing,
@@ -281,9 +286,11 @@ mod tests {
                 "{phase:?}"
             );
         }
+
         for phase in [MovePhase::CatchUp, MovePhase::RollingBack, MovePhase::Ended] {
             assert_eq!(frozen_for_us(phase, &frozen), 0, "{phase:?}");
         }
+
         let served = MoveFreezeTimings {
             whole_us: 21_000,
             ..frozen

@@ -80,6 +80,7 @@ impl InboundMoves {
         let mover = (0..self.queues.len())
             .min_by_key(load)
             .expect("a node has a mover");
+
         moves.running.insert(
             worker.partition_key(),
             RunningMove {
@@ -89,6 +90,7 @@ impl InboundMoves {
             },
         );
         self.count_busy(&moves);
+
         // The send fails only at shutdown, because a mover thread runs as long as its node.
         let _ = self.queues[mover].send(worker);
     }

@@ -32,6 +32,7 @@ impl PartitionMover {
         let found = layout::scan_staged(&self.root)
             .await
             .map_err(|e| text(&e))?;
+
         let idle = |key| !self.inbound.lock().running.contains_key(&key);
         let left: Vec<_> = found
             .stagings
@@ -44,6 +45,7 @@ impl PartitionMover {
             .filter_map(|path| Some((key_of(&path)?, path)))
             .filter(|(key, _)| idle(*key))
             .collect();
+
         // Check for report files too: a move that crashed after installing its copy leaves them,
         // but no staging.
         let no_moves = self.inbound.lock().running.is_empty();
@@ -53,8 +55,11 @@ impl PartitionMover {
         {
             return Ok(());
         }
+
+        // The metadata is read after the barrier, so that nothing is deleted on a stale view.
         let barrier = self.ctx.raft_read_barrier().await.map_err(|e| text(&e))?;
         let state = self.ctx.applied_metadata();
+
         for staging in left {
             let gone = self.may_delete(&state, staging.key, &staging.path).await;
             // Check again before deleting: a move of this partition may have begun during the call
@@ -68,6 +73,7 @@ impl PartitionMover {
                 tracing::info!(key = %staging.key, move_id = %staging.move_id, "left-over staging deleted");
             }
         }
+
         for (key, path) in asides {
             if self.may_delete(&state, key, &path).await && idle(key) {
                 barrier
@@ -77,6 +83,7 @@ impl PartitionMover {
                 tracing::info!(%key, "bytes that were set aside are deleted: the partition is served");
             }
         }
+
         // Read the metadata again, because moves may have begun meanwhile. Every move that runs
         // here has been applied here, so this version names them all.
         let recorded = self

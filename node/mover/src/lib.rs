@@ -122,6 +122,7 @@ impl UnstartedMover {
         let ctx = self.ctx;
         let root = ctx.config.data_dir.clone();
         narad_storage::prepare_executor(&root).await?;
+
         let mover = Rc::new(PartitionMover {
             index: self.index,
             pool: ctx.new_peer_pool(Endpoint::Shard),
@@ -137,6 +138,7 @@ impl UnstartedMover {
             inbound: self.inbound,
             ctx,
         });
+
         let shared = mover.clone();
         let _forwarding = cold::spawn(async move {
             shared
@@ -144,6 +146,7 @@ impl UnstartedMover {
                 .forward_relevant_changes(shared.ctx.meta.clone())
                 .await
         });
+
         let working = async {
             while let Some(worker) = self.moves.recv().await {
                 mover.begin(worker);
@@ -159,6 +162,7 @@ impl UnstartedMover {
                 }
             }
         };
+
         select(pin!(until_stop), pin!(working))
             .await
             .factor_first()
@@ -178,10 +182,12 @@ async fn lead(
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
     let mut swept = Instant::now();
+
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
             break;
         }
+
         if *confirmed.borrow_and_update() {
             // The clone needs its own statement: the lock is held until the statement ends, spawned
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
@@ -192,6 +198,7 @@ async fn lead(
                 mover.clone().delete_unused_staging();
             }
         }
+
         let changed = async {
             let meta = pin!(next_value(&mut meta));
             let confirmed = pin!(next_value(&mut confirmed));
@@ -206,6 +213,7 @@ async fn lead(
             )
             .await;
         };
+
         match select(pin!(changed), pin!(requests.recv())).await {
             Either::Left(((), _)) => {}
             Either::Right((Some(MoverStatusRequest::Moves { answer }), _)) => {
@@ -261,6 +269,7 @@ impl PartitionMover {
             .with_catch_up_limits(self.limits());
             self.inbound.assign_to_mover(worker, per_slot);
         }
+
         for (key, assignment) in state.moving_partitions() {
             let target = assignment.target.as_ref();
             let Some(target) = target.filter(|target| target.node == self.ctx.id) else {
@@ -269,6 +278,7 @@ impl PartitionMover {
             if self.inbound.lock().running.contains_key(&key) {
                 continue;
             }
+
             // The leader has already checked a planned move's size against the concurrency limit.
             // This node learns the size only from the source.
             let parts = if target.manual { per_slot } else { 1 };
@@ -279,6 +289,7 @@ impl PartitionMover {
                 // move ends.
                 break;
             }
+
             let id = self.ctx.id.clone();
             let worker =
                 InboundMoveMachine::new(id, key, target.move_id, state.applied, assignment)

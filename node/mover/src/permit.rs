@@ -94,6 +94,7 @@ impl HandoffPermit {
             | InboundMoveEffect::Wait { .. }
             | InboundMoveEffect::Done { .. } => false,
         };
+
         if !keeps {
             self.state.replace(PermitState::Released);
         }
@@ -133,6 +134,7 @@ mod tests {
             let second = HandoffPermit::new(semaphore.clone());
             assert!(!first.acquire(0).await);
             assert!(!first.acquire(0).await, "it has it already");
+
             let mut waits = Box::pin(second.acquire(0));
             assert!(waits.as_mut().now_or_never().is_none());
             for kept in [
@@ -143,6 +145,7 @@ mod tests {
                 first.release_unless_needed_for(&kept);
                 assert_eq!(semaphore.available_permits(), 0);
             }
+
             let mut nonsense = pass(u64::MAX);
             if let InboundMoveEffect::CopyRanges { ranges, .. } = &mut nonsense {
                 let backwards = narad_core::moves::target::SegmentByteRange {
@@ -155,6 +158,7 @@ mod tests {
             first.release_unless_needed_for(&nonsense);
             assert!(waits.await, "the tail has grown");
             assert!(!second.acquire(0).await);
+
             drop(second);
             assert_eq!(semaphore.available_permits(), 1);
         });

@@ -108,6 +108,7 @@ impl Receiver<'_> {
         let mut renewed = Instant::now();
         let mut saved = Instant::now();
         let mut watch = Stopwatch::start();
+
         while !until.is_some_and(|until| download.has_reached(until)) {
             self.priority.apply();
             if let Some(throttle) = self.throttle {
@@ -118,6 +119,7 @@ impl Receiver<'_> {
                     .await?;
                 watch.spent.throttle_us += watch.lap_us();
             }
+
             let sizes = DownloadSizes {
                 chunk_bytes: self
                     .throttle
@@ -133,6 +135,7 @@ impl Receiver<'_> {
                 break;
             };
             watch.spent.socket_us += watch.lap_us();
+
             let source_times = chunk.source_times;
             self.write(staging, chunk).await?;
             // Beside clients, the throttle lets only a few bytes at a time go to the disk.
@@ -143,9 +146,11 @@ impl Receiver<'_> {
                 true => watch.spent.throttle_us += watch.lap_us(),
                 false => watch.spent.disk_us += watch.lap_us(),
             }
+
             if self.is_timed && (source_times.is_some() || !download.sends_pieces) {
                 watch.add_to(self.measurements, source_times);
             }
+
             self.renew_if_due(&mut renewed);
             let due = saved.elapsed() >= Duration::from_millis(COPY_CHECKPOINT_INTERVAL_MS);
             if due && self.makes_checkpoints && staging.try_checkpoint() {
@@ -190,6 +195,7 @@ impl Receiver<'_> {
             .bytes
             .get((at - tail.from) as usize..)
             .unwrap_or_default();
+
         if !rest.is_empty() {
             let chunk = Chunk {
                 segment: tail.segment,

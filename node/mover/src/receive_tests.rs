@@ -41,6 +41,7 @@ fn requests_cover_the_ranges_in_order_without_overlap_and_go_on_if_they_follow()
         let all = std::iter::from_fn(|| requests.next(STRIPE_BYTES));
         all.take(5).collect()
     };
+
     let stripe = STRIPE_BYTES / PAGE_BYTES * PAGE_BYTES;
     for (follows, bytes, count) in [(false, COPY_REQUEST_MAX_BYTES, 3), (true, stripe, 5)] {
         let expected = [
@@ -303,6 +304,7 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
     let to = disk_dir();
     let source_root = from.path().to_owned();
     let root = to.path().to_owned();
+
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(1_000).await;
@@ -310,6 +312,7 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
         let mut target = Target::new();
         let mut staging = open_staging(&root).await;
         let mut download = target.download(&source.addr, &ranges_of(&report, &[]), true, true);
+
         for (round, records) in [20_000, 30, 10_000].into_iter().enumerate() {
             // The copy is stopped wherever the last append finds it, and goes on.
             let writing = async {
@@ -320,12 +323,14 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
                 follows_on_one_stream: round == 2,
                 ..target.receiver(None)
             };
+
             let (_, stopped) = join(writing, receiver.run(&mut download, &mut staging, None)).await;
             assert!(
                 matches!(stopped, Err(SegmentCopyError::Interrupted)),
                 "{stopped:?}"
             );
             target.interrupt.reset();
+
             match round {
                 0 => {
                     staging
@@ -343,8 +348,10 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
                 }
             }
         }
+
         assert!(staging.progress().len() > 3, "several segments");
         finish_and_compare(&mut staging, &root, &source).await;
+
         source.sessions.close(KEY, MOVE);
         let ended = target
             .receiver(None)
@@ -367,12 +374,14 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
     let to = disk_dir();
     let source_root = from.path().to_owned();
     let root = to.path().to_owned();
+
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
         let report = source.manifest();
         let mut target = Target::new();
         let mut staging = open_staging(&root).await;
+
         // At this rate the whole copy would outlast the test.
         source.server.set_rate_bytes_per_s(200 << 10);
         let mut download = target.download(&source.addr, &ranges_of(&report, &[]), false, true);
@@ -386,6 +395,7 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
             target.measurements.times().bottleneck(),
             Some(Bottleneck::Throttle)
         );
+
         source.server.set_rate_bytes_per_s(1);
         source.sessions.set_frozen(KEY, MOVE, true);
         let end = source.log.last_segment();
@@ -404,11 +414,13 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
     let to = disk_dir();
     let source_root = from.path().to_owned();
     let root = to.path().to_owned();
+
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
         let mut staging = open_staging(&root).await;
         let mut target = Target::new();
+
         let mut total = 0;
         for more in [3_000, 500, 0] {
             // The streams are kept, and serve both kinds of request.
@@ -422,9 +434,11 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
             staging.sync().await.expect("synced");
             source.append(more).await;
         }
+
         let capture = source.manifest();
         assert!(capture.segments.len() > 2, "several segments");
         assert_eq!(total, capture.total_bytes());
+
         staging
             .prepare_install(&root, copy_id(2), 0)
             .await
@@ -455,6 +469,7 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
     let to = disk_dir();
     let source_root = from.path().to_owned();
     let root = to.path().to_owned();
+
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
@@ -462,15 +477,18 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
         let mut target = Target::new();
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
+
         // Copy the first segment, then close the session, then cancel the copy.
         target
             .copy(&source.addr, &mut staging, &ranges[..1], None)
             .await
             .expect("copied");
+
         source.sessions.close(KEY, MOVE);
         let rest = ranges_of(&manifest, &staging.progress());
         let cut = target.copy(&source.addr, &mut staging, &rest, None).await;
         assert!(matches!(cut, Err(SegmentCopyError::Bulk(_))), "{cut:?}");
+
         source.sessions.open(KEY, MOVE, TOKEN).expect("room");
         source.manifest();
         target.interrupt.cancel();
@@ -479,17 +497,20 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
             matches!(stopped, Err(SegmentCopyError::Interrupted)),
             "{stopped:?}"
         );
+
         staging.sync().await.expect("synced");
         drop(staging);
         let mut staging = open_staging(&root).await;
         let staged: u64 = staging.progress().iter().map(|s| s.durable_len).sum();
         assert!(staged >= manifest.segments[0].durable_len);
+
         target.interrupt.reset();
         let rest = ranges_of(&manifest, &staging.progress());
         let copied = target
             .copy(&source.addr, &mut staging, &rest, None)
             .await
             .expect("goes on");
+
         assert_eq!(staged + copied, manifest.total_bytes());
         for (mine, theirs) in staging.progress().iter().zip(&manifest.segments) {
             assert_eq!(
@@ -507,17 +528,20 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
     let to = disk_dir();
     let source_root = from.path().to_owned();
     let root = to.path().to_owned();
+
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(30_000).await;
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
         let mut target = Target::new();
+
         let throttle =
             InboundCopyThrottle::new(crate::throttle::CopyTokenBucket::new(Arc::default()));
         // Half of the bytes per second: even with the allowed burst, the copy takes over a second.
         let rate = manifest.total_bytes() / 2;
         throttle.set_rate_limit(Some(rate));
+
         let mut staging = open_staging(&root).await;
         let began = Instant::now();
         target
@@ -525,12 +549,14 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
             .await
             .expect("copied");
         let throttled = began.elapsed();
+
         staging.reset(&root, &[]).await.expect("reset");
         let began = Instant::now();
         target
             .copy(&source.addr, &mut staging, &ranges, None)
             .await
             .expect("copied");
+
         assert!(throttled > began.elapsed(), "the limit is felt");
         assert!(throttled.as_secs_f64() * rate as f64 > manifest.total_bytes() as f64 * 0.5);
         source.server.stop();
@@ -545,12 +571,14 @@ fn corrupting_proxy(to: String, at: usize) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let addr = listener.local_addr().expect("an address").to_string();
     let flipped = Arc::new(AtomicBool::new(false));
+
     std::thread::spawn(move || {
         // Ends with the test's process.
         while let Ok((target, _)) = listener.accept() {
             let Ok(source) = std::net::TcpStream::connect(&to) else {
                 return;
             };
+
             let mut up = (
                 target.try_clone().expect("a handle"),
                 source.try_clone().expect("a handle"),
@@ -559,6 +587,7 @@ fn corrupting_proxy(to: String, at: usize) -> String {
                 let _ = std::io::copy(&mut up.0, &mut up.1);
                 let _ = up.1.shutdown(std::net::Shutdown::Write);
             });
+
             let mut down = (source, target);
             let flipped = flipped.clone();
             std::thread::spawn(move || {
@@ -590,6 +619,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
     let to = disk_dir();
     let source_root = from.path().to_owned();
     let root = to.path().to_owned();
+
     on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
@@ -597,6 +627,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
         let manifest = source.manifest();
         let mut staging = open_staging(&root).await;
         let mut target = Target::new();
+
         let ranges = ranges_of(&manifest, &[]);
         let found = target.copy(&wire, &mut staging, &ranges, None).await;
         assert!(
@@ -606,6 +637,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
             ),
             "the flipped byte is found: {found:?}"
         );
+
         staging.sync().await.expect("synced");
         // The bytes before the flipped one are intact, so the copy resumes there through the same
         // proxy.
@@ -614,6 +646,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
             .copy(&wire, &mut staging, &rest, None)
             .await
             .expect("goes on");
+
         for (mine, theirs) in staging.progress().iter().zip(&manifest.segments) {
             assert_eq!(
                 (mine.id, mine.durable_len, mine.digest),

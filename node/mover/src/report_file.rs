@@ -121,11 +121,13 @@ pub(super) async fn save_move_report(
     let path = path(root, key, report.move_id, generation % 2);
     let bytes = encode(generation, &report)?;
     let dir = dir(root);
+
     let unsynced_dir = blocking(move || {
         let existed = path.exists();
         if !existed {
             narad_base::data_dir::private::create_dirs_durably(&dir)?;
         }
+
         let mut file = OpenOptions::new()
             .write(true)
             .create(true)
@@ -137,6 +139,7 @@ pub(super) async fn save_move_report(
         // retried.
         io::Result::Ok((!existed || generation <= 2).then_some(dir))
     });
+
     if let Some(dir) = unsynced_dir.await? {
         narad_storage::change_names(|dirs| {
             dirs.push(dir);
@@ -144,6 +147,7 @@ pub(super) async fn save_move_report(
         })
         .await?;
     }
+
     Ok(SavedMoveSourceReport {
         generation,
         report: Some(report),
@@ -255,6 +259,7 @@ mod tests {
         };
         let base = root.path().to_owned();
         let executor = glommio::LocalExecutorBuilder::default().make();
+
         executor.expect("io_uring").run(async move {
             let mut saved = SavedMoveSourceReport::default();
             for hwm in [100, 120] {
@@ -264,6 +269,7 @@ mod tests {
             }
             let stale = path(&base, key, MoveId(7), 0);
             let bytes = fs::read(&stale).expect("the slot of the second");
+
             delete_move_report_durably(&base, key, MoveId(7))
                 .await
                 .expect("forgets");
@@ -271,6 +277,7 @@ mod tests {
                 .await
                 .expect("once more");
             assert_eq!(load_move_report(&base, key, MoveId(7)).await.report, None);
+
             // Even if a deleted slot reappears, a later report supersedes it.
             fs::write(&stale, bytes).expect("writes");
             let cleared = saved.without_report();

@@ -138,6 +138,7 @@ impl MoveSourceClient {
         let mut named = request.get().init_segment();
         named.set_base(segment.base.0);
         named.set_epoch(segment.epoch.0);
+
         let result = call(
             Duration::from_millis(SEGMENT_RECHECK_TIMEOUT_MS),
             request.send(),
@@ -155,6 +156,7 @@ impl MoveSourceClient {
             },
         )
         .await;
+
         if result
             .as_ref()
             .is_err_and(|error| error.code() == Some(ErrorCode::Unsupported))
@@ -224,12 +226,14 @@ impl MoveSourceClient {
                 write_segment(last, staged);
             }
         }
+
         let ttl_ms = self.ctx.config.moves.freeze_ttl_ms;
         let deadline = Duration::from_millis(FREEZE_CALL_TIMEOUT_MS.min(ttl_ms / 5 * 4));
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             let manifest = read_manifest(answer.get_capture()?)?;
             let bytes = answer.get_tail()?;
+
             let last = manifest
                 .segments
                 .last()
@@ -345,6 +349,7 @@ mod tests {
             )),
             Some(SourceRefusal::NoSession)
         );
+
         assert_eq!(
             refusal(&fault(
                 ErrorCode::Refused,
@@ -363,6 +368,7 @@ mod tests {
                 applied: RaftIndex(41)
             })
         );
+
         // Older releases omit `current`.
         assert_eq!(
             refusal(&fault(ErrorCode::Unavailable, r#"{"reason":"not_yet"}"#)),
@@ -370,6 +376,7 @@ mod tests {
                 applied: RaftIndex(0)
             })
         );
+
         assert_eq!(
             refusal(&fault(ErrorCode::NotOwner, "")),
             Some(SourceRefusal::NotOwner)

@@ -160,6 +160,7 @@ fn current_view(
         copied: measurements.copied_so_far(),
         freeze: measurements.freeze(),
     };
+
     let (damaged_records, damage) = shell.lost_records_summary();
     let progress = machine.progress();
     let mut basic = MoveView {
@@ -167,12 +168,14 @@ fn current_view(
         damage,
         ..build_move_view(&progress, &stats)
     };
+
     match basic.topic.is_empty() {
         true => basic.topic.clone_from(&earlier.topic),
         false => earlier.topic.clone_from(&basic.topic),
     }
     earlier.manual |= basic.manual;
     basic.manual = earlier.manual;
+
     if progress.phase == MovePhase::CatchUp {
         // The partition grows during a long pass.
         let session = shell.session();
@@ -180,6 +183,7 @@ fn current_view(
         basic.bytes_left = basic.bytes_left.max(left);
         basic.write_bytes_per_s = session.write_bytes_per_s;
     }
+
     let mut view = FullMoveView::from(basic);
     // In the other phases the move waits for something else, such as a source that does not answer.
     let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
@@ -197,6 +201,7 @@ async fn finish(
 ) {
     let times = CopyTimes::from(view.copy_times.unwrap_or_default());
     view.bottleneck = times.bottleneck();
+
     let freeze = shell.measurements().freeze();
     let split = freeze.split;
     tracing::info!(
@@ -211,6 +216,7 @@ async fn finish(
         processor_us = times.processor_us, source_or_link_us = times.source_or_link_us,
         "move ended"
     );
+
     let metrics = &mover.ctx.metrics;
     let promoted = shell.is_promotion();
     mover
@@ -225,6 +231,7 @@ async fn finish(
             .out_of_space
             .insert(machine.partition_key());
     }
+
     if outcome != MoveOutcome::Stopped {
         crate::report_file::delete_move_report_unsynced(
             &mover.root,
