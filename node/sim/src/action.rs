@@ -251,6 +251,7 @@ impl Action {
             Self::DeleteTopic => return Some(FaultKind::TopicDeleted),
             _ => How::Ok,
         };
+
         match how {
             How::Ok => None,
             How::Lost => Some(FaultKind::Loss),

@@ -31,6 +31,7 @@ fn frame(ident: SegmentIdent, at: u64, durable: u64, record: Record, out: &mut V
     };
     let mut payload = Vec::new();
     record::encode(record.as_ref(), record.time, &mut payload);
+
     let seed = ident.seed();
     let header = FrameHeader {
         payload_len: u32::try_from(payload.len()).expect("small"),
@@ -42,6 +43,7 @@ fn frame(ident: SegmentIdent, at: u64, durable: u64, record: Record, out: &mut V
         last_time: record.time,
         ..FrameHeader::default()
     };
+
     let begin = out.len();
     out.extend_from_slice(&header.encode(seed));
     out.extend_from_slice(&payload);
@@ -65,12 +67,14 @@ fn image(ident: SegmentIdent, synced: &[Record], group: &[Record]) -> (Vec<u8>, 
     let mut out = header.encode().to_vec();
     assert!(out.len() == SEGMENT_HEADER_BYTES && out.len() <= BLOCK_BYTES);
     pad(&mut out);
+
     let mut at = ident.id.base.0;
     for record in synced {
         frame(ident, at, at, *record, &mut out);
         pad(&mut out);
         at += 1;
     }
+
     let durable = at;
     let begin = out.len();
     for record in group {
@@ -120,9 +124,11 @@ fn recover(ident: SegmentIdent, bytes: &[u8], known: Offset) -> Vec<Record> {
     };
     scanner.feed(bytes, &mut sink).expect("one segment");
     scanner.finish(&mut sink);
+
     let durable = known.max(scanner.max_durable_end());
     let cut = torn_tail(&holes, durable).map(|hole| hole.before.len);
     frames.retain(|(pos, _)| cut.is_none_or(|at| *pos < at));
+
     let mut found = Vec::new();
     for (pos, header) in frames {
         let from = usize::try_from(pos).expect("small") + FRAME_HEADER_BYTES;

@@ -103,10 +103,12 @@ impl Model {
         };
         settings.rules.off = off;
         settings.rules.policy.ordered = !keys.is_empty();
+
         let mut model = Self {
             partition: Partition::new(settings, 0),
             ..Self::default()
         };
+
         for offset in (0..RECORDS).map(Offset) {
             model.partition.append(offset.0 as u32);
             let base = offset;
@@ -273,6 +275,7 @@ impl Feature for Model {
         self.files
             .keys()
             .for_each(|id| offers.free(Action::Delete(*id), self.is_replaced(*id)));
+
         if let Some((_, _, step)) = &self.writing {
             offers.free(Action::Continue, true);
             offers.add(
@@ -333,6 +336,7 @@ impl Feature for Model {
                 "1 comes again, and 2 of its key is removed".into(),
             );
         }
+
         for offset in 0..RECORDS {
             let is_removed = self.is_removed(offset);
             let is_done = self.partition.owner.is_done(offset);

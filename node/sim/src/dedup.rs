@@ -166,6 +166,7 @@ impl Model {
             }
             return Ok(());
         }
+
         match self.admit(&call) {
             Some(Ok((slots, ticket))) if slots.iter().all(|(_, is_repeat)| *is_repeat) => {
                 self.finish(ticket, false);
@@ -194,6 +195,7 @@ impl Model {
         if self.partition.is_off(Mutation::WindowEndsAtArrival) {
             ids.iter_mut().flatten().for_each(|id| id.accepted = now);
         }
+
         let oldest = ids.iter().flatten().map(|id| id.accepted).min()?;
         let since = DedupTable::window_start(oldest, WINDOW_MS);
         match &self.table {
@@ -203,15 +205,18 @@ impl Model {
             Some(table) if !table.has_no_pending_append() => return None,
             _ => self.load(WallMs(since.0 - EXPIRY_GRACE_MS).min(self.window_start())),
         }
+
         let queued = self.writing.iter().flat_map(|(_, slots, _)| slots);
         let base = self.partition.owner.copy.end()
             + queued.filter(|(_, is_repeat)| !is_repeat).count() as u64;
         let table = self.table.as_mut()?;
         let admitted = table.deduplicate_batch(&ids, Offset(base), WINDOW_MS, true);
+
         if call.is_dispatched {
             table.pause_expiry_if_late(oldest, now);
         }
         table.expire_old_ids(now, WINDOW_MS, false, 2 * ids.len());
+
         Some(admitted.map(|(slots, ticket)| {
             let slots = slots.iter().map(|slot| (slot.offset, slot.is_duplicate));
             (slots.collect(), ticket)
@@ -329,6 +334,7 @@ impl Feature for Model {
         use Action::*;
         let writes = self.writing.len();
         let is_frozen = self.partition.is_frozen;
+
         offers.add(Produces, [Accept(1)]);
         offers.add(Mishaps, [RelayUnheard]);
         offers.free(RelayArrives, self.late_relay.is_some());
@@ -340,6 +346,7 @@ impl Feature for Model {
         if writes > 0 {
             offers.add(FailedWrites, (0..=writes).map(Fail).chain([SyncUnheard]));
         }
+
         let writing = self.writing.iter().map(|(call, ..)| call);
         let is_sending = writing.chain(&self.parked).any(|call| call.is_dispatched);
         // Segments stay for the window and no longer, so J5 does not hold for a repeat that waits
@@ -347,6 +354,7 @@ impl Feature for Model {
         let is_waiting = !self.wal.is_empty() || !self.parked.is_empty();
         offers.free(Dispatch, !self.wal.is_empty() && !is_sending);
         offers.add(Trims, (!is_waiting).then_some(Trim));
+
         offers.free(Reopen, self.has_failed);
         offers.add(Freezes, (!is_frozen).then_some(Freeze));
         offers.free(Flip, is_frozen && writes == 0);
@@ -439,6 +447,7 @@ impl Feature for Model {
                 "a relayed record is stored more often than it was produced".into(),
             );
         }
+
         for (at, &first) in stored.iter().enumerate() {
             let again = stored[at + 1..]
                 .iter()
@@ -448,6 +457,7 @@ impl Feature for Model {
                 return broken(Check::J5, message);
             }
         }
+
         stored.extend(self.wal.iter().chain(&self.partition.unsalvaged));
         let is_kept = |record: Record| stored.iter().any(|other| is_repeat(record, *other));
         match self.answered.iter().find(|record| !is_kept(**record)) {

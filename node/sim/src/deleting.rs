@@ -175,12 +175,14 @@ impl Model {
             true => self.hwm(),
             false => seen,
         });
+
         if self.applied.only_feeds() {
             self.purge(self.deletable_end(hwm));
             let lacked = self.owed.iter().map(|(_, lacks)| *lacks);
             self.acked
                 .extend(0..lacked.fold(self.under_feed_only, u64::min));
         }
+
         if self.applied.delete_acked {
             let end =
                 self.deletable_end(match self.partition.is_off(Mutation::DeletionIgnoresAcks) {
@@ -193,6 +195,7 @@ impl Model {
                 copy.start = end.0;
                 self.save();
             }
+
             let behind =
                 (end.0..self.deletable_end(hwm).0).filter(|at| self.partition.owner.is_done(*at));
             for offset in behind.collect::<Vec<_>>() {
@@ -270,6 +273,7 @@ impl Feature for Model {
             }
             Action::LetGo => self.let_go(),
         }
+
         if self.committed.delete_acked {
             self.under_delete_acked = self.hwm();
         }
@@ -295,6 +299,7 @@ impl Feature for Model {
             };
             return broken(Check::Deletion, format!("{offset} {fault}"));
         }
+
         for (child, (_, lacks)) in self.applied.children.iter().zip(&self.owed) {
             if fanout::find_child_cursor(&self.cursors, child.epoch)
                 .is_some_and(|cursor| cursor.next.0 > *lacks)

@@ -163,12 +163,14 @@ impl Table {
                     LeaseSyncCursor::new(drawn),
                 ),
             };
+
         if !table.is_off(Mutation::StandbyNotCut) {
             table.leases.truncate_to(Offset(copy.hwm));
         }
         table.set_clock(clock);
         let was_whole = table.restore(copy, now, clock.wall);
         copy.frontier = table.leases.ack_frontier().0;
+
         match *handover {
             LeaseHandoverSource::Ask { end, .. } if !was_whole => {
                 let end = end.min(Offset(copy.hwm));
@@ -184,6 +186,7 @@ impl Table {
             _ if table.is_off(Mutation::NoGrace) => {}
             _ => table.leases.extend_leases_by_grace(now),
         }
+
         table.leases.set_policy(rules.policy);
         table.leases.set_rate(rules.rate, now);
         table
@@ -221,10 +224,12 @@ impl Table {
             let ordered = false;
             self.leases.set_policy(DeliveryPolicy { ordered, ..policy });
         }
+
         let mut update = self
             .leases
             .next_sync_update_limited(follower, now, UPDATE_ENTRIES_MAX);
         self.leases.set_policy(policy);
+
         if self.is_off(Mutation::UnlistedIsDone)
             && let Some(JobStateChange::Job(first)) = update.changes.first().cloned()
         {
@@ -245,6 +250,7 @@ impl Table {
                 *change = JobStateChange::Done(OffsetRange::single_offset(hint.offset));
             }
         }
+
         update
     }
 

@@ -127,6 +127,7 @@ impl World {
             true => PeerContact::Leader,
             false => self.called(0, off),
         };
+
         let startup = DataDirStartupState {
             restored: true,
             sole_voter: true,
@@ -136,6 +137,7 @@ impl World {
             self.copies[0].stage = Stage::Refused;
             return;
         }
+
         self.copies[0].stage = Stage::InCopy;
         let in_reach = self.copies[0].names == Names::Originals || self.copies[0].addr == 0;
         if !self.renamed && in_reach && self.original_has_leader() {
@@ -216,6 +218,7 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
             })
         })
     };
+
     let mut states = 0;
     for renamed in [false, true] {
         for copies in ways(0).flat_map(|first| ways(1).map(move |other| [first, other])) {

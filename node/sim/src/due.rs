@@ -72,6 +72,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
             ..Settings::default()
         };
         settings.rules.policy.max_leases = max_leases;
+
         let mut partition = Partition::new(settings, TICK_MS);
         (0..2).for_each(|record| partition.append(record));
         Model {
@@ -81,6 +82,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
             acked: BTreeSet::new(),
         }
     });
+
     search(&firsts, bounds)
 }
 
@@ -160,6 +162,7 @@ impl Model {
         if let Some((_, record)) = self.unacked().find(|(_, record)| due(*record).is_none()) {
             return broken(Check::J3, format!("the ready record {record} is held back"));
         }
+
         self.partition.skews[0].wrong_ms = None;
         let mut waiting: Vec<_> = self
             .unacked()

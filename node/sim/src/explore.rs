@@ -79,6 +79,7 @@ pub fn explore(setup: &Setup, limits: Limits) -> Explored {
         at: 0,
         depth: 0,
     }];
+
     while !level.is_empty() && search.found.failure.is_none() {
         if level.len() > LEVEL_MAX {
             search.dive(level);
@@ -93,6 +94,7 @@ pub fn explore(setup: &Setup, limits: Limits) -> Explored {
         }
         level = next;
     }
+
     search.found.states = search.seen.len();
     search.found
 }
@@ -111,6 +113,7 @@ impl Search {
     fn expand(&mut self, entry: Entry, next: &mut Vec<Entry>) {
         let Entry { world, at, depth } = entry;
         self.found.depth = self.found.depth.max(depth);
+
         let mut moved = false;
         for action in world.actions() {
             let mut successor = world.clone();
@@ -120,6 +123,7 @@ impl Search {
             if is_new {
                 successor.check_state();
             }
+
             self.found.steps += 1;
             if let Some(fault) = action.fault() {
                 *self.found.faults.entry(fault).or_insert(0) += 1;
@@ -128,6 +132,7 @@ impl Search {
                 self.fail(violation.clone(), at, Some(action));
                 return;
             }
+
             moved = true;
             if !is_new {
                 continue;
@@ -136,6 +141,7 @@ impl Search {
                 self.found.exhausted = false;
                 continue;
             }
+
             self.parents.push((at, action));
             let here = u32::try_from(self.parents.len() - 1).expect("bounded");
             self.tally(&world.count, &successor.count);
@@ -148,6 +154,7 @@ impl Search {
                 depth: depth + 1,
             });
         }
+
         if !moved {
             self.end(&world, at);
         }

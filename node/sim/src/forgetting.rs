@@ -66,6 +66,7 @@ impl Votes {
                 next.nodes[n] = voter;
                 all.push(next);
             };
+
             if node.part.accepts_entries() && node.term == 1 && self.nodes[0].durable | (n == 0) {
                 becomes(Voter { has: true, ..node });
             }
@@ -76,6 +77,7 @@ impl Votes {
                     ..node
                 });
             }
+
             // A crash, and a restore.
             becomes(Voter {
                 has: node.durable,
@@ -95,6 +97,7 @@ impl Votes {
                 confirmed: node.confirmed,
                 ..AT_FIRST
             });
+
             match (node.part, self.leader_without(n)) {
                 (RaftParticipation::Silent, Some(leader)) => {
                     let part = if off == Some(Mutation::LearnerVotes) {
@@ -116,6 +119,7 @@ impl Votes {
                 }),
                 _ => {}
             }
+
             all.extend((0..3).filter_map(|by| self.elected(n, by, off)));
         }
         all
@@ -147,6 +151,7 @@ impl Votes {
         {
             return None;
         }
+
         let mut next = self.clone();
         for at in [n, by] {
             let node = &mut next.nodes[at];
@@ -192,6 +197,7 @@ impl Sequences {
             next.produced += 1;
             all.push(next);
         }
+
         for wal in (0..2).filter(|wal| self.dispatched[*wal] < self.wals[*wal].len()) {
             let mut next = self.clone();
             next.dispatched[wal] += 1;
@@ -202,6 +208,7 @@ impl Sequences {
             }
             all.push(next);
         }
+
         let mut next = self.clone();
         match self.copy.clone() {
             None => next.copy = Some((self.wals[0].clone(), self.dispatched[0])),

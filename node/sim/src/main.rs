@@ -91,6 +91,7 @@ fn main() -> ExitCode {
         Command::Model { name, wide } => explore_all(name.as_deref(), wide),
         Command::Mutations { name } => mutate(name.as_deref()),
     };
+
     if passed {
         ExitCode::SUCCESS
     } else {
@@ -139,12 +140,14 @@ fn soak(time: Duration, first: u64, steps: usize) -> bool {
     let mut flips = 0_u64;
     let mut promotions = 0_u64;
     let mut seed = first;
+
     while began.elapsed() < time {
         for setup in &setups {
             let walked = walk(setup, seed, steps);
             if !told(setup, seed, &walked) {
                 return false;
             }
+
             walks += 1;
             actions += walked.actions.len() as u64;
             flips += u64::from(walked.count.flips);
@@ -158,11 +161,13 @@ fn soak(time: Duration, first: u64, steps: usize) -> bool {
         }
         seed += 1;
     }
+
     println!(
         "seeds {first}..{seed}: {walks} walks, {actions} actions, {flips} flips, {promotions} promotions"
     );
     println!("{}", report::faults(&faults));
     print!("{}", report::coverage(&coverage));
+
     let empty = report::empty_cells(&coverage);
     println!("empty cells: {}", empty.len());
     for cell in empty {

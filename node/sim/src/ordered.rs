@@ -96,6 +96,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>, tries: u32, delayed: Option<Re
         rules.policy.max_deliveries = Some(tries);
         rules.policy.ordered = true;
         rules.policy.runs = runs;
+
         let delayed = delayed
             .into_iter()
             .flat_map(|record| [record, record + SALVAGED]);
@@ -106,6 +107,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>, tries: u32, delayed: Option<Re
             keys: &KEYS,
             ..Settings::default()
         };
+
         let mut partition = Partition::new(settings, 0);
         (0..stored).for_each(|record| partition.append(record));
         Model {
@@ -122,6 +124,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>, tries: u32, delayed: Option<Re
             is_exact: true,
         }
     };
+
     let all = LEASES_MAX as u32;
     let kinds = [
         (all, 1, false),
@@ -262,6 +265,7 @@ impl Model {
     fn check_delivery(&self, (offset, record, _): Delivered, run: usize) -> Result<(), Violation> {
         let (others, run) = self.leases.split_at(run);
         self.check_order(record, run)?;
+
         let is_in_run = |first: &Record| run.iter().any(|lease| lease.record == *first);
         if let Some(first) = self
             .partition
@@ -271,6 +275,7 @@ impl Model {
             let message = format!("record {record} comes before {first} has come again");
             return broken(Check::J6, message);
         }
+
         // A head comes again while the rest of its run is held, as in SQS.
         let counts = |lease: &&Lease| !self.runs || lease.offset <= offset;
         let mut running = others
@@ -282,6 +287,7 @@ impl Model {
             let message = format!("record {record} is done, or its key is in flight");
             return broken(Check::J2, message);
         }
+
         match self.is_due(record) {
             true => Ok(()),
             false => broken(Check::J4, format!("record {record} comes early")),
@@ -314,6 +320,7 @@ impl Model {
     fn check_progress(mut self) -> Result<(), Violation> {
         self.partition.finish_handover();
         self.work_off()?;
+
         let partition = &self.partition;
         let held_back = partition.owner.copy.segments.iter().find(|(at, record)| {
             let is_ready = self.is_due(*record) && !self.delivered.contains(record);
@@ -327,11 +334,13 @@ impl Model {
         {
             return broken(Check::J3, format!("the ready record {record} is held back"));
         }
+
         // Each round ends a wait of each key.
         for _ in 0..KEYS.len() {
             self.partition.now.0 += TICK_MS;
             self.work_off()?;
         }
+
         let mut all = self.partition.owner.copy.shown_from(0);
         match all.find(|record| !self.finished.contains(record)) {
             Some(record) => broken(Check::J6, format!("record {record} never comes")),

@@ -272,6 +272,7 @@ impl Model {
         let ends = self.orders[node].take().expect("an order is on its way");
         let off = self.partition().settings.rules.off;
         let is_off = |mutation| off == Some(mutation);
+
         for at in self.owners().filter(|at| *at.min(&SIBLING) == node) {
             let partition = at % HEIR;
             let hwm = self.owner(at).copy.hwm;
@@ -280,6 +281,7 @@ impl Model {
             else {
                 continue;
             };
+
             let end = Offset(match is_off(Mutation::PurgeToPresentEnd) {
                 true => hwm,
                 false => hwm.min(end),
@@ -293,6 +295,7 @@ impl Model {
                 self.known_owner = HEIR;
                 continue;
             }
+
             if !is_off(Mutation::PurgeNotSaved) {
                 let (side, partition) = self.place(at);
                 partition.save(side, usize::MAX);
@@ -370,6 +373,7 @@ impl Feature for Model {
         use Action::*;
         let next = self.wal.get(self.dispatched).map(|(_, to)| *to);
         let is_open = |partition: usize| !self.partitions[partition].is_frozen;
+
         offers.add(Produces, [Accept]);
         offers.add(Produces, is_open(SOURCE).then_some(Produce));
         offers.free(Dispatch, next.is_some_and(is_open));
@@ -377,6 +381,7 @@ impl Feature for Model {
         if self.dispatched > self.checkpoint && !matches!(self.purge, Phase::Flushing(..)) {
             offers.add(WalCrashes, [CrashWal]);
         }
+
         for at in self.owners() {
             let has_work = self.serves(at) && self.partitions[at % HEIR].has_work(self.side(at));
             match self.reserved[at] {
@@ -388,12 +393,14 @@ impl Feature for Model {
                 offers.add(GiveBacks, self.takes_orders(at).then_some(GiveBack(at)));
             }
         }
+
         let has_rest = !self.partition().unsalvaged.is_empty();
         offers.add(Salvages, has_rest.then_some(Salvage));
         for node in [SOURCE, SIBLING] {
             offers.free(Learn(node), true);
             offers.free(Obey(node), self.orders[node].is_some());
         }
+
         match self.purge {
             Phase::NotBegun => offers.add(Purges, [Purge]),
             Phase::Flushing(end, _) => offers.free(Flushed, self.dispatched >= end),

@@ -172,6 +172,7 @@ impl Partition {
             ignores_keys: false,
             draws: 0,
         };
+
         partition.skews[0].ahead_ms = ahead_ms;
         partition.open(Side::Owner, None);
         partition
@@ -245,6 +246,7 @@ impl Partition {
             (CallArrives, self.late_call.is_some()),
             (AnswerArrives, self.late_answer.is_some()),
         ];
+
         let all = calls.into_iter().flatten().chain(others);
         all.filter_map(|(event, is_possible)| is_possible.then_some(event))
     }
@@ -327,6 +329,7 @@ impl Partition {
             self.save(side, usize::MAX);
         }
         self.tell(side, |ledger, at, now| ledger.stopped(at.epoch, now));
+
         let ends_at_damage =
             self.settings.rules.policy.ordered && !self.is_off(Mutation::FramesAfterDamageCount);
         if end == End::LostJournal || (end == End::DamagedFrame && ends_at_damage) {
@@ -339,6 +342,7 @@ impl Partition {
             // The metadata's capture describes a log that is no more.
             self.captured_end = None;
         }
+
         if self.settings.reboots {
             self.skews[side as usize].booted_ms = self.now.0 - START.0;
         }

@@ -157,6 +157,7 @@ impl Play {
             if self.world.violation.is_some() || self.is_at(n, at) {
                 return self;
             }
+
             let worker = self.world.nodes[n].parts[0].worker.as_ref();
             let owner = worker.map_or(n, |w| self.world.index_of(w.machine.source_node()));
             let asked = worker.is_some_and(|w| w.asked);
@@ -164,6 +165,7 @@ impl Play {
                 self.act(Action::Apply(owner));
                 continue;
             }
+
             let next = [
                 Action::Timer(n, 0),
                 Action::Work(n, 0, How::Ok),
@@ -176,6 +178,7 @@ impl Play {
                 None => break,
             };
         }
+
         let mutated = self.world.setup.mutation.is_some();
         assert!(
             mutated || self.world.violation.is_some(),
@@ -192,6 +195,7 @@ impl Play {
         let Some(pending) = &worker.pending else {
             return false;
         };
+
         let here = match pending {
             InboundMoveEffect::OpenSource => At::Open,
             InboundMoveEffect::CopyRanges { renew: None, .. } => At::Pass,

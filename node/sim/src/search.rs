@@ -107,6 +107,7 @@ pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
     let mut known = HashMap::<u128, Vec<Left>>::new();
     // Each step that has led somewhere new, with the index of the step before it.
     let mut ways: Vec<(Option<usize>, Step<F::Action>)> = Vec::new();
+
     while let Some((model, left, before)) = open.pop_front() {
         offers.left = left;
         model.offer(&mut offers);
@@ -117,6 +118,7 @@ pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
         {
             offers.push(Step::Event(event), event.costs(), F::UNCOUNTED);
         }
+
         for (step, left) in offers.steps.drain(..) {
             let with_way = |violation| {
                 let back = std::iter::successors(Some((before, step)), |way| Some(ways[way.0?]));
@@ -124,15 +126,18 @@ pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
                 way.reverse();
                 (violation, way)
             };
+
             let mut next = model.clone();
             match step {
                 Step::Event(event) => next.undergo(event),
                 Step::Action(action) => next.act(action).map_err(with_way)?,
             }
+
             let visits = known.entry(Hash128::of(&next)).or_default();
             if visits.is_empty() {
                 next.audit().map_err(with_way)?;
             }
+
             // An earlier visit with as much left of every bound reaches all that this one would.
             let covers = |had: &Left| had.iter().zip(left).all(|(had, has)| *had >= has);
             if !visits.iter().any(covers) {
@@ -142,5 +147,6 @@ pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
             }
         }
     }
+
     Ok(known.len())
 }

@@ -121,6 +121,7 @@ impl Model {
         let Some(table) = self.table.as_mut().filter(|_| !partition.is_frozen) else {
             return Ok(false);
         };
+
         let mut leases = owner.table.leases.clone();
         if partition.is_off(Mutation::UncertainRepeatDropped) {
             leases.give_up_handover(partition.mono(Side::Owner));
@@ -128,6 +129,7 @@ impl Model {
         if partition.is_off(Mutation::ExhaustedJobKeepsId) {
             leases.set_policy(DeliveryPolicy::default());
         }
+
         let id = Some(fingerprint(record / ID));
         let end = owner.copy.end();
         let Ok((slots, ticket)) =
@@ -136,6 +138,7 @@ impl Model {
             return Ok(false);
         };
         table.finish_append(ticket, true);
+
         let runnable = unfinished(owner, record / ID).find(|other| !self.rejected.contains(other));
         if slots[0].is_duplicate {
             let first = owner.record(slots[0].offset);
@@ -159,6 +162,7 @@ impl Model {
             }
             self.partition.append(record);
         }
+
         Ok(true)
     }
 
@@ -199,18 +203,21 @@ impl Model {
             (Side::Owner, None) => &mut DedupTable::new(WallMs(0)),
             (Side::Other, _) => &mut read_ids(owner, 0),
         };
+
         let hwm = Offset(owner.copy.hwm);
         let Some(ended) =
             table.cancel_by_dedup_id(fingerprint(id), hwm, &mut owner.table.leases, now)
         else {
             return Ok(());
         };
+
         if let Some(left) = unfinished(owner, id).next() {
             return broken(
                 Check::J10,
                 format!("a cancel leaves record {left} unfinished"),
             );
         }
+
         self.cancelled
             .extend(ended.iter().map(|job| owner.record(job.offset)));
         if !self.partition.is_off(Mutation::CancelNotSaved) {
@@ -250,6 +257,7 @@ impl Feature for Model {
         use Action::*;
         let partition = &self.partition;
         let has_ids = self.table.is_some();
+
         offers.add(Produces, [1, 2].map(Produce));
         offers.add(FailedWrites, [RelayUnheard]);
         offers.free(Dispatch, !self.wal.is_empty());
@@ -260,6 +268,7 @@ impl Feature for Model {
             Promotions,
             (partition.owner.copy.hwm > 0).then_some(PromoteFenced),
         );
+
         if partition.former.is_some() && !self.is_cut_off {
             offers.add(Consumes, [Work(Side::Other)]);
         }

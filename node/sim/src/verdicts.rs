@@ -85,12 +85,14 @@ impl Model {
         let is_postpone = matches!(how, Settle::Postpone { .. });
         let is_blind = is_postpone && self.partition.is_off(Mutation::PostponeWithAnyNonce);
         let nonce = self.leases[if is_blind { last } else { index }];
+
         if how == Settle::Reject && !self.has_dead_letter() {
             if self.partition.is_off(Mutation::RejectDrops) {
                 self.partition.settle(RECORD, nonce, Settle::Ack);
             }
             return;
         }
+
         let is_valid = self.partition.settle(RECORD, nonce, how);
         let reason = (!is_postpone).then(|| format!("{REASON} {index}"));
         if let Some(reason) = &reason
@@ -102,6 +104,7 @@ impl Model {
                 .leases
                 .record_failure_reason(RECORD, reason);
         }
+
         if is_valid && index == last && self.is_open {
             self.reason = reason;
             self.counted -= u32::from(is_postpone);
@@ -180,6 +183,7 @@ impl Feature for Model {
         if given != self.reason.clone().map(FailureReason::Text) && !leases.is_done(RECORD) {
             return broken(Check::Reason, format!("the reason is {given:?}"));
         }
+
         let is_dead_letter = leases.last_failure(RECORD).is_some();
         let must_be_dead =
             self.has_dead_letter() && (self.is_rejected || self.counted >= MAX_DELIVERIES);

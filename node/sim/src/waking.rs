@@ -66,6 +66,7 @@ fn search<M: Model>(firsts: &[M], bounds: Bounds) -> Found {
     let start = |first: &M| (first.clone(), budget.clone(), Vec::new());
     let mut open: VecDeque<_> = firsts.iter().map(start).collect();
     let mut known = HashSet::new();
+
     while let Some((model, budget, way)) = open.pop_front() {
         for (cost, action) in model.actions() {
             let mut budget = budget.clone();
@@ -75,6 +76,7 @@ fn search<M: Model>(firsts: &[M], bounds: Bounds) -> Found {
                     _ => continue,
                 }
             }
+
             let mut next = model.clone();
             let way = [&way[..], &[action]].concat();
             if let Err(violation) = next.act(action).and_then(|()| next.audit()) {
@@ -83,11 +85,13 @@ fn search<M: Model>(firsts: &[M], bounds: Bounds) -> Found {
                     way.iter().map(|action| format!("{action:?}")).collect(),
                 ));
             }
+
             if known.insert(Hash128::of(&(&next, &budget))) {
                 open.push_back((next, budget, way));
             }
         }
     }
+
     Ok(known.len())
 }
 
@@ -272,6 +276,7 @@ impl Node {
                         format!("consumer {consumer} cannot take what woke it"),
                     )?;
                 }
+
                 if !self.lease(at) {
                     self.pass_on(turn);
                     left[at] = false;
@@ -361,6 +366,7 @@ impl Model for Node {
             let idles = |(consumer, state): (usize, &Consumer)| {
                 matches!(state, Consumer::Parked(_)) && can_take(consumer, at)
             };
+
             if has_record && partition.published == Readiness::Empty {
                 return broken(
                     Check::J11,

@@ -178,11 +178,13 @@ pub fn walk(setup: &Setup, seed: u64, steps: usize) -> Walk {
     let mut actions = Vec::new();
     let mut coverage = Coverage::new();
     let mut faults = Faults::new();
+
     while actions.len() < steps && world.violation.is_none() {
         let possible = world.actions();
         if possible.is_empty() {
             break;
         }
+
         let action = pick(&mut rng, &world, &possible);
         note(&world, action, &mut coverage);
         if let Some(fault) = action.fault() {
@@ -191,6 +193,7 @@ pub fn walk(setup: &Setup, seed: u64, steps: usize) -> Walk {
         world.step(action);
         actions.push(action);
     }
+
     let fingerprint = world.fingerprint();
     world.finish();
     Walk {
@@ -234,6 +237,7 @@ pub fn shrink(setup: &Setup, actions: &[Action], violation: &Violation) -> Vec<A
     let mut best = actions.to_vec();
     let mut tries = 0;
     let mut chunk = best.len().div_ceil(2).max(1);
+
     loop {
         let mut at = 0;
         let mut smaller = false;
@@ -253,6 +257,7 @@ pub fn shrink(setup: &Setup, actions: &[Action], violation: &Violation) -> Vec<A
                 at += chunk;
             }
         }
+
         if tries >= SHRINK_TRIES_MAX || (chunk == 1 && !smaller) {
             return best;
         }

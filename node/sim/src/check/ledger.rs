@@ -92,6 +92,7 @@ impl History {
                 false => Ok(()),
             };
         };
+
         let fault = if exact.is_acked {
             "comes again after its ack"
         } else if now < exact.not_before && exact.lease.is_some() {
@@ -142,6 +143,7 @@ impl Ledger {
         let history = self.records.entry((offset, record)).or_default();
         history.grants += 1;
         history.latest = history.latest.max(grant.until);
+
         let nonce = grant.nonce;
         let number = history.grants;
         let lease = Lease {
@@ -150,6 +152,7 @@ impl Ledger {
             nonce,
             number,
         };
+
         if epoch >= self.first_bound {
             history.exact = Some(Exact {
                 by: epoch,
@@ -162,6 +165,7 @@ impl Ledger {
                 is_owed_grace: false,
             });
         }
+
         lease
     }
 
@@ -188,6 +192,7 @@ impl Ledger {
         if !is_valid {
             return Ok(());
         }
+
         let (due, lease) = match how {
             Settle::Ack => (now, None),
             Settle::Nack { delay_ms } => (now.plus_ms(delay_ms), None),
@@ -200,6 +205,7 @@ impl Ledger {
                 unreachable!("no simulated consumer does that")
             }
         };
+
         history.was_acked |= how == Settle::Ack;
         history.latest = history.latest.max(due);
         if let Some(exact) = history.exact.as_mut().filter(|_| is_bound) {
@@ -210,6 +216,7 @@ impl Ledger {
             exact.not_before = due;
             exact.not_after = due;
         }
+
         Ok(())
     }
 
@@ -311,6 +318,7 @@ impl Ledger {
                 message,
             });
         }
+
         let mut open = Vec::new();
         for (at, record) in copy.segments.iter().filter(|(at, _)| *at < copy.hwm) {
             let key = (Offset(at), record);
@@ -320,9 +328,11 @@ impl Ledger {
                 return broken(Check::J1, key, "is done, and nobody has acked it");
             }
         }
+
         if epoch < self.first_bound {
             return Ok(());
         }
+
         self.audit_deliveries(epoch, table, Offset(copy.hwm), open.clone(), now)?;
         for (key, history) in open.iter().map(|key| (*key, self.history(*key))) {
             if let Some(lease) = history.exact.and_then(|exact| exact.lease)
@@ -349,6 +359,7 @@ impl Ledger {
                 .map_or(history.latest, |exact| exact.not_after)
         };
         let mut leases = table.leases.clone();
+
         while !open.is_empty() {
             let runs = leases.reserve_for_delivery(now, hwm, usize::MAX, true);
             let mut next = None;
@@ -377,6 +388,7 @@ impl Ledger {
                     return broken(Check::J3, key, "is due, and is held back");
                 }
             }
+
             open.retain(|key| !covers(&runs, key.0));
             let Some(next) = next else { break };
             now = next;

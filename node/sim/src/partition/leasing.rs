@@ -87,6 +87,7 @@ impl Partition {
     ) -> Result<Vec<Delivered>, Violation> {
         let hwm = Offset(self.at(side).copy.hwm);
         let mut delivered = Vec::new();
+
         // A round indexes or defers a record, and neither happens twice.
         for _ in 0..=2 * hwm.0 {
             let has_indexed = self.index_keys(side, max);
@@ -102,6 +103,7 @@ impl Partition {
                     assert!(self.settings.rules.policy.runs, "the record is reserved");
                 }
             }
+
             if !delivered.is_empty() || !(has_deferred || has_indexed) {
                 return Ok(delivered);
             } else if !has_indexed
@@ -110,6 +112,7 @@ impl Partition {
                 self.schedule_from(side, first);
             }
         }
+
         broken(Check::J3, "the search for a record does not end".into()).map(|()| delivered)
     }
 

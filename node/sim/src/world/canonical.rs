@@ -15,17 +15,20 @@ impl World {
             version.state.applied.hash(&mut hash);
             hash.write_u64(u64::try_from(version.digest & u128::from(u64::MAX)).expect("masked"));
         }
+
         self.pool.hash(&mut hash);
         for call in &self.calls {
             (call.n, call.p).hash(&mut hash);
             format!("{:?}", call.input).hash(&mut hash);
         }
+
         for node in &self.nodes {
             let known = node.digest.get().filter(|(at, _)| *at == self.now);
             let digest = known.map_or_else(|| self.hash_node(node), |(_, digest)| digest);
             node.digest.set(Some((self.now, digest)));
             hash.write_u128(digest);
         }
+
         self.held.hash(&mut hash);
         if self.setup.allow.consume {
             self.ledgers.hash(&mut hash);
@@ -49,12 +52,14 @@ impl World {
         flags.hash(hash);
         node.life.hash(hash);
         node.applied.hash(hash);
+
         if self.setup.deaths {
             node.lease.with_normalized_times(self.now).hash(hash);
             if node.leads {
                 node.liveness.with_normalized_times(self.now).hash(hash);
             }
         }
+
         node.wal.hash(hash);
         (&node.wal_done, node.wal_next, &node.dispatches).hash(hash);
         node.dispatch.without_timing_state().hash(hash);
@@ -75,6 +80,7 @@ impl World {
                 (&source.table, &source.cursors).hash(hash);
             }
         }
+
         match &part.worker {
             None => hash.write_u8(0),
             Some(worker) => {
@@ -87,6 +93,7 @@ impl World {
                 (worker.interrupted, worker.asked, &worker.tail).hash(hash);
             }
         }
+
         (&part.standby, &part.left).hash(hash);
         part.copies.hash(hash);
         part.staging.hash(hash);

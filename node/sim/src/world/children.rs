@@ -66,6 +66,7 @@ impl World {
         let Some(parent) = self.last().topics.values().next() else {
             return;
         };
+
         let child = topic_of(c);
         let tail = |p: usize| {
             let view = self.view(p)?;
@@ -73,6 +74,7 @@ impl World {
             let (_, copy) = self.serving(n, p).filter(|_| !self.nodes[n].cut)?;
             Some((self.view_of(n, p)?.epoch, Offset(copy.hwm)))
         };
+
         let asked =
             (0..self.keys.len()).filter(|p| !from_start && self.keys[*p].topic == parent.id);
         let command = match parent.children.iter().find(|known| known.topic == child) {
@@ -90,6 +92,7 @@ impl World {
                 },
             },
         };
+
         if how == How::Late {
             self.pool.push(command);
         } else {
@@ -145,6 +148,7 @@ impl World {
         let Some((old, copy)) = self.serving(n, p) else {
             return;
         };
+
         let key = self.keys[p];
         let hwm = Offset(copy.hwm);
         let children = self.state_of(n).state.child_topics(key.topic);
@@ -159,6 +163,7 @@ impl World {
                 cursors.push(Cursor::new(child.topic, child.epoch, from));
             }
         }
+
         if self.off(Mutation::BeginsWhenApplied) {
             for new in cursors
                 .iter_mut()
@@ -167,6 +172,7 @@ impl World {
                 new.next = hwm;
             }
         }
+
         self.part(n, p).source.as_mut().expect("served").cursors = cursors;
     }
 
@@ -185,6 +191,7 @@ impl World {
         if self.nodes[n].cut || !self.may_append(n, p) {
             return None;
         }
+
         let children = self.state_of(n).state.child_topics(self.keys[p].topic);
         let child = children.iter().find(|child| child.epoch == cursor.epoch)?;
         let drawn = if self.off(Mutation::OneStreamForEver) {
@@ -194,6 +201,7 @@ impl World {
         };
         cursor.next = cursor.next.max(Offset(copy.start));
         let cursor = cursor.for_batch(StreamId(drawn as u32), hwm);
+
         let now = WallMs(self.now.0);
         let due = |(at, record): &(u64, Record)| {
             let stored = self
@@ -203,6 +211,7 @@ impl World {
                 .filter(|_| !self.off(Mutation::DelayFromAttach));
             DelaySchedule::default().record_due_time(child, Offset(*at), stored, hwm, now) <= now
         };
+
         let pending = copy
             .segments
             .iter()
@@ -217,11 +226,13 @@ impl World {
         let Some((mut cursor, records)) = self.batch(n, p, c) else {
             return;
         };
+
         let spread = PartitionMapping {
             from: self.keys[p].partition,
             parent_partitions: self.setup.partitions,
             child_partitions: 2 + self.ghost.sinks[&cursor.epoch].grown,
         };
+
         for (at, record) in records.iter().copied() {
             let home = spread.child_partition(Offset(at), Some(&record.to_le_bytes()));
             let to = match (home.0, how) {
@@ -238,6 +249,7 @@ impl World {
                 .dedup_sender_id(&cursor, home),
                 _ => spread.dedup_sender_id(&cursor, home),
             };
+
             let sink = self.ghost().sinks.get_mut(&cursor.epoch).expect("attached");
             let mark = sink.marks.entry((to, origin)).or_default();
             let seq = fanout::dedup_sequence_for_offset(Offset(at));
@@ -247,6 +259,7 @@ impl World {
                 self.check_arrival(record, DELAYS_MS[c], again);
             }
         }
+
         if matches!(how, How::Ok | How::Fail) || self.off(Mutation::CursorAheadOfChild) {
             cursor.next = cursor.next.plus(records.len() as u64);
         }

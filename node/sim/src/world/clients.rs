@@ -79,6 +79,7 @@ impl World {
         let Some(source) = &mut part.source else {
             return;
         };
+
         let record = source.in_flight.remove(0);
         let epoch = source.side.partition_copy_id().epoch;
         if let Some(copy) = part.copies.get_mut(&epoch) {
@@ -90,6 +91,7 @@ impl World {
                 copy.fence = None;
             }
         }
+
         if may_ack {
             self.acked(n, p, epoch, record);
         }

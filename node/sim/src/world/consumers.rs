@@ -44,6 +44,7 @@ impl World {
         if !self.deliverable(n, p) {
             return;
         }
+
         let now = self.now;
         let part = self.part(n, p);
         let source = part.source.as_mut().expect("looked at above");
@@ -56,6 +57,7 @@ impl World {
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
+
         let record = copy.segments.iter().find(|(at, _)| *at == offset.0);
         let grant = source.table.leases.grant(offset, now, VISIBILITY_MS);
         let Some(((_, record), grant)) = record.zip(grant) else {
@@ -68,6 +70,7 @@ impl World {
                 format!("a lease's proof repeats at {offset} of p{p}"),
             );
         }
+
         let lease = self.ledger(p).granted(epoch, offset, record, grant);
         self.held.push(ConsumerLease { p, lease });
         self.audit(p);
@@ -84,17 +87,20 @@ impl World {
         } else {
             Settle::Nack { delay_ms }
         };
+
         let part = self.part(n, p);
         let source = part.source.as_mut();
         let Some(source) = source.filter(|source| source.side.may_consume()) else {
             return;
         };
         let epoch = source.side.partition_copy_id().epoch;
+
         // A frozen source leaves leases beyond its log to the next owner.
         let is_beyond = |copy: &crate::disk::Copy| lease.offset.0 >= copy.hwm;
         if source.side.is_frozen() && part.copies.get(&epoch).is_some_and(is_beyond) {
             return;
         }
+
         let Some(is_valid) = source.table.settle(lease.offset, lease.nonce, how, now) else {
             return;
         };
@@ -102,6 +108,7 @@ impl World {
         if acks && is_valid {
             self.ghost().consumed.insert(lease.record);
         }
+
         if !is_valid && self.ghost.retained.contains(&lease.record) {
             return;
         }

@@ -102,6 +102,7 @@ impl World {
         if node.removed || !self.has_leader() || !node.up || !node.confirmed {
             return false;
         }
+
         let voters: BTreeSet<NodeId> = self
             .nodes
             .iter()
@@ -114,6 +115,7 @@ impl World {
             learners: &BTreeSet::new(),
             min_voters: 2,
         };
+
         let held = node
             .parts
             .iter()
@@ -126,6 +128,7 @@ impl World {
             held_copies: held,
             ..RemainingDataReport::default()
         };
+
         list_node_removal_obstacles(self.last(), &node.id, Some(&told), None, raft).is_empty()
     }
 

@@ -118,6 +118,7 @@ impl World {
         let Some(from) = self.source_of(n, p, how) else {
             return answer;
         };
+
         let source = self.part(from, p).source.as_mut().expect("it has answered");
         source.steering.note_steerable_record();
         source.steering.start(now, steer);
@@ -148,6 +149,7 @@ impl World {
         } else {
             MoveSourceInput::Refresh { move_id }
         };
+
         let Some(source) = self.source_of(n, p, how) else {
             return unreachable();
         };
@@ -158,6 +160,7 @@ impl World {
                 input: input.clone(),
             });
         }
+
         if !open {
             self.follow_leases(n, p, source, how);
         }
@@ -167,6 +170,7 @@ impl World {
         } else if open {
             self.follow_leases(n, p, source, how);
         }
+
         match answer {
             Some(MoveSourceEffect::AnswerManifest { .. }) => match self.manifest(source, p) {
                 Some(manifest) => {
@@ -261,6 +265,7 @@ impl World {
         mut how: How,
     ) -> InboundMoveInput {
         self.save_report(n, p);
+
         let worker = self.part(n, p).worker.as_mut();
         // `Lost` stands for a tail that was too long to come with the capture.
         let mut tail = worker
@@ -273,12 +278,14 @@ impl World {
             records.fill(0xbad);
             how = How::Ok;
         }
+
         let source = self.source_of(n, p, how);
         if let (Some(handoff_id), Some(source)) = (renew, source) {
             self.feed_source(source, p, MoveSourceInput::RenewFreeze { handoff_id });
         }
         let from = source.and_then(|source| self.served_to(source, n, p));
         let unit = self.setup.record_bytes;
+
         let mut copied = Vec::new();
         let mut whole = (from.is_some() || tail.is_some()) && matches!(how, How::Ok | How::Twice);
         for (count, range) in ranges.iter().enumerate() {
@@ -301,6 +308,7 @@ impl World {
         if matches!(how, How::Corrupt | How::NoRoom) {
             copied.clear();
         }
+
         let blind = self.off(Mutation::R4);
         let bytes: u64 = copied.iter().map(|(.., held)| len(held) * unit).sum();
         let staging = self.part(n, p).staging.get_or_insert_default();
@@ -316,6 +324,7 @@ impl World {
                 }
             }
         }
+
         if renew.is_none() {
             staging.sync();
         }
@@ -352,6 +361,7 @@ impl World {
             // Or the call's time is over, whatever becomes of it.
             return Some(unreachable());
         };
+
         let input = MoveSourceInput::Freeze {
             move_id: self.move_of(n, p),
             handoff_id,
@@ -359,6 +369,7 @@ impl World {
         if self.nodes[source].parts[p].source.is_none() {
             return Some(unreachable());
         }
+
         if how == How::Twice {
             self.calls.push(LateCall {
                 n: source,
@@ -366,6 +377,7 @@ impl World {
                 input: input.clone(),
             });
         }
+
         if let Some(worker) = &mut self.part(n, p).worker {
             worker.asked = how != How::NoReply;
         }
@@ -458,10 +470,12 @@ impl World {
             );
             return failed("occupied");
         }
+
         let mut mark = InstallMark::no_capture(self.move_of(n, p));
         if self.off(Mutation::R15) {
             mark.handoff_id = self.view(p).and_then(|a| a.target.as_ref()?.handoff);
         }
+
         let part = self.part(n, p);
         let Some((staging, told)) = part.staging.as_mut().zip(part.told.as_ref()) else {
             return failed("not prepared");
@@ -472,6 +486,7 @@ impl World {
         let segments = staging.durable.clone();
         let mut told = told.manifest.clone();
         told.hwm.0 = told.hwm.0.min(segments.end(told.start.0));
+
         // A rule switched off (R1): it takes the place of whatever is there.
         self.part(n, p).copies = [(epoch, self.end_state(segments, told, mark))].into();
         if how == How::FailDone {
@@ -496,6 +511,7 @@ impl World {
             Some(Mutation::CursorsBeginAgain) => cursors.clear(),
             _ => {}
         }
+
         Copy {
             start: capture.start.0,
             segments,

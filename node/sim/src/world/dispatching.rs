@@ -123,6 +123,7 @@ impl World {
             self.wake_dispatch(n);
             return;
         }
+
         let effect = self.node(n).dispatches.remove(0);
         let input = match effect {
             DispatchEffect::Send {
@@ -159,6 +160,7 @@ impl World {
             | DispatchEffect::Done { .. }
             | DispatchEffect::Discard { .. } => return,
         };
+
         self.feed_dispatch(n, input);
     }
 
@@ -186,6 +188,7 @@ impl World {
         if how == How::Lost || !self.takes(n, p, to, epoch) {
             return AGAIN;
         }
+
         let batch: Vec<WalRecord> = {
             let entries = self.nodes[n].wal.iter();
             entries
@@ -193,6 +196,7 @@ impl World {
                 .cloned()
                 .collect()
         };
+
         let owner = self.index_of(to);
         let wal = WalId(n as u64 + 1);
         let most = self.setup.segment;
@@ -207,6 +211,7 @@ impl World {
             }
         }
         self.note_shown(owner, p);
+
         if !self.may_ack(owner, p) {
             return AGAIN;
         }
@@ -218,6 +223,7 @@ impl World {
                 self.violate(Check::P8, message);
             }
         }
+
         if how == How::Ok {
             SendOutcome::Appended
         } else {

@@ -27,6 +27,7 @@ impl World {
         if self.violation.is_some() {
             return out;
         }
+
         for n in 0..self.nodes.len() {
             if !self.nodes[n].removed {
                 self.node_actions(n, &mut out);
@@ -34,6 +35,7 @@ impl World {
         }
         self.raft_actions(&mut out);
         self.operator_actions(&mut out);
+
         let allow = &self.setup.allow;
         if allow.attach
             && self.faults > 0
@@ -58,12 +60,14 @@ impl World {
             out.push(Action::Restart(n));
             return;
         }
+
         if node.applied < self.last().applied && self.to_leader(n) {
             out.push(Action::Apply(n));
         }
         if !node.confirmed && self.to_leader(n) {
             out.push(Action::Confirm(n));
         }
+
         for p in 0..self.keys.len() {
             self.client_actions(n, p, out);
             self.worker_actions(n, p, out);
@@ -79,9 +83,11 @@ impl World {
                 self.retire_actions(n, p, out);
             }
         }
+
         if self.dispatchable(n) {
             self.push_all(out, DELIVERY, |how| Action::Dispatch(n, how));
         }
+
         if faulty && allow.crash.contains(&n) {
             let torn: &[u8] = if allow.disk { TORN } else { &[] };
             out.extend([Left::Nothing, Left::All].map(|left| Action::Crash(n, left)));
@@ -99,6 +105,7 @@ impl World {
         if node.cut || node.mute {
             out.push(Action::Heal(n));
         }
+
         // In an exhaustive model a leader that is well stays.
         let wanted = !self.setup.chained || !self.in_quorum(self.leader);
         if faulty && wanted && allow.elect.contains(&n) && self.leader != n && self.in_quorum(n) {
@@ -107,6 +114,7 @@ impl World {
         if node.leads && self.leader != n && self.in_quorum(n) {
             out.push(Action::StepDown(n));
         }
+
         if allow.beat.contains(&n) && self.setup.deaths {
             for to in 0..self.nodes.len() {
                 let there = n == to || (self.reach(n, to) && !node.mute);
@@ -144,6 +152,7 @@ impl World {
                 out.push(Action::Produce(n, p));
             }
         }
+
         let Some(source) = &node.parts[p].source else {
             return;
         };
@@ -156,12 +165,14 @@ impl World {
                 out.push(Action::SyncFails(n, p));
             }
         }
+
         if self.unmarked(n, p) && self.commands > 0 && self.to_leader(n) {
             self.push_all(out, &[How::Ok, How::NoReply], |how| Action::Mark(n, p, how));
         }
         if source.failed && !source.stopped {
             out.push(Action::Reopen(n, p));
         }
+
         if allow.consume {
             if self.deliverable(n, p) {
                 out.push(Action::Deliver(n, p));
@@ -170,6 +181,7 @@ impl World {
                 out.extend([Action::AckLease(n, at), Action::Nack(n, at)]);
             }
         }
+
         if allow.retain && source.side.may_consume() && source.side.copy_session_move_id().is_none()
         {
             let copy = node.parts[p]
@@ -180,6 +192,7 @@ impl World {
                 out.extend(self.may_expire(n, p).then_some(Action::Expire(n, p)));
             }
         }
+
         for c in allow
             .feed
             .iter()
@@ -196,6 +209,7 @@ impl World {
         let Some(pending) = &worker.pending else {
             return;
         };
+
         if self.next_followed(n, p).is_some() {
             out.push(Action::Follow(n, p));
         }
@@ -205,6 +219,7 @@ impl World {
         if worker.interrupted {
             out.push(Action::Interrupted(n, p));
         }
+
         let ways: &[How] = match pending {
             InboundMoveEffect::Wait { .. } => {
                 out.push(Action::Timer(n, p));
@@ -251,6 +266,7 @@ impl World {
             | InboundMoveEffect::Log(_)
             | InboundMoveEffect::Done { .. } => &[],
         };
+
         self.push_all(out, ways, |how| Action::Work(n, p, how));
     }
 
@@ -313,12 +329,14 @@ impl World {
                 out.push(Action::GiveUp(n));
             }
         }
+
         if self.commands == 0 || !self.has_leader() {
             return;
         }
         if allow.plan && self.plan_wanted() {
             self.push_all(out, &[How::Ok, How::Late], Action::Plan);
         }
+
         for n in 0..self.nodes.len() {
             if self.nodes[n].removed {
                 continue;
@@ -334,6 +352,7 @@ impl World {
                 out.push(Action::Remove(n));
             }
         }
+
         for p in 0..self.keys.len() {
             let Some(view) = self.view(p) else { continue };
             let busy = view.target.as_ref().is_some_and(|t| t.handoff.is_some());
@@ -354,6 +373,7 @@ impl World {
                 out.push(Action::CancelMove(p));
             }
         }
+
         if allow.topic {
             let stands = !self.last().topics.is_empty();
             if stands && self.faults > 0 {

@@ -22,6 +22,7 @@ impl World {
         if self.violation.is_some() {
             return;
         }
+
         self.faults = 0;
         self.commands = u64::MAX / 2;
         for n in 0..self.nodes.len() {
@@ -33,6 +34,7 @@ impl World {
             }
             self.step(Action::Heal(n));
         }
+
         for n in 0..self.nodes.len() {
             if self.nodes[n].leads && n != self.leader {
                 self.step(Action::StepDown(n));
@@ -43,12 +45,14 @@ impl World {
             let next = (0..self.nodes.len()).find(|n| self.in_quorum(*n));
             self.step(Action::Elect(next.expect("all are up")));
         }
+
         while !self.pool.is_empty() {
             self.step(Action::Commit(0));
         }
         while !self.calls.is_empty() {
             self.step(Action::Call(0));
         }
+
         let mut frozen = BTreeMap::new();
         for _ in 0..FAIR_ROUNDS {
             self.round();
@@ -64,6 +68,7 @@ impl World {
                 return;
             }
         }
+
         let why = self.unrest();
         self.violate(Check::P5, why);
     }
@@ -74,15 +79,18 @@ impl World {
                 self.step(Action::HandOver(n));
                 continue;
             }
+
             if !self.nodes[n].confirmed {
                 self.step(Action::Confirm(n));
             }
             while self.nodes[n].applied < self.last().applied && self.violation.is_none() {
                 self.step(Action::Apply(n));
             }
+
             for p in 0..self.keys.len() {
                 self.fair_part(n, p);
             }
+
             let waiting = 2 * self.nodes[n].wal.len() + 2;
             for _ in 0..waiting {
                 if self.dispatchable(n) || self.pause_of_dispatch(n) {
@@ -90,9 +98,11 @@ impl World {
                 }
             }
         }
+
         if self.plan_wanted() {
             self.step(Action::Plan(How::Ok));
         }
+
         self.advances = 1;
         let away = (0..self.nodes.len()).any(|n| !self.nodes[n].removed && !self.in_quorum(n));
         self.step(Action::Advance(if away { Span::Ttl } else { Span::Second }));
@@ -114,6 +124,7 @@ impl World {
         {
             self.step(Action::Reopen(n, p));
         }
+
         self.finish_handover(n, p);
         if self.unmarked(n, p) {
             self.step(Action::Mark(n, p, How::Ok));
@@ -121,6 +132,7 @@ impl World {
         if self.tick_due(n, p) {
             self.step(Action::Tick(n, p, How::Ok));
         }
+
         for _ in 0..6 {
             let Some(worker) = &self.nodes[n].parts[p].worker else {
                 break;
@@ -138,11 +150,13 @@ impl World {
             };
             self.step(action);
         }
+
         for c in 0..DELAYS_MS.len() {
             while self.violation.is_none() && self.batch(n, p, c).is_some() {
                 self.step(Action::Feed(n, p, c, How::Ok));
             }
         }
+
         self.step(Action::Salvage(n, p));
         self.step(Action::Reclaim(n, p, How::Ok));
         self.step(Action::Report(n, p));
@@ -195,6 +209,7 @@ impl World {
                 let _ = write!(text, " p{p}: {view:?}, takes appends: {takes};");
             }
         }
+
         for (n, node) in self.nodes.iter().enumerate() {
             for (p, part) in node.parts.iter().enumerate() {
                 if let Some(worker) = &part.worker {

@@ -19,6 +19,7 @@ impl World {
         if !worker.machine.is_following() && !is_late {
             return None;
         }
+
         let staged = &part
             .staging
             .as_ref()
@@ -26,12 +27,14 @@ impl World {
             .segments;
         let (base, records) = staged.0.last()?;
         let end = base + len(records);
+
         let source = self.source_of(n, p, How::Ok)?;
         let log = &self.served_to(source, n, p)?.segments;
         let durable = log.0.iter().find_map(|(base, records)| {
             let at = usize::try_from(end.checked_sub(*base)?).ok()?;
             Some((source, *base, *records.get(at)?))
         });
+
         let open = self.nodes[source].parts[p].source.as_ref()?;
         let is_eager = self.off(Mutation::FollowsUnsynced) && log.end(0) == end;
         let unsynced = open.in_flight.get(open.written).filter(|_| is_eager);
@@ -42,9 +45,11 @@ impl World {
         let Some((source, base, record)) = self.next_followed(n, p) else {
             return;
         };
+
         self.count.followed += 1;
         // The standby is then newer than the report.
         self.follow_leases(n, p, source, How::Ok);
+
         let unit = self.setup.record_bytes;
         let blind = self.off(Mutation::R4);
         let staging = self
@@ -57,6 +62,7 @@ impl World {
             None => staging.segments.0.push((base, vec![record])),
         }
         staging.has_followed = true;
+
         let end = staging.segments.end(0);
         let staged = staging.segments.states(unit, blind);
         self.feed_worker(n, p, InboundMoveInput::Followed { staged });

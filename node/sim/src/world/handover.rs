@@ -113,12 +113,14 @@ impl World {
         else {
             return;
         };
+
         let old = self.part(n, p).standby.take();
         let drawn = self.draw();
         let now = self.now;
         let rules = Rules::without(self.setup.mutation);
         let source = self.table(from, p, epoch).expect("it is open");
         let mut standby = Standby::of(source, old.map(|(_, old)| *old), drawn, rules);
+
         loop {
             let call = standby.stream.next_request(false);
             let update = source.answer(call, now).filter(|_| how != How::NoReply);
@@ -126,6 +128,7 @@ impl World {
                 break;
             }
         }
+
         self.part(n, p).standby = Some((epoch, standby.into()));
     }
 
@@ -149,23 +152,27 @@ impl World {
         let Some(epoch) = self.asking(n, p) else {
             return false;
         };
+
         let now = self.now;
         let before = Epoch(epoch.0 - 1);
         let holds = |from: &usize| self.nodes[*from].parts[p].copies.contains_key(&before);
         let from = (0..self.nodes.len()).find(holds);
         let is_silent = from.is_some_and(|from| !self.reach(n, from));
+
         let asking = self
             .table(n, p, epoch)
             .and_then(|table| table.asking.as_mut());
         let asking = asking.expect("looked at above");
         let call = asking.stream.next_request(true);
         let answered_at = asking.answered_at;
+
         let source = from
             .filter(|_| !is_silent)
             .and_then(|from| self.table(from, p, before));
         let is_refused = source.is_none() && !is_silent;
         let update = source.and_then(|source| source.answer(call, now));
         let update = update.filter(|_| how == How::Ok);
+
         let table = self.table(n, p, epoch).expect("looked at above");
         if let Some(update) = &update {
             if table.take_over(call, update, now) && table.asking.is_none() {
@@ -177,6 +184,7 @@ impl World {
             self.ledger(p).lost(epoch, now);
             self.count.unanswered += 1;
         }
+
         self.audit(p);
         update.is_some()
     }

@@ -64,6 +64,7 @@ impl World {
             checked: None,
             setup: Arc::new(setup),
         };
+
         for n in 0..world.nodes.len() {
             world.register(n);
         }
@@ -71,23 +72,27 @@ impl World {
         for c in 0..DELAYS_MS.len() {
             world.toggle_child(c, true, How::Ok);
         }
+
         for n in 0..world.nodes.len() {
             world.node(n).confirmed = true;
         }
         for p in 0..world.keys.len() {
             world.first_owner(p);
         }
+
         for (p, n) in world.setup.moves.clone() {
             world.move_to(p, n);
         }
         for n in 0..world.nodes.len() {
             world.catch_up(n);
         }
+
         if world.setup.deaths {
             let leader = world.leader;
             world.lead(leader);
             world.pass(1_000);
         }
+
         world.last_command = None;
         world.commands = world.setup.commands;
         world.prune();
@@ -164,6 +169,7 @@ impl World {
         if self.setup.deaths {
             self.feed_liveness(n, LivenessInput::Applied(&version.state));
         }
+
         for p in 0..self.keys.len() {
             let assignment = version.state.assignment(self.keys[p]).cloned();
             if self.nodes[n].parts[p].source.is_some() {
@@ -181,6 +187,7 @@ impl World {
             self.converge_cursors(n, p);
             self.follow_worker(n, p);
         }
+
         // Every partition has been told before the lease counts.
         self.node(n).lease.record_applied_index(index);
         self.feed_dispatch(n, DispatchInput::Applied(version.state.clone()));
@@ -207,11 +214,13 @@ impl World {
                 Left::Torn(_) => self.save(n, p, 1),
                 Left::All => self.save(n, p, usize::MAX),
             }
+
             if let Some(source) = self.part(n, p).source.take() {
                 crashed(key, self.part(n, p), &source, left, most);
                 self.ledger(p)
                     .stopped(source.side.partition_copy_id().epoch, now);
             }
+
             let part = self.part(n, p);
             part.standby = None;
             part.left.clear();
@@ -227,6 +236,7 @@ impl World {
                 staging.segments = staging.durable.clone();
             }
         }
+
         let life = self.nodes[n].life + 1;
         let node = self.node(n);
         node.up = false;
@@ -235,6 +245,7 @@ impl World {
         node.leads = false;
         node.lease = MoveWriteLease::new();
         node.dispatches.clear();
+
         let undone = std::mem::take(&mut node.wal_done);
         if !keep {
             // What was delivered last is there again; its owner recognises it.
@@ -417,6 +428,7 @@ impl World {
         for n in 0..self.nodes.len() {
             (0..self.keys.len()).for_each(|p| self.save(n, p, usize::MAX));
         }
+
         let end = self.now.plus_ms(ms);
         while self.now < end {
             self.now = MonoMs(end.0.min(self.now.0 + SLICE_MS));
@@ -435,6 +447,7 @@ impl World {
                 self.feed_liveness(leader, LivenessInput::Tick);
             }
         }
+
         for n in 0..self.nodes.len() {
             for p in 0..self.keys.len() {
                 if self.nodes[n].up && !self.nodes[n].removed {
@@ -493,6 +506,7 @@ fn crashed(key: PartitionKey, part: &mut Part, source: &Source, left: Left, most
     let Some(copy) = part.copies.get_mut(&epoch) else {
         return;
     };
+
     let unsynced = &source.in_flight[source.written..];
     match left {
         Left::Nothing => {}

@@ -260,6 +260,7 @@ impl World {
         if matches!(reply, Reply::Refused { .. }) {
             return;
         }
+
         match command {
             Command::CompleteMove {
                 key, handoff_id, ..

@@ -72,6 +72,7 @@ impl World {
         if !node.up || !node.confirmed {
             return None;
         }
+
         let part = &node.parts[p];
         part.copies.keys().copied().find(|epoch| {
             self.closed(n, p, *epoch)
@@ -101,10 +102,12 @@ impl World {
             self.delete_copy(n, p, epoch);
             return;
         }
+
         if !self.to_leader(n) {
             return;
         }
         self.catch_up(n);
+
         let standing = self.standing_of(n, p, epoch);
         let mut done = ReclaimProgress {
             confirmed: true,
@@ -113,6 +116,7 @@ impl World {
         if next_reclaim_step(&standing, done) == ReclaimStep::AskOwner {
             done.served = self.owner_serves(n, p);
         }
+
         match next_reclaim_step(&standing, done) {
             ReclaimStep::Delete { report } => {
                 self.delete_copy(n, p, epoch);

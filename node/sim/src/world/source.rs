@@ -35,6 +35,7 @@ impl World {
         if self.nodes[n].parts[p].source.is_some() {
             return;
         }
+
         let epoch = view.epoch;
         if !self.nodes[n].parts[p].copies.contains_key(&epoch) {
             if partition_log_was_created(&view) {
@@ -50,12 +51,14 @@ impl World {
         {
             return;
         }
+
         let marked = partition_log_was_created(&view);
         let me = self.nodes[n].id.clone();
         let index = self.nodes[n].applied;
         let shown = self.opened_under(&view);
         let copy = self.copy_id(p, epoch);
         let side = MoveSourceMachine::open(me, copy, index, Some(&shown), self.now);
+
         let joined = self.off(Mutation::AckedRangesJoined);
         let part = self.part(n, p);
         let held = part.copies.get_mut(&epoch).expect("looked at above");
@@ -65,6 +68,7 @@ impl World {
             held.acked[0].to = last.to;
         }
         let cursors = held.cursors.clone();
+
         let table = self.open_table(n, p, &view);
         self.part(n, p).source = Some(Source {
             side,
@@ -78,6 +82,7 @@ impl World {
             cursors,
             marked,
         });
+
         self.audit(p);
         self.note_shown(n, p);
         self.converge_cursors(n, p);
@@ -132,6 +137,7 @@ impl World {
         if opens || source.side.copy_session_move_id().is_none() {
             source.steering = Default::default();
         }
+
         let mut answer = None;
         for effect in effects {
             match effect {
@@ -171,6 +177,7 @@ impl World {
                 | MoveSourceEffect::Unfreeze { .. } => {}
             }
         }
+
         self.close_stopped(n, p);
         answer
     }
@@ -208,6 +215,7 @@ impl World {
             );
             return;
         }
+
         let key = self.keys[p];
         self.propose(
             n,

@@ -34,6 +34,7 @@ impl World {
         if !node.up || !node.confirmed || node.removed || part.worker.is_some() {
             return;
         }
+
         let index = node.applied;
         let view = self.view_of(n, p);
         let marked = part.copies.iter().find(|(_, copy)| copy.mark.is_some());
@@ -55,6 +56,7 @@ impl World {
                 InboundMoveMachine::new(node.id.clone(), self.keys[p], target.move_id, index, view)
             }
         };
+
         let part = self.part(n, p);
         part.found = false;
         if part.told.as_ref().map(|told| told.move_id) != Some(machine.move_id()) {
@@ -68,6 +70,7 @@ impl World {
             asked: false,
             tail: None,
         });
+
         self.watch_owner(n, p);
         self.feed_worker(n, p, InboundMoveInput::Start);
     }
@@ -165,6 +168,7 @@ impl World {
         if writes && matches!(how, How::Fail | How::Half | How::FailDone | How::Corrupt) {
             self.part(n, p).owed.lose_staged();
         }
+
         if let Some(staging) = &mut self.part(n, p).staging {
             staging.failed |= fails && writes;
             if staging.failed && writes {
@@ -174,6 +178,7 @@ impl World {
         if fails {
             return Some(failed("the disk"));
         }
+
         match effect {
             InboundMoveEffect::CheckLocal => Some(self.check_local(n, p)),
             InboundMoveEffect::OpenStaging => Some(self.open_staging(n, p)),
@@ -240,6 +245,7 @@ impl World {
         if !self.to_leader(n) || how == How::Lost {
             return InboundMoveInput::Barrier(None);
         }
+
         let mut assignment = self.view(p).cloned();
         if !std::mem::take(&mut self.part(n, p).rejected) {
             self.catch_up(n);
@@ -255,6 +261,7 @@ impl World {
                 view.target = None;
             }
         }
+
         let members = &self.last().members;
         let owner = assignment
             .as_ref()

@@ -84,6 +84,7 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             ordered: true,
             ..DeliveryPolicy::default()
         });
+
         table.index_key(Offset(0), Some(0));
         assert_eq!(
             table.reserve_for_delivery(mono, hwm, 1, true),
@@ -93,6 +94,7 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
         if has_delayed {
             table.schedule_delayed_record(Offset(hwm.0 - 1), WallMs(60_000), clock);
         }
+
         table.set_out_of_memory(true);
         let mut indexed = 0;
         while table.reserve_for_delivery(mono, hwm, 1, true).is_empty() {
@@ -104,5 +106,6 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
         }
         indexed
     };
+
     assert_eq!(indexed_for_a_retry(true), indexed_for_a_retry(false));
 }

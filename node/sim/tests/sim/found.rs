@@ -60,6 +60,7 @@ fn walk_unknown_seed_2073() {
         Action::Deliver(1, 1),
         Action::AckLease(1, 0),
     ];
+
     let world = replay(&models::walk_unknown(), &actions);
     assert_eq!(world.violation, None);
 }
@@ -96,6 +97,7 @@ fn walk_promotions_seed_1293341113369() {
         Action::GiveUp(0),
         Action::Work(1, 0, How::Ok),
     ];
+
     let world = replay(&models::walk_promotions(), &actions);
     assert_eq!(world.violation, None);
 }

@@ -28,6 +28,7 @@ fn whatever_of_a_group_reached_the_disk_a_prefix_of_it_survives_and_all_that_was
                 segments,
                 ..Copy::default()
             };
+
             for blocks in 0..=u8::MAX {
                 let found = recovered(key, &copy, new, blocks);
                 assert!(
@@ -37,10 +38,12 @@ fn whatever_of_a_group_reached_the_disk_a_prefix_of_it_survives_and_all_that_was
                 assert_eq!(found, all[..found.len()], "{blocks:#b} of {all:?}");
                 partly += u32::from(found.len() > old.len() && found.len() < all.len());
             }
+
             assert_eq!(recovered(key, &copy, new, u8::MAX), all);
             assert_eq!(recovered(key, &copy, new, 0), old);
         }
     }
+
     assert!(
         partly > 100,
         "groups were torn in their middle {partly} times"

@@ -39,6 +39,7 @@ fn disturbances() -> Vec<Vec<Action>> {
             Action::Reopen(0, 0),
         ],
     ];
+
     for how in [
         How::Lost,
         How::NoReply,
@@ -52,6 +53,7 @@ fn disturbances() -> Vec<Vec<Action>> {
     for how in [How::Fail, How::FailDone] {
         all.push(vec![Action::Work(1, 0, how)]);
     }
+
     for n in 0..3 {
         let back = [Action::Restart(n), Action::Confirm(n)];
         let away = [Action::Advance(Span::Ttl), Action::Advance(Span::Ttl)];
@@ -138,6 +140,7 @@ fn an_owner_that_only_its_target_reaches_is_promoted_over_whatever_the_phase() {
         }
         play.until(1, at).act(Action::Mute(0)).waited_out();
         play.absent = Some(0);
+
         let (violation, world, actions) = play.end();
         assert!(
             violation.is_none(),
@@ -163,11 +166,13 @@ fn an_owner_that_is_given_up_at_any_phase_loses_no_acked_record_in_the_end() {
             if drained {
                 play.act(Action::Drain(2));
             }
+
             play.act(Action::GiveUp(0));
             if first {
                 play.apply(1);
             }
             play.go_on(1, 4);
+
             let owner = play.world.view(0).map(|view| view.owner.clone());
             assert!(!drained || owner == Some(play.world.nodes[1].id.clone()));
             let (violation, _, actions) = play.end();
@@ -371,6 +376,7 @@ fn a_target_that_dies_or_drains_is_replaced_by_the_controller() {
         },
         ..setup(1, 1_000)
     };
+
     for dies in [true, false] {
         let mut play = Play::new(four());
         // Drained off, so that the controller chooses who takes its partitions.
@@ -381,6 +387,7 @@ fn a_target_that_dies_or_drains_is_replaced_by_the_controller() {
         for node in 0..4 {
             play.apply(node);
         }
+
         if dies {
             play.act(Action::Crash(n, Left::Nothing));
             play.act(Action::Advance(Span::Ttl))
@@ -389,6 +396,7 @@ fn a_target_that_dies_or_drains_is_replaced_by_the_controller() {
             play.act(Action::Drain(n));
         }
         play.may(Action::Plan(How::Ok)).may(Action::Plan(How::Ok));
+
         let next = target(&play).map(|target| target.node);
         assert!(next.as_ref() != Some(&first), "{first} keeps its slot");
         assert!(next.is_some(), "somebody else takes it");
@@ -409,11 +417,13 @@ fn a_leader_that_lags_plans_and_destroys_nothing() {
         },
         ..setup(1, 1_000)
     });
+
     // A drain that is planned, carried out and taken back, while node 3 applies nothing of it.
     play.act(Action::Drain(0));
     play.act(Action::Apply(3));
     play.act(Action::Plan(How::Ok)).act(Action::Drain(0));
     let before = play.world.last().clone();
+
     play.act(Action::StalePlan(3));
     let after = play.world.last();
     assert_eq!(
@@ -429,6 +439,7 @@ fn a_partition_written_as_fast_as_it_is_copied_ends_bounded() {
         record_bytes: 20 << 20,
         ..setup(2, 1_000)
     });
+
     let mut passes = 0;
     let stall = loop {
         play.until(1, At::Pass).append(0);
@@ -443,6 +454,7 @@ fn a_partition_written_as_fast_as_it_is_copied_ends_bounded() {
         }
     };
     println!("not converged after {passes} passes: {stall:?}");
+
     play.until(1, At::Serve).act(Action::Work(1, 0, How::Ok));
     let (violation, world, _) = play.end();
     assert_eq!(violation, None);

@@ -36,6 +36,7 @@ fn walks_keep_the_promises() {
     let mut followed = 0;
     let mut cancels = 0;
     let mut rollbacks = 0;
+
     for setup in models::walks() {
         // Where flips go wrong is where moves seldom are: more of them, for every fault there.
         let more = if setup.unknown { 3 } else { 1 };
@@ -46,6 +47,7 @@ fn walks_keep_the_promises() {
                 let test = report::as_test(&setup, "found", &actions, violation);
                 panic!("{} seed {seed}: {violation}\n{test}", setup.name);
             }
+
             walks += 1;
             flips += walked.count.flips;
             promotions += walked.count.promotions;
@@ -64,6 +66,7 @@ fn walks_keep_the_promises() {
             }
         }
     }
+
     report::say(&format!(
         "{walks} walks by {SEEDS} seeds: {flips} flips, {promotions} promotions, {removals} removals, {given_up} given up"
     ));
@@ -75,6 +78,7 @@ fn walks_keep_the_promises() {
     ));
     report::say(&report::faults(&faults));
     report::say(&report::coverage(&coverage));
+
     let empty = report::empty_cells(&coverage);
     assert!(empty.is_empty(), "faults that never met a phase: {empty:?}");
     // Walks that never get anywhere would check nothing.

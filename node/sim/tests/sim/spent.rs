@@ -116,6 +116,7 @@ impl World {
         if passed.any(|at| !self.safe.contains(&Offset(at))) {
             return Err("lost");
         }
+
         if let Some((offset, nonce)) = self.lapsed
             && self
                 .table
@@ -125,6 +126,7 @@ impl World {
         {
             return Err("a late ack is refused");
         }
+
         let is_spent = |at: &Offset| self.counts.get(at) >= Some(&self.max_deliveries);
         let mut later = self.clone();
         later.work_off();
@@ -135,6 +137,7 @@ impl World {
                 return Err("blocked");
             }
         }
+
         later.has_topic = true;
         later.set_policy();
         later.work_off();
@@ -170,6 +173,7 @@ fn explore(is_queue: bool, off: Option<Mutation>) -> (usize, BTreeSet<&'static s
         safe: BTreeSet::new(),
     };
     first.set_policy();
+
     let mut known = BTreeSet::new();
     let mut found = BTreeSet::new();
     let mut open = vec![first];

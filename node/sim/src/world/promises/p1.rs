@@ -16,18 +16,21 @@ impl World {
         for node in &self.nodes {
             held.extend(node.wal.iter().map(|entry| entry.record));
         }
+
         for p in 0..self.keys.len() {
             let Some(view) = self.view(p) else { continue };
             let owner = &self.nodes[self.index_of(&view.owner)].parts[p];
             if let Some(copy) = owner.copies.get(&view.epoch) {
                 held.extend(copy.shown_from(copy.start));
             }
+
             for ended in &view.ended {
                 let part = &self.nodes[self.index_of(&ended.owner)].parts[p];
                 if let Some(copy) = part.copies.get(&ended.epoch) {
                     held.extend(copy.shown_from(Self::salvage_from(ended.end, copy)));
                 }
             }
+
             let disks = self
                 .given_up()
                 .flat_map(|node| node.parts[p].copies.values());
@@ -35,6 +38,7 @@ impl World {
                 held.extend(copy.shown_from(copy.frontier.max(copy.start)));
             }
         }
+
         held
     }
 

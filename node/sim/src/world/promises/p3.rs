@@ -18,6 +18,7 @@ impl World {
         let Some(ended) = view.ended.last() else {
             return;
         };
+
         let new = self.nodes[self.index_of(&view.owner)].parts[p]
             .copies
             .get(&view.epoch);
@@ -26,10 +27,12 @@ impl World {
             self.violate(Check::P9, message);
             return;
         };
+
         let hwm = new.hwm;
         let end = new.end();
         let records = new.segments.clone();
         let acks = crate::disk::acks(new.frontier, &new.acked);
+
         let old = self.nodes[self.index_of(&ended.owner)].parts[p]
             .copies
             .get(&ended.epoch);
@@ -51,6 +54,7 @@ impl World {
                 return;
             }
         }
+
         if hwm > end {
             let message = format!("the new copy of p{p} has HWM {hwm} beyond its end {end}");
             self.violate(Check::P3, message);
@@ -63,10 +67,12 @@ impl World {
             self.violate(Check::P3, message);
             return;
         }
+
         let told = handoff.and_then(|id| self.ghost.captured_frontiers.get(&id));
         if let Some(told) = told.cloned() {
             self.check_moved_frontier(p, &told, &acks);
         }
+
         let capture = handoff.and_then(|id| self.ghost.captures.get(&id));
         let wrong = capture.filter(|capture| capture.hwm.0 != hwm || capture.end().0 != end);
         if let Some(capture) = wrong {

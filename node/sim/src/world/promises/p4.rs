@@ -49,12 +49,14 @@ impl World {
             let Some(copy) = part.copies.get(&view.epoch) else {
                 continue;
             };
+
             let memory = part
                 .source
                 .as_ref()
                 .filter(|source| source.side.partition_copy_id().epoch == view.epoch)
                 .map_or(copy.frontier, |source| source.table.leases.ack_frontier().0);
             let frontier = memory.max(copy.frontier);
+
             let passed = copy.segments.iter().find(|(at, record)| {
                 let saved = copy
                     .acked
@@ -66,6 +68,7 @@ impl World {
                     // The handover tells of what the old owner's retention took after the capture.
                     && !self.ghost.retained.contains(record)
             });
+
             if let Some((at, record)) = passed {
                 let message = format!(
                     "p{p}, with frontier {frontier}, passes record {record} at {at}, unacked"

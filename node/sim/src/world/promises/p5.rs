@@ -25,6 +25,7 @@ impl World {
                     frozen.remove(&(n, p));
                     continue;
                 }
+
                 let target = self.view(p).and_then(|view| view.target.as_ref());
                 let handoff = target.and_then(|target| target.handoff);
                 let entry = frozen.entry((n, p)).or_insert((handoff, 0));
@@ -32,6 +33,7 @@ impl World {
                     *entry = (handoff, 0);
                 }
                 entry.1 += 1;
+
                 if entry.1 > FREEZE_ROUNDS {
                     let message = format!("the freeze of p{p} at node {n} outlasts its time");
                     self.violate(Check::P5, message);

@@ -18,6 +18,7 @@ impl World {
             if is_checked || !node.up || !node.confirmed || node.removed {
                 continue;
             }
+
             let state = &self.state_of(n).state.clone();
             for topic in state.topics.values() {
                 let open = |partition: PartitionIndex| {
@@ -36,6 +37,7 @@ impl World {
                     open: &open,
                     take_turn: &|open| open[0].0,
                 };
+
                 let steered = |partition| {
                     let p = self.number_of(narad_core::ids::PartitionKey {
                         topic: topic.id,
@@ -43,6 +45,7 @@ impl World {
                     });
                     node.parts[p].source.as_ref()?.steering.active_at(self.now)
                 };
+
                 let pinned = (0..self.setup.partitions)
                     .map(|p| PartitionAffinity::Pinned(PartitionIndex(p)));
                 for affinity in
