@@ -55,15 +55,15 @@ impl ConsumeRouter {
     /// owners.
     pub async fn long_poll(
         &self,
-        spec: &LeaseRequest,
+        request: &LeaseRequest,
         user: Option<&str>,
         until: Instant,
     ) -> Result<LeasedRecords, WireFault> {
-        let here = pin!(local::long_poll(&self.shard, *spec, until));
-        if spec.local_only {
+        let here = pin!(local::long_poll(&self.shard, *request, until));
+        if request.local_only {
             return here.await;
         }
-        match select(here, pin!(self.long_poll_others(spec, user, until))).await {
+        match select(here, pin!(self.long_poll_others(request, user, until))).await {
             Either::Left((leased, _)) => leased,
             Either::Right((leased, _)) => Ok(leased),
         }
@@ -73,7 +73,9 @@ impl ConsumeRouter {
 /// Whether a consume is to look further. Unreadable records cause an error only if no others can be
 /// delivered.
 pub fn found_nothing(leased: &Result<LeasedRecords, WireFault>) -> bool {
-    (leased.as_ref()).map_or_else(is_unreadable_partition_error, |got| got.records.is_empty())
+    leased
+        .as_ref()
+        .map_or_else(is_unreadable_partition_error, |got| got.records.is_empty())
 }
 
 /// Leased records, their topic's id, and the guard that releases the leases if the records are not
@@ -123,7 +125,7 @@ impl LeasedRecords {
             return self;
         };
         let visibility_ms = topic.effective_lease_ms(visibility_ms);
-        let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
+        let leases: Vec<_> = self.records.iter().map(|record| record.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
         let results = Box::pin(owners::settle_following_moves(
             shard, &topic, &verdict, &leases,
@@ -145,7 +147,7 @@ impl LeasedRecords {
 
     pub(crate) fn record_bytes(&self) -> usize {
         let sizes = self.records.iter();
-        sizes.map(|one| one.record.bytes()).sum()
+        sizes.map(|delivered| delivered.record.bytes()).sum()
     }
 
     /// The bytes that these records take in an RPC answer.

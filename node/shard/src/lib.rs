@@ -343,7 +343,9 @@ impl Shard {
             .retain(|topic, _| keep(*topic));
         // One shard tidies what all share.
         if self.index.0 == 0 {
-            (self.ctx.lock_keyless_rotations()).retain(|topic, _| keep(*topic));
+            self.ctx
+                .lock_keyless_rotations()
+                .retain(|topic, _| keep(*topic));
             self.ctx.boards.drop_unused();
         }
         self.logs.slots.borrow_mut().retain(|key, slot| {

@@ -19,7 +19,8 @@ pub(super) fn start_batcher(
     let (handle, mut queue) = ExecutorRequestSender::channel(SHARD_CHANNEL_CAPACITY);
     // The first request wakes this task, which runs after the tasks that are ready by then.
     narad_base::task::spawn_unboxed("sending to a shard", async move {
-        let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY)));
+        let mut requests = Vec::new();
+        let room = Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY));
         while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
             ctx.metrics.work.messages.inc_by(1);
             let permit = room.clone().acquire_many_owned(requests.len() as u32).await;

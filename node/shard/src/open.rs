@@ -50,7 +50,8 @@ impl Shard {
         let ended = slot.open_finished.notified();
         let must_wait = slot.partition_if_ready().is_none();
         if must_wait && !slot.opening.replace(true) {
-            let (shard, slot) = (self.clone(), slot.clone());
+            let shard = self.clone();
+            let slot = slot.clone();
             task::spawn("opening a partition", async move {
                 let attempt = OpenGuard(slot);
                 let outcome = shard.open_usable(&attempt.0).await;

@@ -215,7 +215,8 @@ impl Partition {
                 .leases
                 .borrow()
                 .first_unleased_unfinished_range(OffsetRange { from, to: upper }, mono_ms());
-            (from, upper) = (waiting.from, waiting.to);
+            from = waiting.from;
+            upper = waiting.to;
         }
         let mut batch = ReplayBatch {
             next: from,

@@ -147,7 +147,8 @@ pub(crate) async fn relay_records_to_owner(
     records: &Batch,
     deadline: Duration,
 ) -> Result<(Vec<AssignedOffset>, bool), WireError> {
-    let (peer, count) = (peer_of(pool, member).await?, records.len());
+    let peer = peer_of(pool, member).await?;
+    let count = records.len();
     let mut request = with_message_capacity(records_message_bytes(count, records.bytes()), || {
         peer.relay_request()
     });
@@ -330,27 +331,28 @@ pub async fn send_queue_command(
 pub(crate) async fn forward_consume(
     pool: &PeerPool,
     member: &Member,
-    (topic, wanted): (&str, &LeaseRequest),
+    topic: &str,
+    request: &LeaseRequest,
     wait_ms: u32,
     deadline: Duration,
 ) -> Result<(Vec<DeliveredRecord>, Option<receipt::Client>), WireError> {
-    let mut request = node_of(pool, member).await?.consume_request();
+    let mut call = node_of(pool, member).await?.consume_request();
     {
-        let mut params = request.get();
+        let mut params = call.get();
         params.set_topic(topic);
-        params.set_max_records(u32::try_from(wanted.max_records).unwrap_or(u32::MAX));
-        params.set_max_bytes(u32::try_from(wanted.max_bytes).unwrap_or(u32::MAX));
+        params.set_max_records(u32::try_from(request.max_records).unwrap_or(u32::MAX));
+        params.set_max_bytes(u32::try_from(request.max_bytes).unwrap_or(u32::MAX));
         params.set_wait_ms(wait_ms);
-        params.set_partition(wanted.partition.map_or(-1, |only| only.0.cast_signed()));
-        params.set_visibility_ms(wanted.visibility_ms);
-        params.set_holder(wanted.holder.0);
-        params.set_runs(wanted.runs);
-        params.set_ahead(u32::try_from(wanted.ahead).unwrap_or(u32::MAX));
-        params.set_redrive(wanted.redrive);
-        params.set_below(wanted.below.map_or(0, |below| below.0));
+        params.set_partition(request.partition.map_or(-1, |only| only.0.cast_signed()));
+        params.set_visibility_ms(request.visibility_ms);
+        params.set_holder(request.holder.0);
+        params.set_runs(request.runs);
+        params.set_ahead(u32::try_from(request.ahead).unwrap_or(u32::MAX));
+        params.set_redrive(request.redrive);
+        params.set_below(request.below.map_or(0, |below| below.0));
         params.set_local_only(true);
     }
-    ask!(pool, member, deadline, request, |answer| {
+    ask!(pool, member, deadline, call, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
         // Nodes of earlier releases send no receipt, the capability whose release confirms that the
@@ -365,7 +367,8 @@ pub(crate) async fn watch(
     pool: &PeerPool,
     member: &Member,
     peer: &peer::Client,
-    (id, subjects): (CallId, Vec<Subject>),
+    id: CallId,
+    subjects: Vec<Subject>,
     wait_ms: u32,
     deadline: Duration,
 ) -> Result<Vec<Subject>, WireError> {
@@ -451,7 +454,8 @@ pub(crate) async fn forward_settle(
     let node = node_of(pool, member).await?;
     let count = list_len(leases.len());
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
-    let (settle, reason) = (verdict.how, verdict.reason.as_deref().unwrap_or_default());
+    let settle = verdict.how;
+    let reason = verdict.reason.as_deref().unwrap_or_default();
     // A macro, because the RPC requests that settle leases have the same fields in different types.
     macro_rules! send {
         ($method:ident $(, $set:ident($value:expr))*) => {{
@@ -513,9 +517,9 @@ pub(crate) async fn forward_replay(
         let records = answer
             .get_records()?
             .iter()
-            .map(|one| {
-                let record = read_full_record(one.get_record()?)?;
-                Ok((Offset(one.get_offset()), record.into()))
+            .map(|entry| {
+                let record = read_full_record(entry.get_record()?)?;
+                Ok((Offset(entry.get_offset()), record.into()))
             })
             .collect::<Result<_, WireError>>()?;
         Ok(ReplayBatch {

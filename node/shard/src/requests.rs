@@ -29,27 +29,28 @@ pub(crate) async fn run_shard_request_loop(
 }
 
 async fn serve_all(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>) {
-    let (permits, mut queue) = (
-        Arc::new(Semaphore::new(SHARD_CONCURRENT_REQUESTS_MAX)),
-        VecDeque::new(),
-    );
+    let permits = Arc::new(Semaphore::new(SHARD_CONCURRENT_REQUESTS_MAX));
+    let mut queue = VecDeque::new();
     while let Some(request) = requests.recv().await {
         queue.push_back(request);
         while let Some(request) = queue.pop_front() {
-            let (permit, shard) = (permit_for(&permits, &request).await, shard.clone());
+            let permit = permit_for(&permits, &request).await;
+            let shard = shard.clone();
             match request {
                 ShardRequest::Several(several, _room) => queue.extend(several),
-                ShardRequest::Produce(one) => start(permit, || {
-                    produce::append::handle_cross_shard_produce(shard, one)
+                ShardRequest::Produce(request) => start(permit, || {
+                    produce::append::handle_cross_shard_produce(shard, request)
                 }),
-                ShardRequest::Deliver(one) => {
-                    start(permit, || deliver::handle_delivery_request(shard, one))
+                ShardRequest::Deliver(request) => {
+                    start(permit, || deliver::handle_delivery_request(shard, request))
                 }
-                ShardRequest::Upkeep(one) => {
-                    start(permit, || upkeep::handle_maintenance_request(shard, one))
+                ShardRequest::Upkeep(request) => start(permit, || {
+                    upkeep::handle_maintenance_request(shard, request)
+                }),
+                ShardRequest::Move(request) if moves::dropped_by_failpoint(&request).await => {}
+                ShardRequest::Move(request) => {
+                    start(permit, || moves::handle_move_request(shard, request))
                 }
-                ShardRequest::Move(one) if moves::dropped_by_failpoint(&one).await => {}
-                ShardRequest::Move(one) => start(permit, || moves::handle_move_request(shard, one)),
             }
         }
     }

@@ -42,7 +42,7 @@ impl LeaseGuard {
         Self {
             shard: shard.clone(),
             topic,
-            leases: records.iter().map(|one| one.lease).collect(),
+            leases: records.iter().map(|record| record.lease).collect(),
             receipts: Vec::from_iter(receipt),
         }
     }
@@ -93,11 +93,10 @@ impl LeaseGuard {
         if self.leases.is_empty() {
             return;
         }
-        let (leases, receipts) = (
-            std::mem::take(&mut self.leases),
-            std::mem::take(&mut self.receipts),
-        );
-        let (shard, topic) = (self.shard.clone(), self.topic);
+        let leases = std::mem::take(&mut self.leases);
+        let receipts = std::mem::take(&mut self.receipts);
+        let shard = self.shard.clone();
+        let topic = self.topic;
         tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
         task::spawn("giving leases back", async move {
             let Some(topic) = shard.ctx.applied_metadata().topics.get(&topic).cloned() else {
@@ -109,7 +108,7 @@ impl LeaseGuard {
             // leases expire.
             if given
                 .iter()
-                .flat_map(|one| one.as_ref().err())
+                .flat_map(|result| result.as_ref().err())
                 .any(|fault| fault.code == ErrorCode::ShuttingDown)
             {
                 glommio::timer::sleep(Duration::from_millis(3 * SHUTDOWN_CALL_WAIT_MS)).await;

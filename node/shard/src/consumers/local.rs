@@ -28,7 +28,8 @@ pub async fn lease(
     turn: Option<Turn>,
     memory: impl Sized + 'static,
 ) -> Result<LeasedRecords, WireFault> {
-    let (shard, is_waiting) = (shard.clone(), Arc::new(()));
+    let shard = shard.clone();
+    let is_waiting = Arc::new(());
     let caller = Arc::downgrade(&is_waiting);
     task::finish_even_if_cancelled("a consume", async move {
         let _memory = memory;
@@ -44,10 +45,14 @@ fn flagged_shards(shard: &Shard, request: &LeaseRequest) -> Vec<ShardIndex> {
     }
     let only = request.partition.map(|partition| {
         let topic = request.topic;
-        (shard.ctx).shard_index_for_partition(PartitionKey { topic, partition })
+        shard
+            .ctx
+            .shard_index_for_partition(PartitionKey { topic, partition })
     });
     let signals = shard.topic_signals(request.topic);
-    let mut flagged: Vec<_> = (signals.board.flagged_shards())
+    let mut flagged: Vec<_> = signals
+        .board
+        .flagged_shards()
         .filter(|at| *at != shard.index && only.is_none_or(|only| only == *at))
         .collect();
     let first = shard.next_rotating_index(flagged.len());
@@ -63,11 +68,16 @@ async fn lease_from_shards(
 ) -> Result<LeasedRecords, WireFault> {
     let others = flagged_shards(shard, &request);
     // Reading the current shard needs no message, but its backlog must not starve other shards.
-    let other =
-        || (others.first().copied()).filter(|_| rand::random_ratio(1, CONSUMES_PER_REMOTE_POLL));
+    let other = || {
+        others
+            .first()
+            .copied()
+            .filter(|_| rand::random_ratio(1, CONSUMES_PER_REMOTE_POLL))
+    };
     let first = turn.as_ref().map(Turn::owner).or_else(other);
     let rest = std::iter::once(shard.index).chain(others.iter().copied());
-    let (mut all, mut fault) = (LeasedRecords::nothing(shard, request.topic), None);
+    let mut all = LeasedRecords::nothing(shard, request.topic);
+    let mut fault = None;
     for at in first
         .into_iter()
         .chain(rest.filter(|at| Some(*at) != first))

@@ -109,11 +109,12 @@ async fn at_owners(
     local_only: bool,
 ) -> SettleResults {
     let is_here = |lease: &LeaseRef| {
-        let (partition, topic_id) = (lease.partition, topic.id);
+        let partition = lease.partition;
+        let topic_id = topic.id;
         let owner = topic
             .partitions
             .get(partition.0 as usize)
-            .map(|one| &one.owner);
+            .map(|assignment| &assignment.owner);
         owner == Some(&shard.ctx.id)
             && shard.hashes_to_this_shard(PartitionKey {
                 topic: topic_id,
@@ -134,7 +135,8 @@ async fn at_several(
     leases: &[LeaseRef],
     local_only: bool,
 ) -> SettleResults {
-    let (name, state) = (topic.name.0.as_str(), shard.applied_metadata());
+    let name = topic.name.0.as_str();
+    let state = shard.applied_metadata();
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
     let mut members: Vec<Arc<Member>> = Vec::new();

@@ -75,7 +75,7 @@ impl<K, T> Default for SharedRemotePolls<K, T> {
 }
 
 fn remove<K, T>(list: &mut Vec<Rc<Slot<K, T>>>, slot: &Rc<Slot<K, T>>) {
-    if let Some(at) = list.iter().position(|one| Rc::ptr_eq(one, slot)) {
+    if let Some(at) = list.iter().position(|listed| Rc::ptr_eq(listed, slot)) {
         list.swap_remove(at);
     }
 }
@@ -226,7 +226,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> RemotePollCompleter<K, T> {
             .waiting
             .borrow()
             .iter()
-            .any(|one| Rc::ptr_eq(one, slot));
+            .any(|listed| Rc::ptr_eq(listed, slot));
         if has_waiter && slot.result.borrow().is_none() {
             slot.result.replace(Some(result));
         } else {
@@ -307,7 +307,8 @@ mod tests {
             let result = Rc::new(7);
             // A busy machine may stand still for longer than a result is kept.
             let in_time = (0..1_000).find_map(|_| {
-                let (began, (poll, completer)) = (Instant::now(), begin(&polls, "a"));
+                let began = Instant::now();
+                let (poll, completer) = begin(&polls, "a");
                 drop(poll);
                 completer.complete(result.clone());
                 let taken = ["b", "a"].map(|key| polls.take_cached_result(&key).map(|got| *got));
@@ -346,8 +347,8 @@ mod tests {
             let completer: Vec<_> = begun.into_iter().map(|(_, completer)| completer).collect();
             assert_eq!(polls.standby.borrow().len(), STANDBY_POLLS_MAX);
             let result = Rc::new(7);
-            for one in completer {
-                one.complete(result.clone());
+            for completer in completer {
+                completer.complete(result.clone());
             }
             assert_eq!(polls.cached.borrow().len(), STANDBY_POLLS_MAX);
             assert_eq!(Rc::strong_count(&result), STANDBY_POLLS_MAX + 1);

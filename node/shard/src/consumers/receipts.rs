@@ -91,7 +91,10 @@ impl Receipts {
             Settle::Extend { visibility_ms } => Some(mono_ms().plus_ms(visibility_ms)),
             _ => None,
         };
-        let taken = leases.iter().zip(results).filter(|(_, one)| one.is_ok());
+        let taken = leases
+            .iter()
+            .zip(results)
+            .filter(|(_, result)| result.is_ok());
         let changes = taken.map(|(lease, _)| (*lease, until));
         self.changes.borrow_mut().extend(changes);
         self.make_room((leases.len() * size_of::<Change>()) as u64);
@@ -106,13 +109,18 @@ impl Receipts {
 
     /// Frees the leases that have ended, and gives up the oldest receipts if the rest is too much.
     fn sweep(&self) {
-        let (mut changes, now) = (self.changes.take(), mono_ms());
+        let mut changes = self.changes.take();
+        let now = mono_ms();
         // The sort is stable, so a lease's last change stays its last.
         changes.sort_by_key(|(lease, _)| sort_key(lease));
         let open: Vec<_> = self.open.borrow().values().cloned().collect();
-        let (mut held_bytes, mut running) = (0, Vec::new());
+        let mut held_bytes = 0;
+        let mut running = Vec::new();
         for entry in open {
-            match entry.upgrade().map_or(0, |one| one.update(&changes, now)) {
+            match entry
+                .upgrade()
+                .map_or(0, |receipt| receipt.update(&changes, now))
+            {
                 0 => self.connection.retire_capability(entry, Retire::Now),
                 bytes => {
                     held_bytes += bytes;
@@ -120,7 +128,9 @@ impl Receipts {
                 }
             }
         }
-        let is_short = (self.connection.account())
+        let is_short = self
+            .connection
+            .account()
             .is_some_and(|account| !account.admits(MemoryShare::Answers, READ_MAX_BYTES as u64));
         let kept_bytes = match is_short {
             true => (held_bytes / 2).clamp(HELD_MIN_BYTES, HELD_MAX_BYTES),
@@ -172,9 +182,10 @@ impl Receipt {
         let mut guard = self.guard.borrow_mut();
         if !changes.is_empty() {
             guard.retain(|lease| {
-                let after = changes.partition_point(|(one, _)| sort_key(one) <= sort_key(lease));
+                let after =
+                    changes.partition_point(|(changed, _)| sort_key(changed) <= sort_key(lease));
                 let last = changes[..after].last();
-                match last.filter(|(one, _)| sort_key(one) == sort_key(lease)) {
+                match last.filter(|(changed, _)| sort_key(changed) == sort_key(lease)) {
                     Some((_, Some(until))) => self.ends_at.update(|at| at.max(*until)),
                     Some((_, None)) => return false,
                     None => {}
@@ -198,7 +209,8 @@ impl receipt::Server for Receipt {}
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        let (receipts, guard) = (&self.receipts, self.guard.get_mut());
+        let receipts = &self.receipts;
+        let guard = self.guard.get_mut();
         if receipts.connection.was_left_unread() {
             guard.give_back(Settle::Undeliver);
         } else if receipts.connection.has_ended() {

@@ -38,16 +38,16 @@ pub(super) type RemotePollKey = (NodeId, LeaseRequest);
 /// The consume requests that one shard has outstanding at other nodes.
 pub(super) type RemotePolls = SharedRemotePolls<RemotePollKey, LeasedRecords>;
 
-fn key(member: &Member, spec: &LeaseRequest) -> RemotePollKey {
-    (member.id.clone(), *spec)
+fn key(member: &Member, request: &LeaseRequest) -> RemotePollKey {
+    (member.id.clone(), *request)
 }
 
-fn line_key(spec: &LeaseRequest, user: Option<&str>) -> LineKey {
+fn line_key(request: &LeaseRequest, user: Option<&str>) -> LineKey {
     LineKey {
         user: user.map(str::to_owned),
-        partition: spec.partition,
-        runs: spec.runs,
-        redrive: spec.redrive,
+        partition: request.partition,
+        runs: request.runs,
+        redrive: request.redrive,
     }
 }
 
@@ -55,21 +55,25 @@ fn line_key(spec: &LeaseRequest, user: Option<&str>) -> LineKey {
 fn other_owners<'a>(
     state: &'a MetaState,
     here: &'a NodeId,
-    spec: &'a LeaseRequest,
+    request: &'a LeaseRequest,
 ) -> impl Iterator<Item = &'a NodeId> {
-    let topic = state.topics.get(&spec.topic).filter(|_| !spec.local_only);
+    let topic = state
+        .topics
+        .get(&request.topic)
+        .filter(|_| !request.local_only);
     (0..)
         .zip(topic.into_iter().flat_map(|topic| topic.partitions.iter()))
-        .filter(|(index, _)| spec.partition.is_none_or(|only| only.0 == *index))
+        .filter(|(index, _)| request.partition.is_none_or(|only| only.0 == *index))
         .map(|(_, assignment)| &assignment.owner)
         .filter(move |owner| *owner != here)
 }
 
 /// The other living owners, from a random one on.
-fn living_owners(shard: &Shard, spec: &LeaseRequest) -> Vec<Arc<Member>> {
+fn living_owners(shard: &Shard, request: &LeaseRequest) -> Vec<Arc<Member>> {
     let state = shard.applied_metadata();
-    let ids: BTreeSet<_> = other_owners(&state, &shard.ctx.id, spec).collect();
-    let mut members: Vec<_> = (ids.into_iter())
+    let ids: BTreeSet<_> = other_owners(&state, &shard.ctx.id, request).collect();
+    let mut members: Vec<_> = ids
+        .into_iter()
         .filter_map(|id| state.members.get(id))
         .filter(|member| member.status == MemberStatus::Alive)
         .cloned()
@@ -104,19 +108,19 @@ pub async fn announce_owner_changes(shard: Rc<Shard>) {
 impl ConsumeRouter {
     /// While the owner watches the topic and has no records, a channel that closes when it may.
     /// A redrive always polls, since it takes records that wake nobody.
-    fn quiet(&self, owner: &Member, spec: &LeaseRequest) -> Option<watch::Receiver<()>> {
-        let watches = Some(&self.shard.ctx.watches).filter(|_| !spec.redrive)?;
-        watches.quiet(&owner.id, (spec.topic, spec.partition))
+    fn quiet(&self, owner: &Member, request: &LeaseRequest) -> Option<watch::Receiver<()>> {
+        let watches = Some(&self.shard.ctx.watches).filter(|_| !request.redrive)?;
+        watches.quiet(&owner.id, (request.topic, request.partition))
     }
 
     /// Has the owner watch the topic. One that cannot read is polled on, which keeps its error
     /// fresh.
-    fn watch(&self, owner: &NodeId, spec: &LeaseRequest) {
-        let signals = self.shard.topic_signals(spec.topic);
-        let asked = (spec.partition, owner.clone());
+    fn watch(&self, owner: &NodeId, request: &LeaseRequest) {
+        let signals = self.shard.topic_signals(request.topic);
+        let asked = (request.partition, owner.clone());
         let error = signals.board.remote_errors.recent_error(&asked, mono_ms());
-        if error.is_none() && !spec.redrive {
-            watcher::watch(&self.shard, owner, (spec.topic, spec.partition));
+        if error.is_none() && !request.redrive {
+            watcher::watch(&self.shard, owner, (request.topic, request.partition));
         }
     }
 
@@ -124,25 +128,27 @@ impl ConsumeRouter {
     fn start_poll(
         &self,
         member: Arc<Member>,
-        spec: &LeaseRequest,
+        request: &LeaseRequest,
         wait_ms: u32,
     ) -> RemotePollWaiter<RemotePollKey, LeasedRecords> {
         let began = Instant::now();
         let deadline = began + Duration::from_millis(u64::from(wait_ms));
-        let (poll, completer) = self.polls.register_poll(key(&member, spec), deadline);
-        let (shard, spec) = (self.shard.clone(), *spec);
+        let (poll, completer) = self.polls.register_poll(key(&member, request), deadline);
+        let shard = self.shard.clone();
+        let request = *request;
         task::spawn_unboxed("a poll of another node", async move {
             let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
-            let Some(topic) = shard.applied_metadata().topics.get(&spec.topic).cloned() else {
+            let Some(topic) = shard.applied_metadata().topics.get(&request.topic).cloned() else {
                 return;
             };
-            let wanted = (topic.name.as_str(), &spec);
-            let polled = peers::forward_consume(&shard.pool, &member, wanted, wait_ms, timeout);
+            let name = topic.name.as_str();
+            let polled =
+                peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout);
             let fault = match polled.await {
                 Ok((records, receipt)) if !records.is_empty() => {
                     return completer.complete(LeasedRecords {
-                        topic: spec.topic,
-                        guard: LeaseGuard::new(&shard, spec.topic, &records, receipt),
+                        topic: request.topic,
+                        guard: LeaseGuard::new(&shard, request.topic, &records, receipt),
                         records,
                         polled_at: Some(began),
                     });
@@ -150,12 +156,13 @@ impl ConsumeRouter {
                 Ok(_) => None,
                 Err(error) => {
                     tracing::debug!(node = %member.id, %error, "another node could not be polled");
-                    (error.fault().cloned()).filter(is_unreadable_partition_error)
+                    error.fault().cloned().filter(is_unreadable_partition_error)
                 }
             };
-            let (now, signals) = (mono_ms(), shard.topic_signals(spec.topic));
+            let now = mono_ms();
+            let signals = shard.topic_signals(request.topic);
             let error = fault.map(|fault| (now.plus_ms(REMOTE_READ_ERROR_TTL_MS), fault));
-            let asked = (spec.partition, member.id.clone());
+            let asked = (request.partition, member.id.clone());
             signals.board.remote_errors.set_or_clear(asked, now, error);
         });
         poll
@@ -163,26 +170,37 @@ impl ConsumeRouter {
 
     /// The read error that another owner has returned lately. A consumer gets it instead of an
     /// empty answer.
-    pub fn recent_remote_error(&self, spec: &LeaseRequest) -> Option<WireFault> {
-        let signals = self.shard.topic_signals(spec.topic);
+    pub fn recent_remote_error(&self, request: &LeaseRequest) -> Option<WireFault> {
+        let signals = self.shard.topic_signals(request.topic);
         let errors = Some(&signals.board.remote_errors).filter(|errors| !errors.is_empty())?;
-        (living_owners(&self.shard, spec).iter())
-            .find_map(|owner| errors.recent_error(&(spec.partition, owner.id.clone()), mono_ms()))
+        living_owners(&self.shard, request)
+            .iter()
+            .find_map(|owner| {
+                errors.recent_error(&(request.partition, owner.id.clone()), mono_ms())
+            })
     }
 
     /// Polls the other owners before the local shards if it is their turn, so their records are not
     /// starved.
-    pub async fn poll_others_if_due(&self, spec: &LeaseRequest) -> Option<LeasedRecords> {
-        let is_due = || (self.turns.borrow_mut()).count_and_check_due(spec.topic, mono_ms);
-        if spec.local_only || spec.partition.is_some() || !is_due() {
+    pub async fn poll_others_if_due(&self, request: &LeaseRequest) -> Option<LeasedRecords> {
+        let is_due = || {
+            self.turns
+                .borrow_mut()
+                .count_and_check_due(request.topic, mono_ms)
+        };
+        if request.local_only || request.partition.is_some() || !is_due() {
             return None;
         }
-        let got = Box::pin(self.short_poll(spec, true, |_| false)).await;
+        let got = Box::pin(self.short_poll(request, true, |_| false)).await;
         if got.is_none() {
             let state = self.shard.applied_metadata();
-            let has_rate = (state.topics.get(&spec.topic))
+            let has_rate = state
+                .topics
+                .get(&request.topic)
                 .is_some_and(|topic| topic.settings.max_rate.is_some());
-            (self.turns.borrow_mut()).pause_remote_first_polls(spec.topic, has_rate, mono_ms());
+            self.turns
+                .borrow_mut()
+                .pause_remote_first_polls(request.topic, has_rate, mono_ms());
         }
         got
     }
@@ -191,18 +209,18 @@ impl ConsumeRouter {
     /// does not ask one that watches the topic, or at which the head of its line is waiting.
     pub async fn poll_others(
         &self,
-        spec: &LeaseRequest,
+        request: &LeaseRequest,
         user: Option<&str>,
         wait_ms: u32,
     ) -> Option<LeasedRecords> {
         let is_idle = |owner: &Member| {
             let has_line = || {
-                let signals = self.shard.topic_signals(spec.topic);
-                signals.board.has_line(&line_key(spec, user))
+                let signals = self.shard.topic_signals(request.topic);
+                signals.board.has_line(&line_key(request, user))
             };
-            wait_ms >= REMOTE_LONG_POLL_MS && (has_line() || self.quiet(owner, spec).is_some())
+            wait_ms >= REMOTE_LONG_POLL_MS && (has_line() || self.quiet(owner, request).is_some())
         };
-        self.short_poll(spec, wait_ms > 0, is_idle).await
+        self.short_poll(request, wait_ms > 0, is_idle).await
     }
 
     /// A caller that will long-poll next (`waits`) waits only briefly, and skips owners that have a
@@ -210,22 +228,22 @@ impl ConsumeRouter {
     /// returned.
     async fn short_poll(
         &self,
-        spec: &LeaseRequest,
+        request: &LeaseRequest,
         waits: bool,
         is_idle: impl Fn(&Member) -> bool,
     ) -> Option<LeasedRecords> {
-        self.turns.borrow_mut().reset(spec.topic);
-        let mut owners = living_owners(&self.shard, spec);
+        self.turns.borrow_mut().reset(request.topic);
+        let mut owners = living_owners(&self.shard, request);
 
         // A late answer goes to the next equal request, so windows are rounded to a few sizes.
-        let for_slots = &spec.without_ahead();
-        let spec = &LeaseRequest {
-            ahead: spec.ahead.checked_ilog2().map_or(0, |bits| 1 << bits),
-            ..*spec
+        let for_slots = &request.without_ahead();
+        let request = &LeaseRequest {
+            ahead: request.ahead.checked_ilog2().map_or(0, |bits| 1 << bits),
+            ..*request
         };
         let cached = |member: &Arc<Member>| {
-            let take = |spec| self.polls.take_cached_result(&key(member, spec));
-            take(spec).or_else(|| take(for_slots))
+            let take = |request| self.polls.take_cached_result(&key(member, request));
+            take(request).or_else(|| take(for_slots))
         };
         if let Some(got) = owners.iter().find_map(cached) {
             return Some(got);
@@ -244,10 +262,11 @@ impl ConsumeRouter {
                 Duration::from_millis(REMOTE_SHORT_POLL_TIMEOUT_MS),
             ),
         };
-        let polls = (owners.into_iter())
+        let polls = owners
+            .into_iter()
             .filter(|member| !(waits && self.polls.has_unclaimed_poll(&key(member, for_slots))))
             .take(most)
-            .map(|member| async move { self.start_poll(member, spec, 0).await });
+            .map(|member| async move { self.start_poll(member, request, 0).await });
         first_nonempty_response(polls, hedge_delay, timeout).await
     }
 
@@ -255,36 +274,41 @@ impl ConsumeRouter {
     /// then. The owners are looked up again when the metadata changes, because partitions move.
     pub(super) async fn long_poll_others(
         &self,
-        spec: &LeaseRequest,
+        request: &LeaseRequest,
         user: Option<&str>,
         until: Instant,
     ) -> LeasedRecords {
         let shard = &*self.shard;
-        let signals = shard.topic_signals(spec.topic);
+        let signals = shard.topic_signals(request.topic);
         let has_others =
-            |state: &MetaState| other_owners(state, &shard.ctx.id, spec).next().is_some();
+            |state: &MetaState| other_owners(state, &shard.ctx.id, request).next().is_some();
         while !has_others(&shard.applied_metadata()) {
             signals.owners_changed.notified().await;
         }
 
-        let line = line_key(spec, user);
+        let line = line_key(request, user);
         let left_ms = until.saturating_duration_since(Instant::now()).as_millis();
-        let mut member = (signals.board).join_line(&line, mono_ms().plus_ms(left_ms as u64));
-        let (mut polls, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
-        let mut to_ask = living_owners(shard, spec);
+        let mut member = signals
+            .board
+            .join_line(&line, mono_ms().plus_ms(left_ms as u64));
+        let mut polls = FuturesUnordered::new();
+        let mut asked = BTreeSet::new();
+        let mut to_ask = living_owners(shard, request);
         // The polls that this consumer's last call has left running would get the next records
         // first.
-        to_ask.retain(|owner| self.polls.has_unclaimed_poll(&key(owner, spec)));
+        to_ask.retain(|owner| self.polls.has_unclaimed_poll(&key(owner, request)));
         loop {
             if member.is_head() {
-                to_ask = living_owners(shard, spec);
+                to_ask = living_owners(shard, request);
             }
             for owner in to_ask.drain(..) {
                 if asked.insert(owner.id.clone()) {
-                    polls.push(self.long_poll_one(owner, spec, until));
+                    polls.push(self.long_poll_one(owner, request, until));
                 }
             }
-            let changed = (member.is_head()).then(|| signals.owners_changed.notified().fuse());
+            let changed = member
+                .is_head()
+                .then(|| signals.owners_changed.notified().fuse());
             let ended = futures::select_biased! {
                 ended = polls.select_next_some() => ended,
                 cue = member.next_cue().fuse() => {
@@ -300,7 +324,9 @@ impl ConsumeRouter {
                     member.send_scouts(&owner);
                     return got;
                 }
-                (owner, None) => drop(asked.remove(&owner)),
+                (owner, None) => {
+                    asked.remove(&owner);
+                }
             }
         }
     }
@@ -310,17 +336,17 @@ impl ConsumeRouter {
     async fn long_poll_one(
         &self,
         member: Arc<Member>,
-        spec: &LeaseRequest,
+        request: &LeaseRequest,
         until: Instant,
     ) -> (NodeId, Option<LeasedRecords>) {
-        let key = key(&member, spec);
+        let key = key(&member, request);
         if self.polls.awaited_count() >= REMOTE_POLLS_BEFORE_WATCH_MAX {
-            self.watch(&member.id, spec);
+            self.watch(&member.id, request);
         }
 
         // A standby poll may take the next records before the watch sees them.
         let has_poll = self.polls.has_unclaimed_poll(&key) || self.polls.has_cached_result(&key);
-        if let Some(mut quiet) = self.quiet(&member, spec).filter(|_| !has_poll) {
+        if let Some(mut quiet) = self.quiet(&member, request).filter(|_| !has_poll) {
             let _ = quiet.changed().await;
         }
 
@@ -338,12 +364,12 @@ impl ConsumeRouter {
         let current = self.shard.applied_metadata().members.get(&key.0).cloned();
         let member = current.unwrap_or(member);
         let standby = self.polls.adopt_unclaimed_poll(&key);
-        let poll = standby.unwrap_or_else(|| self.start_poll(member, spec, wait_ms));
+        let poll = standby.unwrap_or_else(|| self.start_poll(member, request, wait_ms));
         let deadline = poll.deadline();
         let got = poll.await;
         if got.is_none() {
             glommio::timer::sleep(deadline.saturating_duration_since(Instant::now())).await;
-            self.watch(&key.0, spec);
+            self.watch(&key.0, request);
         }
         (key.0, got)
     }

@@ -27,7 +27,8 @@ impl PeerWatch {
     pub async fn call(
         self: &Rc<Self>,
         shard: &Rc<Shard>,
-        (call, subjects): (CallId, Vec<Subject>),
+        call: CallId,
+        subjects: Vec<Subject>,
         wait: Duration,
     ) -> Result<Vec<Subject>, WireFault> {
         let begun = self.subjects.borrow_mut().begin_call(call, subjects.len());

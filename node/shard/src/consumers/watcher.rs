@@ -65,7 +65,7 @@ async fn call_while_consumers_wait(
     let peer = shard.pool.peer(&owner.id, &owner.addr).await?;
     let call = |id, subjects, wait_ms: u32| {
         let deadline = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
-        peers::watch(&shard.pool, owner, &peer, (id, subjects), wait_ms, deadline)
+        peers::watch(&shard.pool, owner, &peer, id, subjects, wait_ms, deadline)
     };
 
     let mut calls = FuturesUnordered::new();

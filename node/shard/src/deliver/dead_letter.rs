@@ -54,11 +54,11 @@ impl Shard {
     ) -> bool {
         let now = mono_ms();
         // Do not wait if the dead-letter topic is missing.
-        let may_move = |one: &&Rc<Partition>| {
-            let due = one.leases.borrow().next_dead_letter_time();
+        let may_move = |partition: &&Rc<Partition>| {
+            let due = partition.leases.borrow().next_dead_letter_time();
             due.is_some_and(|due| due <= now)
-                && one.may_consume()
-                && self.dead_letter_route(one).is_ok()
+                && partition.may_consume()
+                && self.dead_letter_route(partition).is_ok()
         };
         let moving: Vec<_> = partitions.iter().filter(may_move).collect();
         for partition in &moving {
@@ -147,10 +147,8 @@ impl Shard {
                 Some(FailureReason::NotKept) | None => format!("ordered by {by}"),
             };
             let failure = |_| Some((job.deliveries, Some(reason.clone())));
-            let (runs, tells_story) = (
-                vec![OffsetRange::single_offset(job.offset)],
-                self.may_tell_stories().await?,
-            );
+            let runs = vec![OffsetRange::single_offset(job.offset)];
+            let tells_story = self.may_tell_stories().await?;
             self.send_dead_letters(partition, &topics, runs, tells_story, failure)
                 .await
         };
@@ -270,7 +268,8 @@ impl Partition {
         &self,
         runs: Vec<OffsetRange>,
     ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
-        let (mut letters, mut bytes) = (Vec::new(), 0);
+        let mut letters = Vec::new();
+        let mut bytes = 0;
         for OffsetRange { mut from, to } in runs {
             while from < to && bytes < LOG_SCAN_BATCH_BYTES {
                 let count = (to.0 - from.0) as usize;

@@ -79,7 +79,8 @@ pub(super) async fn copy_to_child_topic(
         schedule: DelaySchedule::default(),
         read_records: FANOUT_BATCH_RECORDS_MIN,
     };
-    let (mut retry_ms, mut searched_at) = (0, Instant::now());
+    let mut retry_ms = 0;
+    let mut searched_at = Instant::now();
     let delay_ms = feeder.child.delay_ms;
     feeder
         .progress
@@ -122,7 +123,8 @@ impl Feeder {
     /// Waits until a record is ready to copy at the child topic's cursor or the log has stopped,
     /// and returns the cursor.
     async fn pending(&self) -> Result<Cursor, StorageError> {
-        let (log, child) = (&self.partition.log, &self.child);
+        let log = &self.partition.log;
+        let child = &self.child;
         let mut cursor = match log.cursor(child.epoch) {
             Some(cursor) => cursor,
             None => Cursor::new(
@@ -154,7 +156,8 @@ impl Feeder {
             self.child_permits.acquire().await,
             self.shard.deliver.feed_permits.all.acquire().await,
         );
-        let (partition, delayed) = (&self.partition, self.child.delay_ms > 0);
+        let partition = &self.partition;
+        let delayed = self.child.delay_ms > 0;
         partition.check_append_allowed().map_err(WireError::Fault)?;
         let hwm = partition.log.hwm();
         let cursor = cursor.for_batch(self.stream, hwm);
@@ -217,7 +220,8 @@ impl Feeder {
         cursor: &Cursor,
         records: &[(Offset, StoredRecord)],
     ) -> Result<(), FeedError> {
-        let (state, from) = (self.shard.ctx.applied_metadata(), self.partition.key());
+        let state = self.shard.ctx.applied_metadata();
+        let from = self.partition.key();
         let topic = |id| {
             state
                 .topics
@@ -233,7 +237,8 @@ impl Feeder {
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
         // Strip the dedup ids: the parent has deduplicated already, and a child with a longer
         // window would drop valid records.
-        let without_ids: BTreeMap<Offset, Extras> = (records.iter())
+        let without_ids: BTreeMap<Offset, Extras> = records
+            .iter()
             .map(|(offset, record)| (*offset, record.get().extras))
             .filter(|(_, extras)| extras.has_dedup_id())
             .map(|(offset, extras)| (offset, extras.without_dedup_id()))
@@ -266,7 +271,7 @@ impl Feeder {
         });
         sends
             .buffer_unordered(FANOUT_CONCURRENT_SENDS_MAX)
-            .fold(Ok(()), async |all, one| all.and(one))
+            .fold(Ok(()), async |all, result| all.and(result))
             .await
     }
 

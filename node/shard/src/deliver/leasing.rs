@@ -104,12 +104,11 @@ impl Partition {
         self.trim_leases_to_log_start();
         self.expire_leases(now);
         self.check_lease_table_limits();
-        let (hwm, max) = (
-            self.log
-                .hwm()
-                .min(request.below.unwrap_or(Offset(u64::MAX))),
-            request.max_records,
-        );
+        let hwm = self
+            .log
+            .hwm()
+            .min(request.below.unwrap_or(Offset(u64::MAX)));
+        let max = request.max_records;
         let take = if request.runs {
             LeaseTable::reserve_same_key_batches
         } else if request.redrive {
@@ -125,7 +124,9 @@ impl Partition {
             !request.has_records,
         );
         if request.ahead > 0 {
-            (self.leases.borrow_mut()).reserve_ahead(&mut runs, now, hwm, request.ahead);
+            self.leases
+                .borrow_mut()
+                .reserve_ahead(&mut runs, now, hwm, request.ahead);
         }
 
         let mut reserved = ReservedRuns {
@@ -160,7 +161,9 @@ impl Partition {
         topic: &Topic,
         taken: &mut Taken,
     ) -> usize {
-        let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
+        let now = mono_ms();
+        let mut bytes = 0;
+        let mut clock = None;
         let visibility_ms = topic.effective_lease_ms(request.visibility_ms);
         // SQS queues track the time of each message's first delivery.
         let noted_at = topic.sqs_queue().is_some().then(wall_ms);
@@ -263,7 +266,7 @@ impl Partition {
     /// unacked records awaits its retry.
     pub(crate) fn read_fault(&self) -> Option<WireFault> {
         let failures =
-            Some(self.delivery.read_failures()).filter(|one| one.has_consumer_error())?;
+            Some(self.delivery.read_failures()).filter(|failures| failures.has_consumer_error())?;
         let now = mono_ms();
         let (at, fault) = failures.consumer_error(now)?;
         let from = OffsetRange {
@@ -339,16 +342,18 @@ impl Shard {
             slot.last_open_error()
                 .filter(|_| is_asked(slot.key) && has_records(slot.key))
         });
-        let fault = closed
-            .map(unreadable_partition_error)
-            .or_else(|| partitions.iter().find_map(|one| one.read_fault()));
+        let fault = closed.map(unreadable_partition_error).or_else(|| {
+            partitions
+                .iter()
+                .find_map(|partition| partition.read_fault())
+        });
         fault.map_or(Ok(delivered), Err)
     }
 
     fn count_delivered(&self, records: &[DeliveredRecord]) {
         let metrics = &self.ctx.metrics;
         metrics.delivered_records.inc_by(records.len() as u64);
-        for again in records.iter().filter(|one| one.deliveries > 1) {
+        for again in records.iter().filter(|record| record.deliveries > 1) {
             metrics.redelivered_records.inc();
             let age = Duration::from_millis(wall_ms().0.saturating_sub(again.record.get().time.0));
             metrics.redelivery_age_seconds.observe(age.as_secs_f64());
@@ -363,7 +368,8 @@ async fn deliver_from(
     mut request: LeaseRequest,
     has_left: &dyn Fn() -> bool,
 ) -> Vec<DeliveredRecord> {
-    let (mut delivered, now) = (Vec::new(), mono_ms());
+    let mut delivered = Vec::new();
+    let now = mono_ms();
     for partition in partitions {
         partition.apply_latest_metadata();
         if partition

@@ -56,8 +56,12 @@ impl ShardDeliveryState {
     /// The topics for which consumers wait, on any shard.
     pub(super) fn topics_with_waiters(&self) -> Vec<(TopicId, Rc<TopicSignals>)> {
         let topics = self.topics.borrow();
-        let waited_for = topics.iter().filter(|(_, one)| one.board.has_waiters());
-        waited_for.map(|(id, one)| (*id, one.clone())).collect()
+        let waited_for = topics
+            .iter()
+            .filter(|(_, signals)| signals.board.has_waiters());
+        waited_for
+            .map(|(id, signals)| (*id, signals.clone()))
+            .collect()
     }
 
     pub(super) fn drop_deleted_topics(&self, keep: impl Fn(TopicId) -> bool) {
@@ -69,9 +73,12 @@ impl ShardDeliveryState {
 impl Shard {
     /// What this shard's partitions and consumers of a topic share.
     pub fn topic_signals(&self, topic: TopicId) -> Rc<TopicSignals> {
-        let (ctx, mut topics) = (&self.ctx, self.deliver.topics.borrow_mut());
+        let ctx = &self.ctx;
+        let mut topics = self.deliver.topics.borrow_mut();
         let create = || TopicSignals {
-            board: (ctx.boards).get_or_create(topic, ctx.config.shards, &ctx.metrics.work.messages),
+            board: ctx
+                .boards
+                .get_or_create(topic, ctx.config.shards, &ctx.metrics.work.messages),
             changes: Notify::new(),
             owners_changed: Notify::new(),
         };

@@ -37,7 +37,7 @@ impl Partition {
         glommio::executor().yield_now().await;
         // Fix the end offset now, so that new records cannot prolong this task and with it the
         // node's startup.
-        let Some(end) = partition.upgrade().map(|one| one.log.hwm()) else {
+        let Some(end) = partition.upgrade().map(|partition| partition.log.hwm()) else {
             return;
         };
         while let Some(partition) = partition.upgrade() {
@@ -122,10 +122,8 @@ impl Partition {
         // The queue's delay setting may have changed once more during the read.
         if standing() == Some(began) {
             self.check_lease_table_limits();
-            let (clock, mut table) = (
-                self.ctx.clock.time_for_lease_table(),
-                self.leases.borrow_mut(),
-            );
+            let clock = self.ctx.clock.time_for_lease_table();
+            let mut table = self.leases.borrow_mut();
             self.delivery.record_due_time_review(clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
                 let at = due_time_of_record(&table, *offset, record);

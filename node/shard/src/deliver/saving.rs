@@ -103,8 +103,8 @@ impl Shard {
         let keys = self.deliver.saves.take();
         keys.into_iter()
             .filter_map(|key| self.existing_partition_slot(key)?.partition_if_open())
-            .filter(|one| one.log.meta_dirty() || one.saving.is_dirty())
-            .filter(|one| one.log.failed().is_none())
+            .filter(|partition| partition.log.meta_dirty() || partition.saving.is_dirty())
+            .filter(|partition| partition.log.failed().is_none())
             .collect()
     }
 }
@@ -121,8 +121,8 @@ pub(crate) async fn run_lease_save_loop(shard: Rc<Shard>) {
             _ => Flush::Shared,
         };
         stream::iter(unsaved)
-            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |one| {
-                shard.flush_partition(one, flush)
+            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |partition| {
+                shard.flush_partition(partition, flush)
             })
             .await;
     }

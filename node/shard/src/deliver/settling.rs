@@ -37,7 +37,7 @@ impl Shard {
             return vec![Err(fault); leases.len()];
         }
         // Leases of one partition are usually adjacent, so one lookup serves them all.
-        let groups = leases.chunk_by(|one, next| one.partition == next.partition);
+        let groups = leases.chunk_by(|lease, next| lease.partition == next.partition);
         let results = match leases {
             [_] => self.settle_group(topic, verdict, leases).await,
             _ => join_all(groups.map(|group| self.settle_group(topic, verdict, group)))
@@ -51,9 +51,13 @@ impl Shard {
                 metrics.acked_records.inc_by(taken);
                 self.count_acks(topic, leases, &results);
             }
-            Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
+            Settle::Undeliver | Settle::Abandon => {
+                metrics.returned_records.inc_by(taken);
+            }
             Settle::Nack { .. } | Settle::Extend { .. } => {}
-            Settle::Postpone { .. } => drop(metrics.postponed_records.inc_by(taken)),
+            Settle::Postpone { .. } => {
+                metrics.postponed_records.inc_by(taken);
+            }
             Settle::Reject => {
                 metrics.rejected_records.inc_by(taken);
                 Box::pin(self.move_rejected(topic, leases)).await;
@@ -97,19 +101,20 @@ impl Shard {
     /// free when the call returns.
     async fn move_rejected(self: &Rc<Self>, topic: TopicId, leases: &[LeaseRef]) {
         let mut partitions = self.open_partitions_of_topic(topic);
-        partitions.retain(|one| {
+        partitions.retain(|partition| {
             leases
                 .iter()
-                .any(|lease| lease.partition == one.key().partition)
+                .any(|lease| lease.partition == partition.key().partition)
         });
         let until = mono_ms().plus_ms(DEAD_LETTER_WAIT_MS);
         self.dead_letter_exhausted_records(&partitions, until).await;
     }
 
     fn count_acks(&self, topic: TopicId, leases: &[LeaseRef], results: &[Result<(), WireFault>]) {
-        let (now, mut results) = (mono_ms(), results.iter());
+        let now = mono_ms();
+        let mut results = results.iter();
         let holder = |lease: &LeaseRef| LeaseHolderHash::from_nonce(lease.nonce);
-        for run in leases.chunk_by(|one, next| holder(one) == holder(next)) {
+        for run in leases.chunk_by(|lease, next| holder(lease) == holder(next)) {
             if let acks @ 1.. = results.by_ref().take(run.len()).flatten().count() {
                 let mut consumers = self.deliver.consumers.borrow_mut();
                 consumers.record_acks(topic, holder(&run[0]), now, acks as u64);
@@ -207,7 +212,8 @@ impl Partition {
                 .applied_metadata()
                 .all_members_support(Feature::Extras)
         };
-        let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
+        let how = verdict.how;
+        let reason = verdict.reason.as_deref().filter(is_known);
         self.extend_leases_after_stall(now);
         let mut table = self.leases.borrow_mut();
         let settled = leases.iter().map(|lease| {

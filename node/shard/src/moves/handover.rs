@@ -68,7 +68,8 @@ fn no_table(partition: &narad_base::names::PartitionLabel) -> WireFault {
 impl Shard {
     async fn ask_for_update(
         &self,
-        (node, source): (&NodeId, CopyId),
+        node: &NodeId,
+        source: CopyId,
         bulk_token: u64,
         call: LeaseSyncRequest,
     ) -> Result<LeaseTableUpdate, WireFault> {
@@ -87,7 +88,8 @@ impl Shard {
     /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final
     /// handover just has more to fetch.
     pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
-        let (state, standbys) = (self.ctx.applied_metadata(), &self.moves.tables.standbys);
+        let state = self.ctx.applied_metadata();
+        let standbys = &self.moves.tables.standbys;
         let is_ours =
             |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
         if !standbys.borrow().get(&source.key).is_some_and(is_ours) {
@@ -111,15 +113,16 @@ impl Shard {
             let mut standbys = standbys.borrow_mut();
             standbys
                 .get_mut(&source.key)
-                .filter(|one| is_ours(one))
+                .filter(|standby| is_ours(standby))
                 .map(work);
         };
         for _ in 0..LEASE_SYNC_UPDATES_MAX {
-            let (mut call, mut more) = (None, false);
+            let mut call = None;
+            let mut more = false;
             with_standby(&mut |standby| call = Some(standby.stream.next_request(false)));
             let Some(call) = call else { return };
             match self
-                .ask_for_update((&assignment.owner, source), bulk_token, call)
+                .ask_for_update(&assignment.owner, source, bulk_token, call)
                 .await
             {
                 Ok(update) => with_standby(&mut |standby| {
@@ -170,10 +173,11 @@ impl Shard {
         log: &Log,
         assignment: &Assignment,
     ) -> (LeaseTable, Option<HandoverSource>) {
-        let (copy, handover) = (log.copy(), LeaseHandoverSource::from_assignment(assignment));
+        let copy = log.copy();
+        let handover = LeaseHandoverSource::from_assignment(assignment);
         let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
-        let standby = standby.filter(|one| {
-            handover != LeaseHandoverSource::Nothing && one.source.epoch.next() == copy.epoch
+        let standby = standby.filter(|standby| {
+            handover != LeaseHandoverSource::Nothing && standby.source.epoch.next() == copy.epoch
         });
         let (mut table, stream) = match standby {
             Some(standby) => (standby.table, standby.stream),
@@ -224,11 +228,13 @@ impl Shard {
         partition: Rc<Partition>,
         mut asking: HandoverSource,
     ) {
-        let (mut answered_at, mut failures, mut updates) = (mono_ms(), 0, 0);
+        let mut answered_at = mono_ms();
+        let mut failures = 0;
+        let mut updates = 0;
         while partition.leases.borrow().awaits_handover() {
             let call = asking.stream.next_request(true);
             let answer = self
-                .ask_for_update((&asking.node, asking.source), 0, call)
+                .ask_for_update(&asking.node, asking.source, 0, call)
                 .await;
             let now = mono_ms();
             match answer {
@@ -239,7 +245,9 @@ impl Shard {
                         .leases
                         .borrow_mut()
                         .apply_handover_update(&update, now);
-                    (answered_at, failures, updates) = (now, 0, updates + 1);
+                    answered_at = now;
+                    failures = 0;
+                    updates += 1;
                     self.ctx
                         .metrics
                         .handovers_answered

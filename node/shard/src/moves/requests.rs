@@ -23,7 +23,9 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             answer,
         } => match shard.get_open_partition(key) {
             Ok(partition) => partition.refresh_copy_manifest(move_id, steer, answer),
-            Err(fault) => drop(answer.send(Err(fault))),
+            Err(fault) => {
+                let _ = answer.send(Err(fault));
+            }
         },
         MoveStepRequest::Freeze {
             key,
@@ -33,7 +35,9 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             answer,
         } => match shard.get_open_partition(key) {
             Ok(partition) => partition.freeze_appends_for_move(move_id, handoff_id, staged, answer),
-            Err(fault) => drop(answer.send(Err(fault))),
+            Err(fault) => {
+                let _ = answer.send(Err(fault));
+            }
         },
         MoveStepRequest::RenewFreeze {
             key,
@@ -41,7 +45,9 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             answer,
         } => match shard.get_open_partition(key) {
             Ok(partition) => partition.renew_freeze(handoff_id, answer),
-            Err(fault) => drop(answer.send(Err(fault))),
+            Err(fault) => {
+                let _ = answer.send(Err(fault));
+            }
         },
         MoveStepRequest::CloseCopy {
             key,
@@ -49,7 +55,9 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             answer,
         } => match shard.get_open_partition(key) {
             Ok(partition) => partition.close_copy_session(move_id, answer),
-            Err(fault) => drop(answer.send(Err(fault))),
+            Err(fault) => {
+                let _ = answer.send(Err(fault));
+            }
         },
         MoveStepRequest::Installed { copy, installed } => {
             // Ignore the mover's description of the copied log if that log was opened meanwhile: it
@@ -66,10 +74,12 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             answer,
         } => match open_for_move(&shard, key, move_id).await {
             Ok(_) if shard.upkeep.is_backing_up() => {
-                drop(answer.send(Err(crate::upkeep::backup::backup_running_error())))
+                let _ = answer.send(Err(crate::upkeep::backup::backup_running_error()));
             }
             Ok(partition) => partition.open_copy_session(epoch, move_id, target, answer),
-            Err(fault) => drop(answer.send(Err(fault))),
+            Err(fault) => {
+                let _ = answer.send(Err(fault));
+            }
         },
         MoveStepRequest::CheckPrefix {
             key,
@@ -123,7 +133,9 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             copy,
             move_id,
             answer,
-        } => drop(answer.send(shard.roll_back_installed_copy(copy, move_id).await)),
+        } => {
+            let _ = answer.send(shard.roll_back_installed_copy(copy, move_id).await);
+        }
         MoveStepRequest::Serve { copy, answer } => {
             let _ = answer.send(serve_copy(&shard, copy).await);
         }

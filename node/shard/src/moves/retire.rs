@@ -340,8 +340,13 @@ impl Shard {
         let reached = self.moves.salvage_at.borrow().get(&copy).copied();
         let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
         let mut at = reached.unwrap_or(from).max(from).max(log.start());
-        let (mut saved, mut skipped) = (0, 0);
-        let is_ordered = (self.ctx.applied_metadata().topics.get(&copy.key.topic))
+        let mut saved = 0;
+        let mut skipped = 0;
+        let is_ordered = self
+            .ctx
+            .applied_metadata()
+            .topics
+            .get(&copy.key.topic)
             .is_some_and(|topic| topic.settings.ordered);
         // A promoted owner may run a key's older record again, so the newer ones must follow it
         // (J6).

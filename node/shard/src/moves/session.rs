@@ -172,7 +172,8 @@ impl Partition {
     /// The current list of segments for a move's target to copy, without the fields that some
     /// member's release does not know.
     fn manifest(&self) -> Manifest {
-        let (mut manifest, state) = (self.log.manifest(), self.ctx.applied_metadata());
+        let mut manifest = self.log.manifest();
+        let state = self.ctx.applied_metadata();
         manifest.acked.clear();
         if state.all_members_support(Feature::AckedRanges) {
             manifest.acked = self.leases.borrow().acked_ranges();
@@ -216,7 +217,8 @@ impl Partition {
             return;
         }
         let manifest = self.manifest();
-        let (move_id, settle_us) = (self.source.session_move_id(), self.source.settle_us());
+        let move_id = self.source.session_move_id();
+        let settle_us = self.source.settle_us();
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
         for call in calls {
             let _ = call.answer.send(published.clone().map(|_| {

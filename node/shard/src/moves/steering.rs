@@ -15,7 +15,8 @@ impl Partition {
         if self.source.machine().require_copy_session(move_id).is_err() {
             return;
         }
-        let (state, key) = (self.ctx.applied_metadata(), self.key());
+        let state = self.ctx.applied_metadata();
+        let key = self.key();
         if state
             .topics
             .get(&key.topic)
@@ -45,7 +46,8 @@ impl Partition {
     }
 
     pub(crate) fn stop_steering_writes(&self) {
-        let (state, ended) = (self.ctx.applied_metadata(), self.key());
+        let state = self.ctx.applied_metadata();
+        let ended = self.key();
         // Also stop diverting writes for moves that ended before they had a copy session.
         self.ctx.steered.lock().retain(|key, _| {
             *key != ended && state.assignment(*key).is_some_and(|a| a.target.is_some())

@@ -42,8 +42,10 @@ mod tests {
 
     #[test]
     fn a_claim_whose_caller_is_gone_ends_although_others_keep_asking() {
-        let (claims, record) = (RedriveClaims::default(), Offset(7));
-        let (last, end) = (MonoMs(REDRIVE_CLAIM_MS - 1), MonoMs(REDRIVE_CLAIM_MS));
+        let claims = RedriveClaims::default();
+        let record = Offset(7);
+        let last = MonoMs(REDRIVE_CLAIM_MS - 1);
+        let end = MonoMs(REDRIVE_CLAIM_MS);
         assert!(claims.add(record, MonoMs(0)) && !claims.add(record, last));
         assert!(claims.contains(record, last) && !claims.contains(record, end));
         assert!(claims.add(record, end));

@@ -47,11 +47,9 @@ impl Partition {
         backlog.oldest_ready_ms = backlog
             .oldest_ready_ms
             .max(self.oldest_undelivered_age_ms());
-        let (state, hwm, mut frontier) = (
-            self.ctx.applied_metadata(),
-            self.log.hwm(),
-            self.log.frontier(),
-        );
+        let state = self.ctx.applied_metadata();
+        let hwm = self.log.hwm();
+        let mut frontier = self.log.frontier();
         match state.topics.get(&self.key().topic) {
             // A topic that only feeds child topics has no backlog: records not yet copied count as
             // the children's lag.
@@ -63,10 +61,8 @@ impl Partition {
                 };
             }
             Some(topic) if topic.settings.delete_acked => {
-                let (bytes, records) = (
-                    self.log.bytes_from(frontier),
-                    hwm.0.saturating_sub(frontier.0),
-                );
+                let bytes = self.log.bytes_from(frontier);
+                let records = hwm.0.saturating_sub(frontier.0);
                 let removed = self.log.removed_within(OffsetRange {
                     from: frontier,
                     to: hwm,

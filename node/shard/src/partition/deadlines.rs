@@ -105,7 +105,8 @@ impl Partition {
 pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
     let deadlines = &shard.deliver.deadlines;
     loop {
-        let (first, now) = (deadlines.entries.borrow().first().copied(), mono_ms());
+        let first = deadlines.entries.borrow().first().copied();
+        let now = mono_ms();
         let Some((at, key)) = first else {
             deadlines.added.notified().await;
             continue;

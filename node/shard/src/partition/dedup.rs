@@ -251,7 +251,7 @@ impl Partition {
             }
             let admitted = match rule.is_until_done {
                 true => self.dedup_against_unfinished(&ids),
-                false => self.try_admit(&ids, (oldest, since)),
+                false => self.try_admit(&ids, oldest, since),
             };
             match admitted {
                 Ok(admitted) => return Ok(admitted),
@@ -282,9 +282,11 @@ impl Partition {
     fn try_admit(
         &self,
         ids: &[Option<TimestampedIdHash>],
-        (oldest, since): (WallMs, WallMs),
+        oldest: WallMs,
+        since: WallMs,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
-        let (clock, window_ms) = (self.ctx.clock.time_for_lease_table(), self.window_ms());
+        let clock = self.ctx.clock.time_for_lease_table();
+        let window_ms = self.window_ms();
         let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
         let mut table = self.dedup.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
@@ -342,12 +344,12 @@ impl Partition {
         }
         self.dedup.loading.set(Some(0));
         let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
-        let this = self.clone();
+        let partition = self.clone();
         task::spawn("reading dedup ids", async move {
             // Wait for appends in flight, so that their ids can be read from the log.
             loop {
-                let changed = this.dedup.changed.notified();
-                if this
+                let changed = partition.dedup.changed.notified();
+                if partition
                     .dedup
                     .table
                     .borrow()
@@ -358,22 +360,24 @@ impl Partition {
                 }
                 changed.await;
             }
-            this.dedup.table.take();
-            this.dedup.rule.set(this.dedup_rule());
-            let read = match this.dedup.rule.get().is_until_done {
-                true => this.load_unfinished_dedup_ids().await,
-                false => this.read_ids(since).await,
+            partition.dedup.table.take();
+            partition.dedup.rule.set(partition.dedup_rule());
+            let read = match partition.dedup.rule.get().is_until_done {
+                true => partition.load_unfinished_dedup_ids().await,
+                false => partition.read_ids(since).await,
             };
             match read {
-                Ok(table) => drop(this.dedup.table.replace(table)),
+                Ok(table) => {
+                    partition.dedup.table.replace(table);
+                }
                 Err(error) => {
-                    tracing::debug!(copy = %this.copy, %error, "dedup ids are read again");
+                    tracing::debug!(copy = %partition.copy, %error, "dedup ids are read again");
                     sleep_ms(RECONCILE_RETRY_MS).await;
                 }
             }
-            this.dedup.loading.set(None);
-            this.on_lease_table_changed();
-            this.dedup.changed.notify_waiters();
+            partition.dedup.loading.set(None);
+            partition.on_lease_table_changed();
+            partition.dedup.changed.notify_waiters();
         });
     }
 
@@ -382,7 +386,8 @@ impl Partition {
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
         let stored = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
-        let (mut table, runs) = (DedupTable::new(since), self.log.with_ids(stored));
+        let mut table = DedupTable::new(since);
+        let runs = self.log.with_ids(stored);
         let mut at = match runs.is_empty() {
             true => return Ok(Some(table)),
             false => self.log.stored_since(stored).await.unwrap_or_default(),
@@ -433,10 +438,8 @@ impl Partition {
             return;
         };
         while !self.dedup.rule.get().is_until_done {
-            let (before, is_short) = (
-                self.dedup.memory_bytes(),
-                !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT),
-            );
+            let before = self.dedup.memory_bytes();
+            let is_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
             if let Some(table) = &mut *self.dedup.table.borrow_mut() {
                 table.expire_old_ids(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
             }

@@ -78,7 +78,8 @@ impl Partition {
             shortages.get_or_create(&[("share", "delivery")]).inc();
         }
         if table.is_at_waiting_limit() && !self.memory.was_full.replace(true) {
-            let (records, for_memory) = (table.tracked_job_count(), is_crowded);
+            let records = table.tracked_job_count();
+            let for_memory = is_crowded;
             tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry, for their time or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
         }
     }

@@ -32,7 +32,10 @@ impl Partition {
         let (readiness, next_due) = self.leases.borrow().readiness(self.log.hwm(), mono_ms);
         let only_feeds = || {
             let state = self.signals.metadata.get();
-            (state.topics.get(&self.key().topic)).is_none_or(|topic| topic.settings.feed_only)
+            state
+                .topics
+                .get(&self.key().topic)
+                .is_none_or(|topic| topic.settings.feed_only)
         };
         let is_blocked = match readiness {
             // Consumers must get the error, but are not woken for a read that would fail again.
@@ -92,7 +95,8 @@ impl Shard {
     /// Gives all lease tables the wall clock after it has changed, because that changes when
     /// delayed records are due.
     pub(crate) fn follow_wall_clock(&self) {
-        let (clock, known) = (self.ctx.clock.time_for_lease_table(), &self.deliver.clock);
+        let clock = self.ctx.clock.time_for_lease_table();
+        let known = &self.deliver.clock;
         if known
             .get()
             .is_some_and(|known| !clock.has_changed_since(known))

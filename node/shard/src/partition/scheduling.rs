@@ -40,8 +40,10 @@ pub(crate) fn due_times_in_batch(batch: &Batch, policy: &DeliveryPolicy) -> Vec<
         let sent = policy.queue_delay_ms.and_then(|_| sent_at(record.extras));
         policy.due_time(record.extras.at(), sent)
     });
-    let each = (0..).zip(dues);
-    each.filter_map(|(index, at)| Some((index, at?))).collect()
+    let indexed = (0..).zip(dues);
+    indexed
+        .filter_map(|(index, at)| Some((index, at?)))
+        .collect()
 }
 
 impl Partition {
@@ -78,10 +80,8 @@ impl Partition {
     /// Holds back the records that are not due yet.
     fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
         self.check_lease_table_limits();
-        let (clock, mut table) = (
-            self.ctx.clock.time_for_lease_table(),
-            self.leases.borrow_mut(),
-        );
+        let clock = self.ctx.clock.time_for_lease_table();
+        let mut table = self.leases.borrow_mut();
         for (offset, at) in dues {
             table.schedule_delayed_record(offset, at, clock);
         }
@@ -114,11 +114,15 @@ impl Partition {
         }
         let records = self.leases.borrow().tracked_job_count();
         tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
-        let (ctx, key, this) = (self.ctx.clone(), self.key(), Rc::downgrade(self));
+        let ctx = self.ctx.clone();
+        let key = self.key();
+        let partition = Rc::downgrade(self);
         task::spawn("watching a limit of delayed records", async move {
             let recheck = async || {
-                let owned = this.upgrade().filter(Self::may_consume);
-                owned.map(|this| this.mark_delay_limit()).is_some()
+                let owned = partition.upgrade().filter(Self::may_consume);
+                owned
+                    .map(|partition| partition.mark_delay_limit())
+                    .is_some()
             };
             ctx.full_of_delays.watch(key, recheck).await;
         });

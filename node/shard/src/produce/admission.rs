@@ -71,7 +71,8 @@ impl RecordValidator {
                 (batch, None)
             }
             records => {
-                let (records, mut indexes) = (records.into_vec(), Vec::new());
+                let records = records.into_vec();
+                let mut indexes = Vec::new();
                 let count = records.len();
                 let passed = records
                     .into_iter()
@@ -98,7 +99,8 @@ impl RecordValidator {
     /// Validates a whole batch by its largest record and its time range, without decoding the
     /// records.
     fn passes_whole(&self, topic: &Topic, batch: &Batch) -> bool {
-        let (settings, (earliest, latest)) = (&topic.settings, batch.times());
+        let settings = &topic.settings;
+        let (earliest, latest) = batch.times();
         batch.largest() <= settings.max_record_bytes as usize
             && timestamps::is_valid_record_time(earliest, settings, self.now)
             && timestamps::is_valid_record_time(latest, settings, self.now)
@@ -112,12 +114,11 @@ impl RecordValidator {
         call: &PendingProduce,
         record: Record,
     ) -> Result<Record, WireFault> {
-        let (topic, now) = (&call.topic, self.now);
-        let (size, limit) = (
-            topic
-                .record_size_for_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
-            topic.settings.max_record_bytes as usize,
-        );
+        let topic = &call.topic;
+        let now = self.now;
+        let size = topic
+            .record_size_for_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len());
+        let limit = topic.settings.max_record_bytes as usize;
         if size > limit {
             return Err(faults::too_large("bytes of a record", size, limit).hint(
                 "split it, or keep it elsewhere and send its name; narad topic alter \

@@ -56,7 +56,8 @@ pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardA
         } => {
             // Each retry of the sender would otherwise wait here too, with its records.
             if let Err(fault) = shard.ctx.refuse_if_disk_hangs() {
-                return drop(answer.send(Err(fault)));
+                let _ = answer.send(Err(fault));
+                return;
             }
 
             let _ = answer.send(match shard.get_or_open_partition(key).await {

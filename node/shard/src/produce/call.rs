@@ -79,7 +79,9 @@ impl Drop for PendingProduce {
             )
         };
         let outcomes = self.outcomes.take().into_iter();
-        let placed: Vec<_> = outcomes.map(|one| one.unwrap_or_else(missing)).collect();
+        let placed: Vec<_> = outcomes
+            .map(|outcome| outcome.unwrap_or_else(missing))
+            .collect();
         if let Some(metered) = &self.metered {
             metered.count(&placed);
         }
@@ -90,17 +92,19 @@ impl Drop for PendingProduce {
 impl ProduceCallMetrics {
     fn count(&self, placed: &[ProducedRecordOutcome]) {
         let ctx = &self.shard.ctx;
-        let kind = |one: &ProducedRecordOutcome| match one {
+        let kind = |outcome: &ProducedRecordOutcome| match outcome {
             ProducedRecordOutcome::Committed { .. } => ProduceOutcome::Committed,
             ProducedRecordOutcome::Accepted => ProduceOutcome::Accepted,
             ProducedRecordOutcome::Refused(_) => ProduceOutcome::Refused,
         };
-        for run in placed.chunk_by(|one, next| kind(one) == kind(next)) {
+        for run in placed.chunk_by(|outcome, next| kind(outcome) == kind(next)) {
             ctx.metrics.count_produced(kind(&run[0]), run.len() as u64);
         }
         let stored = placed.iter().zip(&self.sizes);
-        let stored = stored.filter(|(one, _)| !matches!(one, ProducedRecordOutcome::Refused(_)));
-        let (bytes, took) = (stored.map(|(_, bytes)| *bytes as u64), self.began.elapsed());
+        let stored =
+            stored.filter(|(outcome, _)| !matches!(outcome, ProducedRecordOutcome::Refused(_)));
+        let bytes = stored.map(|(_, bytes)| *bytes as u64);
+        let took = self.began.elapsed();
         ctx.metrics.produced_bytes.inc_by(bytes.sum());
         ctx.metrics.produce_seconds.observe(took);
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);

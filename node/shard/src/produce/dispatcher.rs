@@ -176,10 +176,10 @@ impl IngressWalDispatcher {
     fn perform(self: &Rc<Self>, shard: &Rc<Shard>, effect: DispatchEffect) {
         match effect {
             DispatchEffect::Read { from, max } => {
-                let this = self.clone();
+                let dispatcher = self.clone();
                 task::spawn("reading the ingress WAL", async move {
-                    let input = this.read(from, max).await;
-                    this.answer(input);
+                    let input = dispatcher.read(from, max).await;
+                    dispatcher.answer(input);
                 });
             }
             DispatchEffect::Send {
@@ -188,7 +188,8 @@ impl IngressWalDispatcher {
                 epoch,
                 seqs,
             } => {
-                let (this, shard) = (self.clone(), shard.clone());
+                let dispatcher = self.clone();
+                let shard = shard.clone();
                 task::spawn("a dispatch", async move {
                     let batch = send::WalDispatchBatch {
                         key,
@@ -196,15 +197,16 @@ impl IngressWalDispatcher {
                         epoch,
                         seqs,
                     };
-                    let end = send::send_batch_to_owner(&this, &shard, batch).await;
-                    this.answer(DispatchInput::Sent { key, end });
+                    let end = send::send_batch_to_owner(&dispatcher, &shard, batch).await;
+                    dispatcher.answer(DispatchInput::Sent { key, end });
                 });
             }
             DispatchEffect::Reroute { key, to, seqs } => {
-                let (this, shard) = (self.clone(), shard.clone());
+                let dispatcher = self.clone();
+                let shard = shard.clone();
                 task::spawn("a rerouting", async move {
-                    let durable = this.reroute(&shard, key, to, &seqs).await;
-                    this.answer(DispatchInput::Rerouted { key, durable });
+                    let durable = dispatcher.reroute(&shard, key, to, &seqs).await;
+                    dispatcher.answer(DispatchInput::Rerouted { key, durable });
                 });
             }
             DispatchEffect::Done { seqs } => self.done(&seqs),
@@ -213,11 +215,12 @@ impl IngressWalDispatcher {
                 self.done(&seqs);
             }
             DispatchEffect::Barrier => {
-                let (this, shard) = (self.clone(), shard.clone());
+                let dispatcher = self.clone();
+                let shard = shard.clone();
                 task::spawn("a barrier of the dispatcher", async move {
                     let confirmed = shard.ctx.raft_read_barrier().await.is_ok();
-                    this.push(DispatchInput::Applied(shard.ctx.applied_metadata()));
-                    this.answer(DispatchInput::Barrier { confirmed });
+                    dispatcher.push(DispatchInput::Applied(shard.ctx.applied_metadata()));
+                    dispatcher.answer(DispatchInput::Barrier { confirmed });
                 });
             }
         }

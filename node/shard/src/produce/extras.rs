@@ -91,12 +91,12 @@ impl Shard {
         if !self.ctx.full_of_delays.set_limit_reached(key, cause) {
             return;
         }
-        let (ctx, pool, owner) = (self.ctx.clone(), self.pool.clone(), owner.clone());
+        let ctx = self.ctx.clone();
+        let pool = self.pool.clone();
+        let owner = owner.clone();
         task::spawn("asking about a limit of delayed records", async move {
-            let (none, deadline) = (
-                Batch::default(),
-                Duration::from_millis(PEER_CALL_TIMEOUT_MS),
-            );
+            let none = Batch::default();
+            let deadline = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
             let recheck = async || {
                 // An owner before release 0.13.0 refuses an empty relay. Its mark then lasts until
                 // it expires.
@@ -116,10 +116,8 @@ impl Shard {
     /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify
     /// its clock.
     pub(super) async fn read_clock_for_delays(&self, records: &[Record]) -> ClockSnapshot {
-        let (clock, until) = (
-            &self.ctx.clock,
-            mono_ms().plus_ms(CLOCK_VERIFICATION_WAIT_MS),
-        );
+        let clock = &self.ctx.clock;
+        let until = mono_ms().plus_ms(CLOCK_VERIFICATION_WAIT_MS);
         let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
         while clock.trusted_boot_time() == BootTime::UNKNOWN
             && mono_ms() < until
@@ -153,7 +151,8 @@ pub(super) fn validate_and_resolve_extras(
     }
     if has_delay || extras.has_dedup_id() {
         record.extras = extras.with(|fields| {
-            (fields.at, fields.delay_ms) = (due, 0);
+            fields.at = due;
+            fields.delay_ms = 0;
             // Keep the original acceptance time. Salvaged records arrive together, so with a new
             // time, validly reused ids would look like duplicates.
             let earlier = fields

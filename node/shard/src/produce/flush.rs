@@ -24,7 +24,8 @@ async fn undelivered(
     from: &mut WalSeq,
     until: MonoMs,
 ) -> Result<u64, StorageError> {
-    let (end, mut records) = (wal.end(), 0);
+    let end = wal.end();
+    let mut records = 0;
     while *from < end {
         let entries = wal
             .read(*from, RECORDS_PER_WAL_READ, WAL_DISPATCH_READ_BYTES)
@@ -54,7 +55,8 @@ impl Shard {
         first: WalSeq,
         partitions: &[PartitionIndex],
     ) {
-        let (now, mut all) = (mono_ms(), self.produce.accepted.borrow_mut());
+        let now = mono_ms();
+        let mut all = self.produce.accepted.borrow_mut();
         let latest = all.entry(topic).or_default();
         for (seq, partition) in (first.0..).zip(partitions) {
             let index = partition.0 as usize;
@@ -106,7 +108,10 @@ impl Shard {
         };
         let until = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
         let wals = self.dispatchers.active_dispatchers();
-        let mut cursors: Vec<_> = wals.iter().map(|one| (&one.wal, WalSeq(1))).collect();
+        let mut cursors: Vec<_> = wals
+            .iter()
+            .map(|dispatcher| (&dispatcher.wal, WalSeq(1)))
+            .collect();
         let mut records = 0;
         loop {
             let reroutes = self.dispatchers.reroute_count();

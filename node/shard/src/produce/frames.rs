@@ -41,7 +41,9 @@ impl FrameProduceCalls {
     /// Regroups the records of a refused append by the produce call that they came from.
     pub(super) fn split_by_call(self, records: &[Record]) -> Vec<ValidatedRecords> {
         let mut records = records.iter().map(Record::as_ref);
-        let calls = self.0.chunk_by(|one, next| Rc::ptr_eq(&one.0, &next.0));
+        let calls = self
+            .0
+            .chunk_by(|caller, next| Rc::ptr_eq(&caller.0, &next.0));
         let divided = calls.map(|runs| {
             let indexes: Vec<_> = runs.iter().flat_map(|(_, run)| run.clone()).collect();
             ValidatedRecords {
@@ -105,7 +107,8 @@ impl<'a> LogFrameBuilder<'a> {
     pub(super) fn add_record(
         &mut self,
         partition: PartitionIndex,
-        (call, index): (&Rc<PendingProduce>, usize),
+        call: &Rc<PendingProduce>,
+        index: usize,
         record: RecordRef<'a>,
         has_ids: bool,
     ) {
@@ -137,7 +140,9 @@ impl<'a> LogFrameBuilder<'a> {
     pub(super) fn finish(self) -> impl Iterator<Item = PendingLogFrame> {
         self.drafts.into_iter().map(|draft| PendingLogFrame {
             partition: draft.partition,
-            batch: (draft.whole).unwrap_or_else(|| Batch::from_iter(draft.records)),
+            batch: draft
+                .whole
+                .unwrap_or_else(|| Batch::from_iter(draft.records)),
             callers: draft.callers,
             turn: draft.turn,
         })

@@ -183,7 +183,7 @@ pub(super) async fn write_to_wal_or_forward(
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
         let placed = accept_part(&shard, &call.topic, call.options, entries).await;
         std::iter::zip(indexes, placed)
-            .for_each(|(index, one)| call.set_record_outcome(index, one));
+            .for_each(|(index, outcome)| call.set_record_outcome(index, outcome));
     }
 }
 

@@ -81,7 +81,9 @@ pub(super) async fn produce_to_ordered_topic(
     records: Vec<Record>,
     checks: RecordValidator,
 ) {
-    let (shard, topic, options) = (&shard, &*call.topic, &call.options);
+    let shard = &shard;
+    let topic = &*call.topic;
+    let options = &call.options;
     let admit = |record| {
         let record = checks.validate_record(&call, record)?;
         let key = PartitionKey {
@@ -117,36 +119,35 @@ pub(super) async fn produce_to_ordered_topic(
             }
         }
     }
-    let each = groups.into_iter().map(async |(key, items)| {
+    let stores = groups.into_iter().map(async |(key, items)| {
         let mut failure = None;
         for part in split_by_size(items, |(_, record)| record.bytes()) {
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
             let placed = match failure.clone() {
                 Some(failure) => vec![failure; records.len()],
-                None => store(shard, (topic, key), records, options.hops).await,
+                None => store(shard, topic, key, records, options.hops).await,
             };
             failure = placed
                 .iter()
-                .find(|one| matches!(one, ProducedRecordOutcome::Refused(_)))
+                .find(|outcome| matches!(outcome, ProducedRecordOutcome::Refused(_)))
                 .cloned();
             std::iter::zip(indexes, placed)
-                .for_each(|(index, one)| call.set_record_outcome(index, one));
+                .for_each(|(index, outcome)| call.set_record_outcome(index, outcome));
         }
     });
-    join_all(each).await;
+    join_all(stores).await;
 }
 
 /// Retries until the owner has stored the records, waiting out a move's freeze and change of owner.
 async fn store(
     shard: &Rc<Shard>,
-    (topic, key): (&Topic, PartitionKey),
+    topic: &Topic,
+    key: PartitionKey,
     mut records: Vec<Record>,
     hops: u8,
 ) -> Vec<ProducedRecordOutcome> {
-    let (until, mut meta) = (
-        mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS),
-        shard.ctx.meta.clone(),
-    );
+    let until = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
+    let mut meta = shard.ctx.meta.clone();
     loop {
         let state = meta.borrow_and_update().clone();
         let owner = state
@@ -159,7 +160,7 @@ async fn store(
                 refused(owner_is_dead(topic, key, owner), records.len())
             }
             Some(owner) if hops < FORWARDED_HOPS => {
-                forward(shard, (topic, key), owner, records).await
+                forward(shard, topic, key, owner, records).await
             }
             // The forwarding node has learnt before this one that this node is the new owner.
             Some(_) if shard.is_handoff_target(&state, key) => {
@@ -205,7 +206,8 @@ async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> A
 
 async fn forward(
     shard: &Shard,
-    (topic, key): (&Topic, PartitionKey),
+    topic: &Topic,
+    key: PartitionKey,
     owner: &Member,
     records: Vec<Record>,
 ) -> Attempt {
@@ -216,7 +218,7 @@ async fn forward(
         hops: FORWARDED_HOPS,
     };
     let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
-    let has_moved = |one: &ProducedRecordOutcome| matches!(one, ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
+    let has_moved = |outcome: &ProducedRecordOutcome| matches!(outcome, ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
     match peers::forward_produce(&shard.pool, owner, request, deadline).await {
         Ok(placed) if placed.len() != records.len() => refused(
             faults::internal("forwarding", "not one outcome a record"),

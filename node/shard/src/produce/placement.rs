@@ -43,7 +43,8 @@ pub async fn validate_and_store_records(
         .await?;
     check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.options)?;
     let checks = RecordValidator::for_request(shard, &request).await;
-    let (id, count) = (topic.id, request.sizes.len());
+    let id = topic.id;
+    let count = request.sizes.len();
     let metered = ProduceCallMetrics {
         shard: shard.clone(),
         began,
@@ -111,8 +112,10 @@ fn place(
     mut calls: Vec<ValidatedRecords>,
     closed: &[PartitionIndex],
 ) {
-    let (state, is_alone) = (shard.applied_metadata(), calls.len() == 1);
-    let (mut frames, mut routes) = (LogFrameBuilder::default(), Vec::new());
+    let state = shard.applied_metadata();
+    let is_alone = calls.len() == 1;
+    let mut frames = LogFrameBuilder::default();
+    let mut routes = Vec::new();
     for admitted in &mut calls {
         routing::route_records_to_partitions(shard, &state, admitted, closed, &mut routes);
         let ValidatedRecords {
@@ -137,7 +140,7 @@ fn place(
             let index = indexes.as_ref().map_or(nth, |indexes| indexes[nth]);
             match *route {
                 Some(RecordDestination::Append(partition)) => {
-                    frames.add_record(partition, (call, index), record, batch.has_ids())
+                    frames.add_record(partition, call, index, record, batch.has_ids())
                 }
                 Some(RecordDestination::Wal { partition, pinned }) => {
                     let record = record.to_record();
@@ -180,7 +183,8 @@ async fn push(
     frame: PendingLogFrame,
     mut closed: Vec<PartitionIndex>,
 ) {
-    let (partition, callers) = (frame.partition, frame.callers);
+    let partition = frame.partition;
+    let callers = frame.callers;
     let key = PartitionKey { topic, partition };
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
     let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch));

@@ -50,7 +50,8 @@ pub(super) fn relay_dedup_records(
     {
         return entries;
     }
-    let (mut groups, mut left) = (BTreeMap::<_, Entries>::new(), Vec::new());
+    let mut groups = BTreeMap::<_, Entries>::new();
+    let mut left = Vec::new();
     for entry in entries {
         groups.entry(entry.1.partition).or_default().push(entry);
     }
@@ -88,10 +89,8 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
     shard
         .wait_for_wal_dispatch(key.topic, Some(key.partition), WAL_DRAIN_BEFORE_RELAY_MS)
         .await;
-    let (mut parts, until) = (
-        split_by_ids(entries).peekable(),
-        mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS),
-    );
+    let mut parts = split_by_ids(entries).peekable();
+    let until = mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS);
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
             // Records without dedup ids are never relayed: after a timeout, the owner could not
@@ -148,20 +147,20 @@ impl Shard {
         batch: Batch,
         is_until_done: bool,
     ) -> Option<Result<AppendedOffsets, WireFault>> {
-        let (owner, deadline) = (
-            self.prompt_owner(key)?,
-            Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
-        );
+        let owner = self.prompt_owner(key)?;
+        let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
         let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
         if is_until_done {
             // Ping first: once the records are sent to an unresponsive owner, they cannot fall back
             // to the WAL.
-            let (pool, to) = (self.pool.clone(), owner.clone());
+            let pool = self.pool.clone();
+            let to = owner.clone();
             let ping = async move { peers::ping(&pool, &to, deadline).await };
             self.answer_within(wait_ms, &owner, ping).await.ok()?;
             wait_ms = PEER_CALL_TIMEOUT_MS;
         }
-        let (pool, to) = (self.pool.clone(), owner.clone());
+        let pool = self.pool.clone();
+        let to = owner.clone();
         let sent =
             async move { peers::relay_records_to_owner(&pool, &to, key, &batch, deadline).await };
         match self.answer_within(wait_ms, &owner, sent).await {
@@ -192,7 +191,8 @@ impl Shard {
             Either::Left((answer, _)) => return answer,
             Either::Right(((), late)) => late,
         };
-        let (shard, node) = (self.clone(), node.id.clone());
+        let shard = self.clone();
+        let node = node.id.clone();
         if self.produce.overdue.borrow_mut().insert(node.clone()) {
             task::spawn("an overdue relay", async move {
                 let _ = late.await;

@@ -58,8 +58,13 @@ impl ParsedProduceRequest {
         named: Option<PartitionIndex>,
         hops: u8,
     ) -> Result<Self, WireFault> {
-        let (count, arrived, sender) = (records.len(), wall_ms(), Sender::Producer);
-        let (mut bytes, mut has_keys, mut has_extras, mut is_simple) = (0usize, false, false, true);
+        let count = records.len();
+        let arrived = wall_ms();
+        let sender = Sender::Producer;
+        let mut bytes = 0usize;
+        let mut has_keys = false;
+        let mut has_extras = false;
+        let mut is_simple = true;
         for record in &mut records {
             bytes = bytes.saturating_add(record.bytes());
             check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;

@@ -32,7 +32,8 @@ pub(super) fn route_records_to_partitions(
         let unkeyed = batch.iter().filter(|record| record.key.is_none());
         unkeyed.map(|record| record.bytes()).sum::<usize>()
     };
-    let (mut any, spreads) = (None, topic.spreads_unkeyed_records());
+    let mut any = None;
+    let spreads = topic.spreads_unkeyed_records();
     let route_record = |record: RecordRef<'_>| {
         // Such a record cannot be rerouted: another partition would know neither its dedup id nor
         // its key's earlier records.

@@ -23,7 +23,7 @@ pub(crate) fn invalid_timestamp_error(
     settings: &TopicSettings,
     now: WallMs,
 ) -> WireFault {
-    let what = match (settings.retention_ms, time < now) {
+    let problem = match (settings.retention_ms, time < now) {
         (Some(kept_ms), true) => format!(
             "is {} ms ago, and the topic keeps records for {kept_ms} ms",
             now.0 - time.0
@@ -34,7 +34,7 @@ pub(crate) fn invalid_timestamp_error(
         ),
     };
     faults::invalid(
-        format!("the time of a record, timeMs {}, {what}", time.0),
+        format!("the time of a record, timeMs {}, {problem}", time.0),
         "count ms since 1970 in UTC, or send 0: the node's clock decides then",
     )
 }
@@ -55,8 +55,10 @@ mod tests {
 
     #[test]
     fn a_time_in_another_unit_is_refused() {
-        let (kept, forever) = (settings(Some(7 * 86_400_000)), settings(None));
-        let (in_s, in_us) = (WallMs(NOW.0 / 1_000), WallMs(NOW.0 * 1_000));
+        let kept = settings(Some(7 * 86_400_000));
+        let forever = settings(None);
+        let in_s = WallMs(NOW.0 / 1_000);
+        let in_us = WallMs(NOW.0 * 1_000);
         for settings in [&kept, &forever] {
             assert!(is_valid_record_time(NOW, settings, NOW));
             assert!(!is_valid_record_time(in_us, settings, NOW));

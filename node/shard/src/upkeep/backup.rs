@@ -57,7 +57,10 @@ impl Shard {
     async fn run_hold(&self, answer: ReplySender<Result<BackupLogPin, WireFault>>) {
         let partitions = match self.owned_logs() {
             Ok(partitions) => partitions,
-            Err(fault) => return drop(answer.send(Err(fault))),
+            Err(fault) => {
+                let _ = answer.send(Err(fault));
+                return;
+            }
         };
         let mut pins: Vec<_> = partitions
             .iter()
@@ -75,25 +78,27 @@ impl Shard {
                 Ok::<_, narad_storage::StorageError>(())
             };
             if let Err(error) = saved.await {
-                return drop(answer.send(Err(faults::internal("backup", error))));
+                let _ = answer.send(Err(faults::internal("backup", error)));
+                return;
             }
         }
-        let (dispatchers, mut locks) = (self.dispatchers.active_dispatchers(), Vec::new());
+        let dispatchers = self.dispatchers.active_dispatchers();
+        let mut locks = Vec::new();
         for dispatcher in &dispatchers {
             locks.push(dispatcher.delete_lock.lock().await);
         }
         let dirs = partitions
             .iter()
             .map(|open| open.log.dir().to_owned())
-            .chain(dispatchers.iter().map(|one| one.wal.dir()))
+            .chain(dispatchers.iter().map(|dispatcher| dispatcher.wal.dir()))
             .collect();
-        let ((list_files, mut asked), (wal_guard, wals_copied)) =
-            (mpsc::channel(1), oneshot::channel());
-        drop(answer.send(Ok(BackupLogPin {
+        let (list_files, mut asked) = mpsc::channel(1);
+        let (wal_guard, wals_copied) = oneshot::channel();
+        let _ = answer.send(Ok(BackupLogPin {
             dirs,
             list_files,
             wal_guard,
-        })));
+        }));
         let listings = async {
             while let Some(answer) = asked.recv().await {
                 // A backup copies the lease journals before it lists the log segments.
@@ -114,7 +119,7 @@ impl Shard {
                     [
                         dispatchers
                             .iter()
-                            .flat_map(|one| one.wal.durable_files())
+                            .flat_map(|dispatcher| dispatcher.wal.durable_files())
                             .collect::<SegmentFileList>(),
                         logs.iter()
                             .flat_map(|open| open.log.durable_files())

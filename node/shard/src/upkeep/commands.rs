@@ -53,7 +53,7 @@ pub async fn run_on_all_shards(
 }
 
 fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> WireFault {
-    let (what, hint) = match why {
+    let (problem, hint) = match why {
         GiveBackError::Done => ("is done already", "narad peek shows the unfinished records"),
         GiveBackError::Due => ("waits for a consumer already", "nothing needs to be done"),
         GiveBackError::Scheduled if partition.leases.borrow().policy().queue_delay_ms > Some(0) => {
@@ -74,7 +74,7 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
     let place = partition.label();
     WireFault::new(
         ErrorCode::Refused,
-        format!("record {offset} of {place} {what}"),
+        format!("record {offset} of {place} {problem}"),
     )
     .hint(hint)
     .detail(if matches!(why, GiveBackError::Done) {
@@ -85,21 +85,22 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
 }
 
 fn keep_only(partitions: &mut Vec<Rc<Partition>>, index: PartitionIndex) -> Option<&Rc<Partition>> {
-    partitions.retain(|one| one.key().partition == index);
+    partitions.retain(|partition| partition.key().partition == index);
     partitions.first()
 }
 
 impl Partition {
     fn unfinished_job(&self, offset: Offset, now: MonoMs) -> Result<UnfinishedJob, WireFault> {
         self.expire_leases(now);
-        let (table, run) = (self.leases.borrow(), OffsetRange::single_offset(offset));
+        let table = self.leases.borrow();
+        let run = OffsetRange::single_offset(offset);
         let job = table.list_unfinished_jobs(run, true, now).next();
         job.ok_or_else(|| not_given_back(GiveBackError::Done, self, offset))
     }
 
     fn claim(&self, offset: Offset) -> Result<(), WireFault> {
         let now = mono_ms();
-        let (what, hint) = match self.unfinished_job(offset, now)?.state {
+        let (problem, hint) = match self.unfinished_job(offset, now)?.state {
             JobState::InFlight => ("is in flight", "narad peek --in-flight shows who holds it"),
             _ if self.claims.add(offset, now) => return Ok(()),
             _ => (
@@ -107,7 +108,7 @@ impl Partition {
                 "send it again only if it is still a dead letter in a minute",
             ),
         };
-        let message = format!("record {offset} of {} {what}", self.label());
+        let message = format!("record {offset} of {} {problem}", self.label());
         Err(WireFault::new(ErrorCode::Refused, message).hint(hint))
     }
 
@@ -140,10 +141,8 @@ impl Shard {
         {
             return Err(faults::node_starting("the latest metadata"));
         }
-        let (mut partitions, mut outcome) = (
-            self.open_partitions_of_topic(topic),
-            QueueCommandOutcome::default(),
-        );
+        let mut partitions = self.open_partitions_of_topic(topic);
+        let mut outcome = QueueCommandOutcome::default();
         partitions.retain(Partition::accepts_operator_commands);
         match what {
             QueueCommand::Follow => {
@@ -170,7 +169,9 @@ impl Shard {
                 last,
                 max,
             } => {
-                let wanted = |one: &&Rc<Partition>| (from.0..=last).contains(&one.key().partition);
+                let wanted = |partition: &&Rc<Partition>| {
+                    (from.0..=last).contains(&partition.key().partition)
+                };
                 for partition in partitions.iter().filter(wanted) {
                     let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
                     partition.list_jobs(state, from, left, &mut outcome);
@@ -182,14 +183,17 @@ impl Shard {
                     return self.settle_job(partition, place.1, action, &by).await;
                 }
             }
-            QueueCommand::Claim { place } => {
-                keep_only(&mut partitions, place.0).map_or(Ok(()), |one| one.claim(place.1))?
-            }
+            QueueCommand::Claim { place } => keep_only(&mut partitions, place.0)
+                .map_or(Ok(()), |partition| partition.claim(place.1))?,
             QueueCommand::Unclaim { place } => {
-                keep_only(&mut partitions, place.0).inspect(|one| one.claims.remove(place.1));
+                keep_only(&mut partitions, place.0)
+                    .inspect(|partition| partition.claims.remove(place.1));
             }
         }
-        outcome.partitions = partitions.iter().map(|one| one.key().partition).collect();
+        outcome.partitions = partitions
+            .iter()
+            .map(|partition| partition.key().partition)
+            .collect();
         Ok(outcome)
     }
 
@@ -247,8 +251,8 @@ impl Shard {
             .collect()
             .await;
         let mut outcome = QueueCommandOutcome::default();
-        for one in purged.into_iter().flatten() {
-            outcome.merge(one?);
+        for result in purged.into_iter().flatten() {
+            outcome.merge(result?);
         }
         Ok(outcome)
     }
@@ -260,7 +264,8 @@ impl Shard {
         action: JobAction,
         by: &str,
     ) -> Result<QueueCommandOutcome, WireFault> {
-        let (key, hwm) = (partition.key(), partition.log.hwm());
+        let key = partition.key();
+        let hwm = partition.log.hwm();
         if offset >= hwm {
             let message = format!(
                 "{} has no record {offset}: it ends before {hwm}",
@@ -276,7 +281,8 @@ impl Shard {
         if !partition.accepts_operator_commands() {
             return Ok(QueueCommandOutcome::default());
         }
-        let (now, run) = (mono_ms(), OffsetRange::single_offset(offset));
+        let now = mono_ms();
+        let run = OffsetRange::single_offset(offset);
         let job = partition.unfinished_job(offset, now)?;
         match action {
             JobAction::GiveBack => {
@@ -352,7 +358,8 @@ impl Partition {
         max: usize,
         into: &mut QueueCommandOutcome,
     ) {
-        let (index, now) = (self.key().partition, mono_ms());
+        let index = self.key().partition;
+        let now = mono_ms();
         self.expire_leases(now);
         let table = self.leases.borrow();
         let within = OffsetRange {

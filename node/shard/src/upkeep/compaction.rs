@@ -49,10 +49,11 @@ impl Partition {
             let table = self.leases.borrow();
             table.ack_frontier().0 + table.done_count_above_frontier()
         };
-        let (mut segments, (before, done_before)) = (self.log.usage(), &compactor.counted);
+        let mut segments = self.log.usage();
+        let (before, done_before) = &compactor.counted;
         let count = |run| self.leases.borrow().unfinished_count_within(run);
         for segment in &mut segments {
-            let known = before.binary_search_by_key(&segment.id, |one| one.id);
+            let known = before.binary_search_by_key(&segment.id, |counted| counted.id);
             segment.unfinished = match known.map(|at| before[at]) {
                 Ok(known) if done == *done_before && known.end == segment.end => known.unfinished,
                 _ => count(segment.offset_range()),
@@ -122,7 +123,8 @@ impl Partition {
         plan: &[OffsetRange],
         conditions: PlanningContext,
     ) -> Vec<(OffsetRange, Option<Vec<OffsetRange>>)> {
-        let (mut segments, mut kept) = (self.log.usage(), Vec::new());
+        let mut segments = self.log.usage();
+        let mut kept = Vec::new();
         let end = plan.iter().map(|offsets| offsets.to).max();
         segments.retain(|segment| Some(segment.end) <= end);
         for segment in segments.iter_mut().rev() {
@@ -186,7 +188,8 @@ impl Partition {
         {
             self.mark_removed_records_done(compactor).await;
         }
-        let (segments, now) = (self.usage(compactor).await, mono_ms());
+        let segments = self.usage(compactor).await;
+        let now = mono_ms();
         let planner = &mut compactor.planner;
         let (frontier, acked_ahead) = {
             let table = self.leases.borrow();
@@ -194,10 +197,8 @@ impl Partition {
         };
         planner.observe_log(&segments, frontier, acked_ahead, now);
         let conditions = self.conditions(self.log.hwm(), now, is_disk_full)?;
-        let (last, candidates) = (
-            segments.last()?,
-            planner.candidate_segments(&segments, conditions),
-        );
+        let last = segments.last()?;
+        let candidates = planner.candidate_segments(&segments, conditions);
         if planner.should_seal_active_segment(last) || candidates.last() == Some(&last.id) {
             self.log.seal_below(last.end).await;
         }
@@ -245,7 +246,8 @@ impl Shard {
             .clock
             .now()
             .inspect(|now| partition.log.stamp(*now));
-        let (segments, mut outcome) = (partition.usage(compactor).await, Ok(()));
+        let segments = partition.usage(compactor).await;
+        let mut outcome = Ok(());
         let planner = &mut compactor.planner;
         let Some(planned_under) = conditions() else {
             return outcome;
@@ -314,7 +316,7 @@ impl Shard {
         }
         let compacted = barrier.compact_log(&partition.log, offsets, kept).await?;
         Ok(compacted
-            .inspect(|one| partition.count_compaction(one))
+            .inspect(|result| partition.count_compaction(result))
             .is_some())
     }
 }
@@ -325,10 +327,8 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
     loop {
         sleep_ms(DELETE_ACKED_TICK_MS).await;
-        let (state, mut before) = (
-            shard.ctx.applied_metadata(),
-            std::mem::take(&mut compactors),
-        );
+        let state = shard.ctx.applied_metadata();
+        let mut before = std::mem::take(&mut compactors);
         if !state.all_members_support(Feature::Compaction) {
             continue;
         }
@@ -338,7 +338,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
             .filter(|topic| topic.settings.delete_acked);
         let partitions = topics.flat_map(|topic| shard.open_partitions_of_topic(topic.id));
         let partitions: Vec<_> = partitions
-            .filter(|one| one.is_subject_to_compaction())
+            .filter(|partition| partition.is_subject_to_compaction())
             .collect();
         let Some(any) = partitions.first() else {
             continue;
@@ -354,7 +354,8 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
                     .look_for_compaction(&mut compactor, is_disk_full)
                     .await
             {
-                let (shard, permits) = (shard.clone(), permits.clone());
+                let shard = shard.clone();
+                let permits = permits.clone();
                 task::spawn("compacting a log", async move {
                     let _permit = permits.acquire().await;
                     match shard.compact(&partition, &mut compactor, seen).await {

@@ -69,11 +69,14 @@ impl Shard {
         }
         self.memory.publish_metrics(&self.ctx);
         self.ctx.metrics.work.add_thread_cost_counts();
-        let (partitions, mut depths) = (self.all_open_partitions(), Vec::new());
+        let partitions = self.all_open_partitions();
+        let mut depths = Vec::new();
         load_oldest_record_ages(&partitions).await;
 
         let state = self.ctx.applied_metadata();
-        let dead_letter_topics: HashSet<TopicId> = (state.topics.values())
+        let dead_letter_topics: HashSet<TopicId> = state
+            .topics
+            .values()
             .filter_map(|topic| {
                 state
                     .names
@@ -82,7 +85,10 @@ impl Shard {
             })
             .collect();
 
-        for partition in partitions.iter().filter(|one| one.may_consume()) {
+        for partition in partitions
+            .iter()
+            .filter(|partition| partition.may_consume())
+        {
             let figures = partition.counters(Retention::default());
             let view = PartitionView {
                 hwm: figures.hwm.0,

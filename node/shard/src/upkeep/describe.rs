@@ -37,7 +37,7 @@ pub fn view_with_optional_partitions(
     let sources = state.dead_letter_sources(&topic.name);
 
     TopicView {
-        dead_letter_sources: sources.iter().map(|one| one.name.0.clone()).collect(),
+        dead_letter_sources: sources.iter().map(|source| source.name.0.clone()).collect(),
         ..view_without_dead_letter_sources(state, topic, with_partitions)
     }
 }
@@ -76,10 +76,8 @@ pub fn view_without_dead_letter_sources(
         owed_since_ms: child.earliest_record_time().0,
         ..ChildView::default()
     });
-    let (fed, all_settings) = (
-        state.attached_parent(topic),
-        settings_to_view(&topic.settings),
-    );
+    let fed = state.attached_parent(topic);
+    let all_settings = settings_to_view(&topic.settings);
     TopicView {
         attached: fed.is_some(),
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
@@ -170,21 +168,23 @@ fn with_figures(
     // For each attached child topic: the summed lag, and the number of partitions that reported
     // one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
-    let (mut logs, mut failures) = (0, 0_u64);
-    for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
+    let mut logs = 0;
+    let mut failures = 0_u64;
+    for (partition, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
         let key = PartitionKey {
             topic: topic.id,
-            partition: PartitionIndex(one.index),
+            partition: PartitionIndex(partition.index),
         };
         let stat = stats.get(&CopyId {
             key,
-            epoch: Epoch(one.epoch),
+            epoch: Epoch(partition.epoch),
         });
         let figures = stat.and_then(|stat| stat.figures);
         // A partition that was never appended to has no log. But a starting node's metadata may not
         // show the log yet.
-        one.known = figures.is_some() || (confirmed && !partition_log_was_created(assignment));
-        one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
+        partition.known =
+            figures.is_some() || (confirmed && !partition_log_was_created(assignment));
+        partition.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
         logs += usize::from(figures.is_some() || partition_log_was_created(assignment));
         for lag in stat.iter().flat_map(|stat| &stat.lags) {
             let (sum, reported) = lags.entry(lag.epoch.0).or_default();
@@ -192,18 +192,23 @@ fn with_figures(
             *reported += 1;
         }
         let figures = figures.unwrap_or_default();
-        (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
-        (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
-        one.expiring = figures.expiring;
-        one.segments = figures.segments;
+        partition.start = figures.start.0;
+        partition.frontier = figures.frontier.0;
+        partition.hwm = figures.hwm.0;
+        partition.bytes = figures.bytes;
+        partition.backlog = figures.backlog;
+        partition.expiring = figures.expiring;
+        partition.segments = figures.segments;
         failures = failures.saturating_add(figures.failures);
     }
     for child in &mut view.children {
         let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
-        (child.lag_records, child.lag_bytes, child.lag_ms) =
-            (lag.records, lag.bytes, lag.overdue_ms);
+        child.lag_records = lag.records;
+        child.lag_bytes = lag.bytes;
+        child.lag_ms = lag.overdue_ms;
         child.not_due_records = lag.not_due;
-        (child.dropped_records, child.lag_complete) = (lag.dropped, reported == logs);
+        child.dropped_records = lag.dropped;
+        child.lag_complete = reported == logs;
     }
     FullTopicView::new(view, failures)
 }

@@ -49,7 +49,9 @@ impl Shard {
     /// Whether the shard has started, and its failed partitions, each with its reason.
     pub(crate) fn health(&self) -> ShardHealth {
         let suspects = self.upkeep.suspects.borrow();
-        let failed = (suspects.iter()).filter_map(|key| Some((*key, self.failure_of(*key)?)));
+        let failed = suspects
+            .iter()
+            .filter_map(|key| Some((*key, self.failure_of(*key)?)));
 
         ShardHealth {
             started: self.has_finished_startup(),

@@ -55,17 +55,21 @@ pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
         }
 
         let open = shard.all_open_partitions().into_iter();
-        let open: Vec<_> = open.filter(|one| one.log.has_open_files()).collect();
+        let open: Vec<_> = open
+            .filter(|partition| partition.log.has_open_files())
+            .collect();
         let (quiet, busy): (Vec<_>, Vec<_>) = open
             .iter()
-            .partition(|one| before.get(&one.copy) == Some(&one.log.activity()));
+            .partition(|partition| before.get(&partition.copy) == Some(&partition.log.activity()));
         for partition in quiet.into_iter().chain(busy) {
             if narad_storage::open_files() <= most / 2 {
                 break;
             }
             partition.log.close_files();
         }
-        let seen = open.iter().map(|one| (one.copy, one.log.activity()));
+        let seen = open
+            .iter()
+            .map(|partition| (partition.copy, partition.log.activity()));
         before = seen.collect();
         // Files in use close when their append or read ends.
         sleep_ms(PAUSE_AFTER_CLOSING_FILES_MS).await;

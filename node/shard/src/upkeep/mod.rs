@@ -64,15 +64,21 @@ pub(super) async fn handle_maintenance_request(shard: Rc<Shard>, request: ShardA
             }
             let _ = answer.send(shard.partition_stats(topic, retention));
         }
-        ShardAdminRequest::Health { answer } => drop(answer.send(shard.health())),
-        ShardAdminRequest::Summary { answer } => drop(answer.send(shard.summary())),
+        ShardAdminRequest::Health { answer } => {
+            let _ = answer.send(shard.health());
+        }
+        ShardAdminRequest::Summary { answer } => {
+            let _ = answer.send(shard.summary());
+        }
         ShardAdminRequest::Trim { topic, answer } => {
-            drop(answer.send(shard.delete_acked_records(topic).await))
+            let _ = answer.send(shard.delete_acked_records(topic).await);
         }
         ShardAdminRequest::Command { order, answer } => {
-            drop(answer.send(shard.run_queue_command(order).await))
+            let _ = answer.send(shard.run_queue_command(order).await);
         }
         ShardAdminRequest::PinForBackup { answer } => shard.pin_logs_for_backup(answer).await,
-        ShardAdminRequest::Depths { answer } => drop(answer.send(shard.queue_depths().await)),
+        ShardAdminRequest::Depths { answer } => {
+            let _ = answer.send(shard.queue_depths().await);
+        }
     }
 }

@@ -48,11 +48,10 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
                     .for_each(|key| reconcile_one(&shard, &state, *key));
                 shard.dispatchers.notify_metadata_changed();
                 // New settings may release records for which consumers wait.
-                (seen
-                    .iter()
-                    .flat_map(|seen| state.topics_with_new_policy_since(seen)))
-                .flat_map(|topic| shard.open_partitions_of_topic(topic))
-                .for_each(|partition| partition.apply_latest_metadata());
+                seen.iter()
+                    .flat_map(|seen| state.topics_with_new_policy_since(seen))
+                    .flat_map(|topic| shard.open_partitions_of_topic(topic))
+                    .for_each(|partition| partition.apply_latest_metadata());
             }
             None => {
                 let began = Instant::now();

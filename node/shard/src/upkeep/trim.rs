@@ -84,10 +84,14 @@ impl Shard {
         let open = self.open_partitions_of_topic(topic);
         // Read the logs' end offsets before the Raft read barrier: a child topic attached after the
         // barrier may need the records stored from now on.
-        let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
+        let ends: Vec<_> = open.iter().map(|partition| partition.log.hwm()).collect();
         let barrier = read_barrier_before_delete(&self.ctx).await?;
         let mut sum = (0, 0);
-        for (partition, hwm) in open.iter().zip(ends).filter(|(one, _)| one.may_consume()) {
+        for (partition, hwm) in open
+            .iter()
+            .zip(ends)
+            .filter(|(partition, _)| partition.may_consume())
+        {
             let state = self.ctx.applied_metadata();
             let topic = state
                 .topics
@@ -101,8 +105,10 @@ impl Shard {
                 Err(_) if partition.has_moved_or_been_deleted() => continue,
                 deleted => deleted.map_err(|error| faults::internal("trim", error))?,
             };
-            let gone = before.iter().filter(|one| one.end <= partition.log.start());
-            let bytes: u64 = gone.map(|one| one.durable_len).sum();
+            let gone = before
+                .iter()
+                .filter(|segment| segment.end <= partition.log.start());
+            let bytes: u64 = gone.map(|segment| segment.durable_len).sum();
             sum = (sum.0 + records, sum.1 + bytes);
         }
         Ok(sum)
@@ -117,15 +123,14 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
     loop {
         sleep_ms(DELETE_ACKED_TICK_MS).await;
-        let (state, now, before) = (
-            shard.ctx.applied_metadata(),
-            mono_ms(),
-            std::mem::take(&mut looks),
-        );
+        let state = shard.ctx.applied_metadata();
+        let now = mono_ms();
+        let before = std::mem::take(&mut looks);
         let mut due = Vec::new();
         for topic in state.topics_of_kind(TopicKind::DropsFinished) {
             for partition in shard.open_partitions_of_topic(topic.id) {
-                let (log, hwm) = (&partition.log, partition.log.hwm());
+                let log = &partition.log;
+                let hwm = partition.log.hwm();
                 let (last_hwm, since) = before
                     .get(&partition.copy)
                     .copied()

@@ -20,7 +20,8 @@ pub(super) async fn call(
 ) -> RpcResult {
     let wait_ms = params.get()?.get_wait_ms().min(WATCH_CALL_MS);
     let wait = Duration::from_millis(wait_ms.into());
-    let waiting = server.watched.call(&server.shard, read_call(params)?, wait);
+    let (id, subjects) = read_call(params)?;
+    let waiting = server.watched.call(&server.shard, id, subjects, wait);
 
     // A watch must not delay closing the connection at shutdown.
     let woken = match select(pin!(waiting), pin!(server.connection.closing())).await {

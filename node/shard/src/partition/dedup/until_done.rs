@@ -54,7 +54,8 @@ impl Partition {
     pub(super) async fn load_unfinished_dedup_ids(
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
-        let (mut table, scope) = (DedupTable::new(WallMs(0)), self.dedup.rule.get().scope);
+        let mut table = DedupTable::new(WallMs(0));
+        let scope = self.dedup.rule.get().scope;
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(at) = self.next_unfinished(run) {
                 if !self.may_consume() {
@@ -173,7 +174,8 @@ impl Partition {
         key: Option<&[u8]>,
         id: &[u8],
     ) -> Result<Vec<UnfinishedJob>, WireFault> {
-        let (rule, now) = (self.dedup_rule(), mono_ms());
+        let rule = self.dedup_rule();
+        let now = mono_ms();
         if !rule.is_until_done {
             return Err(faults::cancel_needs_dedup_until_done());
         }
@@ -195,7 +197,8 @@ impl Partition {
         }
         self.trim_leases_to_log_start();
         self.expire_leases(now);
-        let (mut table, mut leases) = (self.dedup.table.borrow_mut(), self.leases.borrow_mut());
+        let mut table = self.dedup.table.borrow_mut();
+        let mut leases = self.leases.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
         let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
