@@ -209,12 +209,12 @@ impl Api {
     }
 
     /// Writes an audit line for an operator command that does not go through Raft.
-    fn audit(&self, what: serde_json::Value) {
+    fn audit(&self, details: serde_json::Value) {
         audit::log_event(
             "change",
             &self.caller.who,
             self.caller.from,
-            what,
+            details,
             "ordered",
         );
     }
@@ -226,8 +226,9 @@ impl Api {
 
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
     async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
-        let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
-        let what = serde_json::to_value(&command).unwrap_or_default();
+        let ctx = self.shard().ctx.clone();
+        let caller = self.caller.clone();
+        let details = serde_json::to_value(&command).unwrap_or_default();
         let command = self.with_partition_quota(command);
         let proposed = narad_base::task::spawn_detached_and_wait("a change", async move {
             let proposed = ctx.propose_metadata_command(command).await;
@@ -237,7 +238,7 @@ impl Api {
                 Err(ProposeError::Unknown { .. }) => "unknown",
                 Err(_) => "unavailable",
             };
-            audit::log_event("change", &caller.who, caller.from, what, outcome);
+            audit::log_event("change", &caller.who, caller.from, details, outcome);
             proposed
         });
         Ok(proposed

@@ -130,7 +130,7 @@ impl Api {
             }
             QueueListing::DeadLetterSources(target) => {
                 let sources = state.dead_letter_sources(target);
-                let mut names: Vec<_> = sources.iter().map(|one| one.name.as_str()).collect();
+                let mut names: Vec<_> = sources.iter().map(|source| source.name.as_str()).collect();
                 names.sort_unstable();
                 page(&mut names.into_iter())
             }
@@ -143,14 +143,12 @@ impl Api {
         &self,
         draft: Draft,
     ) -> Result<Option<Arc<Topic>>, WireFault> {
-        let (
-            partitions,
-            Draft {
-                name,
-                settings,
-                queue,
-            },
-        ) = (draft.partitions(), draft);
+        let partitions = draft.partitions();
+        let Draft {
+            name,
+            settings,
+            queue,
+        } = draft;
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
         // Workers create their queues at every start. An existing queue needs no Raft log entry.
         self.catch_up().await?;
@@ -272,28 +270,35 @@ impl Api {
             .await
             .pop();
         let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
-        let (known, unknown): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.known);
+        let (known, unknown): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|partition| partition.known);
         let mut counts = QueueCounts::default();
-        for one in &known {
-            let backlog = &one.backlog;
-            counts.visible += one
+        for partition in &known {
+            let backlog = &partition.backlog;
+            counts.visible += partition
                 .waiting()
                 .saturating_sub(backlog.delayed + backlog.spent);
             counts.hidden += backlog.in_flight + backlog.retries() + backlog.spent;
             counts.delayed += backlog.scheduled;
         }
-        let failed = unknown.iter().find(|one| !one.failure.is_empty());
-        if let Some(one) = failed.filter(|_| known.is_empty()) {
-            let message = format!("partition {} has failed: {}", one.index, one.failure);
+        let failed = unknown
+            .iter()
+            .find(|partition| !partition.failure.is_empty());
+        if let Some(partition) = failed.filter(|_| known.is_empty()) {
+            let message = format!(
+                "partition {} has failed: {}",
+                partition.index, partition.failure
+            );
             return Err(WireFault::new(ErrorCode::Unavailable, message)
-                .hint(format!("see the log of {}", one.owner)));
+                .hint(format!("see the log of {}", partition.owner)));
         }
         let state = self.ctx().applied_metadata();
         let awaited = unknown
             .iter()
-            .filter(|one| state.is_alive(&NodeId(one.owner.clone())))
+            .filter(|partition| state.is_alive(&NodeId(partition.owner.clone())))
             .count();
-        (counts.partitions, counts.unknown) = (known, unknown);
+        counts.partitions = known;
+        counts.unknown = unknown;
         Ok((counts, awaited))
     }
 

@@ -100,7 +100,8 @@ impl Api {
         // A move may have opened its copy session before the backup blocked moves.
         let began = settled()?;
         self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
-        let (from, to) = (ctx.config.data_dir.clone(), dir.join(ctx.id.as_str()));
+        let from = ctx.config.data_dir.clone();
+        let to = dir.join(ctx.id.as_str());
         let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
         let copying = on_thread(move |_| {
             check_place(&to)?;
@@ -137,8 +138,9 @@ impl NodeBackupInProgress {
         // The backed-up metadata must include every topic that got records before any node saved
         // its positions.
         ctx.raft_read_barrier().await?;
-        let (mut wals, mut logs, mut wal_holds) =
-            (SegmentFileList::new(), SegmentFileList::new(), Vec::new());
+        let mut wals = SegmentFileList::new();
+        let mut logs = SegmentFileList::new();
+        let mut wal_holds = Vec::new();
         for shard in held {
             let (answer, cut) = oneshot::channel();
             let _ = shard.list_files.send(answer).await;

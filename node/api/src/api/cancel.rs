@@ -84,13 +84,13 @@ impl Api {
         self.shard()
             .wait_for_wal_dispatch(topic.id, Some(partition), WAL_DISPATCH_WAIT_MS)
             .await;
-        let what = QueueCommand::Cancel {
+        let command = QueueCommand::Cancel {
             partition,
             key,
             dedup_id,
         };
-        match self.cancel_at_owner(&topic, partition, &what).await? {
-            CancelOutcome::NotFound => self.cancel_after_ingress(name, partition, &what).await,
+        match self.cancel_at_owner(&topic, partition, &command).await? {
+            CancelOutcome::NotFound => self.cancel_after_ingress(name, partition, &command).await,
             found => Ok(found),
         }
     }
@@ -101,7 +101,7 @@ impl Api {
         &self,
         name: &str,
         partition: PartitionIndex,
-        what: &QueueCommand,
+        command: &QueueCommand,
     ) -> Result<CancelOutcome, WireFault> {
         // A member that has just joined may have accepted the job.
         self.catch_up().await?;
@@ -109,7 +109,7 @@ impl Api {
         let mut missing = UnreachedNodes::default();
         self.ask_ingress_wals(&topic, true, Some(partition), &mut missing)
             .await;
-        let outcome = self.cancel_at_owner(&topic, partition, what).await?;
+        let outcome = self.cancel_at_owner(&topic, partition, command).await?;
         match (outcome, missing.into_views().first()) {
             (CancelOutcome::NotFound, Some(Unreached { node, reason })) => {
                 let message = format!(
@@ -129,7 +129,7 @@ impl Api {
         &self,
         topic: &Topic,
         partition: PartitionIndex,
-        what: &QueueCommand,
+        command: &QueueCommand,
     ) -> Result<CancelOutcome, WireFault> {
         let home = PartitionKey {
             topic: topic.id,
@@ -142,7 +142,7 @@ impl Api {
                 .assignment(home)
                 .ok_or_else(|| faults::partition_topic_deleted(home))?;
             let fault = match self
-                .send_command_to_node(&now.owner, topic, what.clone())
+                .send_command_to_node(&now.owner, topic, command.clone())
                 .await
             {
                 Ok(outcome) => {

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Refuses to attach a first child to a feed-only topic if waiting records before the child's start
 /// would count as acked.
 fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
-    let is_empty = |one: &PartitionView| one.known && one.unfinished() == 0;
+    let is_empty = |partition: &PartitionView| partition.known && partition.unfinished() == 0;
     if parent.partitions.iter().all(is_empty) {
         return Ok(());
     }
@@ -188,7 +188,11 @@ impl Api {
             };
             let partitions = described.iter().flat_map(|parent| &parent.partitions);
             let tails: Vec<_> = partitions
-                .map(|one| one.known.then_some((Epoch(one.epoch), Offset(one.hwm))))
+                .map(|partition| {
+                    partition
+                        .known
+                        .then_some((Epoch(partition.epoch), Offset(partition.hwm)))
+                })
                 .collect();
             let all_answered = !tails.contains(&None);
             if !all_answered && tries_left > 0 {

@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn large_answers_count_before_they_are_read_and_each_kind_apart() {
-        let (gate, connection) = (CallLimiter::new(), ConnectionState::default());
+        let gate = CallLimiter::new();
+        let connection = ConnectionState::default();
         let reserve = |answer| {
             gate.reserve_response_memory(answer, &connection)
                 .now_or_never()

@@ -49,10 +49,8 @@ impl Api {
             );
             return Err(faults::invalid(message, "choose another name, or none"));
         }
-        let (user, ip) = (
-            self.caller.who.user().unwrap_or_default(),
-            self.caller.from.ip().to_canonical(),
-        );
+        let user = self.caller.who.user().unwrap_or_default();
+        let ip = self.caller.from.ip().to_canonical();
         let octets = match ip {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
             IpAddr::V6(ip) => ip.octets(),
@@ -97,8 +95,8 @@ impl Api {
         let topic = resolve_topic_with_partition(self.ctx(), name, partition).await?;
         self.require(Feature::QueueCommands).await?;
         if self.caller.who.user().is_some() {
-            let what = serde_json::json!({ "command": command, "name": name });
-            audit::log_lease_holder_query(&self.caller.who, self.caller.from, what);
+            let details = serde_json::json!({ "command": command, "name": name });
+            audit::log_lease_holder_query(&self.caller.who, self.caller.from, details);
         }
         Ok((permits, topic))
     }
@@ -127,7 +125,7 @@ impl Api {
         let recent = found
             .seen
             .iter()
-            .filter(|(_, one)| one.idle_ms < IDLE_CONSUMER_LISTED_MS);
+            .filter(|(_, sighting)| sighting.idle_ms < IDLE_CONSUMER_LISTED_MS);
         let holders: BTreeSet<LeaseHolderHash> = recent
             .map(|(holder, _)| holder)
             .chain(found.held.keys())
@@ -155,9 +153,7 @@ impl Api {
             }
         });
         let mut consumers: Vec<_> = views.collect();
-        consumers.sort_by(|one, other| {
-            (other.oldest_lease_ms, &one.name).cmp(&(one.oldest_lease_ms, &other.name))
-        });
+        consumers.sort_by(|a, b| (b.oldest_lease_ms, &a.name).cmp(&(a.oldest_lease_ms, &b.name)));
         consumers.truncate(CONSUMERS_LISTED_MAX);
         Ok(ConsumersView {
             consumers,
@@ -192,10 +188,8 @@ impl Api {
         } else {
             PartitionIndex(u32::MAX)
         };
-        let (state, max) = (
-            query.state,
-            (query.max_records as usize).clamp(1, LISTED_JOBS_MAX),
-        );
+        let state = query.state;
+        let max = (query.max_records as usize).clamp(1, LISTED_JOBS_MAX);
         let wanted = |index| (from.0..=last).contains(&index);
         // Request one extra job to detect whether there is another page.
         let order = QueueCommand::Jobs {
@@ -265,12 +259,15 @@ impl Api {
         ),
         WireFault,
     > {
-        let (mut read, mut at, mut bytes, began) = (Vec::new(), 0, 0, Instant::now());
+        let mut read = Vec::new();
+        let mut at = 0;
+        let mut bytes = 0;
+        let began = Instant::now();
         let wanted = &jobs[..max.min(jobs.len())];
         while at < wanted.len() && bytes < READ_MAX_BYTES / 2 && began.elapsed() < READING {
             let (partition, first) = wanted[at];
             let mut runs = wanted[at..]
-                .chunk_by(|one, next| one.0 == next.0 && one.1.offset.plus(1) == next.1.offset);
+                .chunk_by(|job, next| job.0 == next.0 && job.1.offset.plus(1) == next.1.offset);
             let run = runs.next().unwrap_or_default();
             let range = ReplayRange {
                 partition,

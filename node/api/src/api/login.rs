@@ -27,9 +27,11 @@ impl Api {
     pub(crate) fn into_shared_session(self) -> Rc<Self> {
         let all = self.sessions.clone();
         let mut all = all.borrow_mut();
-        all.retain(|one| one.strong_count() > 0);
-        let known =
-            (all.iter().filter_map(Weak::upgrade)).find(|one| one.caller.who == self.caller.who);
+        all.retain(|session| session.strong_count() > 0);
+        let known = all
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(|session| session.caller.who == self.caller.who);
         known.unwrap_or_else(|| {
             let session = Rc::new(self);
             all.push(Rc::downgrade(&session));
@@ -63,7 +65,7 @@ impl Api {
         let reasons = [denied::WRONG_SECRET, denied::TOO_MANY_LOGINS];
         let refusal = proved.as_ref().err();
         if let Some(reason) =
-            refusal.and_then(|fault| reasons.into_iter().find(|one| fault.detail == *one))
+            refusal.and_then(|fault| reasons.into_iter().find(|reason| fault.detail == *reason))
         {
             self.report_failed_login(name, reason);
         }
@@ -79,8 +81,14 @@ impl Api {
             .access
             .users
             .contains_key(name);
-        let what = serde_json::json!({ "user": known.then_some(name) });
-        audit::log_event_unless_flooded("login", &self.caller.who, self.caller.from, what, reason);
+        let details = serde_json::json!({ "user": known.then_some(name) });
+        audit::log_event_unless_flooded(
+            "login",
+            &self.caller.who,
+            self.caller.from,
+            details,
+            reason,
+        );
         let denied = &self.ctx().metrics.access.denied;
         denied.get_or_create(&[("reason", reason)]).inc();
     }

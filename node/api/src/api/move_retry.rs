@@ -30,7 +30,8 @@ pub(super) async fn retry_during_moves<T>(
 ) -> T {
     let began = Instant::now();
     loop {
-        let (before, asked) = (ctx.applied_metadata(), Instant::now());
+        let before = ctx.applied_metadata();
+        let asked = Instant::now();
         let answer = ask().await;
         let now = ctx.applied_metadata();
         let is_changing = |key| is_changing_owner(&before, key) || is_changing_owner(&now, key);

@@ -55,14 +55,14 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
     add_untold(&state, &mut all);
     all.moves
         .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-    all.finished.sort_by_key(|one| one.move_id);
+    all.finished.sort_by_key(|view| view.move_id);
     all
 }
 
 /// Adds moves that are in the metadata but whose target did not report them: it is dead,
 /// unreachable or has not begun.
 fn add_untold(state: &MetaState, all: &mut FullMovesView) {
-    let told: HashSet<u64> = all.moves.iter().map(|one| one.move_id).collect();
+    let told: HashSet<u64> = all.moves.iter().map(|view| view.move_id).collect();
     for (key, assignment) in state.moving_partitions() {
         let Some(target) = &assignment.target else {
             continue;

@@ -53,10 +53,10 @@ fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
 
     let mut related: Vec<_> = named.filter_map(|name| state.topic_by_name(name)).collect();
     related.extend(targets.flat_map(|name| state.dead_letter_sources(name)));
-    related.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-    related.dedup_by_key(|one| one.id);
+    related.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    related.dedup_by_key(|topic| topic.id);
 
-    related.iter().map(|one| one.id).collect()
+    related.iter().map(|topic| topic.id).collect()
 }
 
 fn named<'a>(topics: &'a [TopicView], name: &str) -> Result<&'a TopicView, WireFault> {

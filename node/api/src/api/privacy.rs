@@ -80,7 +80,7 @@ impl Api {
 
     pub(super) fn redact_moves(&self, mut view: FullMovesView) -> FullMovesView {
         for moves in [&mut view.moves, &mut view.finished] {
-            moves.retain(|one| self.may_see_topic(&one.topic));
+            moves.retain(|entry| self.may_see_topic(&entry.topic));
         }
         view
     }
@@ -96,8 +96,9 @@ impl Api {
     }
 
     pub(super) fn redact_loss_report(&self, mut loss: LossView) -> LossView {
-        loss.partitions.retain(|one| self.may_see_topic(&one.topic));
-        loss.copies.retain(|one| self.may_see_topic(&one.topic));
+        loss.partitions
+            .retain(|partition| self.may_see_topic(&partition.topic));
+        loss.copies.retain(|copy| self.may_see_topic(&copy.topic));
         loss.notes.retain(|note| self.may_read(note));
         loss
     }
@@ -107,10 +108,11 @@ impl Api {
         for member in view
             .members
             .iter_mut()
-            .map(|one| &mut one.member)
-            .filter(|one| !self.may_read(&one.held))
+            .map(|entry| &mut entry.member)
+            .filter(|member| !self.may_read(&member.held))
         {
-            (member.held, member.holds) = (HIDDEN_TOPIC.into(), Vec::new());
+            member.held = HIDDEN_TOPIC.into();
+            member.holds = Vec::new();
         }
         view
     }

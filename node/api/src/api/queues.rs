@@ -64,8 +64,8 @@ impl UnreachedNodes {
     /// all partitions or `only` one.
     fn add_unsalvaged(&mut self, topic: &Topic, only: Option<PartitionIndex>) {
         let all = (0..).map(PartitionIndex).zip(topic.partitions.iter());
-        for (index, one) in all.filter(|(index, _)| only.is_none_or(|only| only == *index)) {
-            for ended in one
+        for (index, assignment) in all.filter(|(index, _)| only.is_none_or(|only| only == *index)) {
+            for ended in assignment
                 .ended
                 .iter()
                 .filter(|ended| matches!(ended.end, EpochEndCause::Promoted { .. }))
@@ -100,10 +100,10 @@ fn silent<'a>(
 ) -> impl Iterator<Item = (PartitionIndex, &'a NodeId)> {
     let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
     partitions
-        .filter(|(index, one)| {
-            partition_log_was_created(one) && !outcome.partitions.contains(index)
+        .filter(|(index, assignment)| {
+            partition_log_was_created(assignment) && !outcome.partitions.contains(index)
         })
-        .map(|(index, one)| (index, &one.owner))
+        .map(|(index, assignment)| (index, &assignment.owner))
 }
 
 const fn key(topic: &Topic, partition: PartitionIndex) -> PartitionKey {
@@ -117,7 +117,7 @@ fn owners(topic: &Topic) -> BTreeSet<NodeId> {
     topic
         .partitions
         .iter()
-        .map(|one| one.owner.clone())
+        .map(|assignment| assignment.owner.clone())
         .collect()
 }
 
@@ -127,13 +127,13 @@ impl Api {
         &self,
         node: &NodeId,
         topic: &Topic,
-        what: QueueCommand,
+        command: QueueCommand,
     ) -> Result<QueueCommandOutcome, WireFault> {
         let state = self.ctx().applied_metadata();
         let order = QueueCommandRequest {
             topic: topic.id,
             applied: state.applied,
-            what,
+            what: command,
         };
         match state.members.get(node) {
             _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &order).await,
@@ -157,11 +157,13 @@ impl Api {
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
         topic: &Topic,
-        what: &QueueCommand,
+        command: &QueueCommand,
         missing: &mut UnreachedNodes,
     ) -> QueueCommandOutcome {
         let asked = nodes.into_iter().map(async |node| {
-            let outcome = self.send_command_to_node(&node, topic, what.clone()).await;
+            let outcome = self
+                .send_command_to_node(&node, topic, command.clone())
+                .await;
             (node, outcome)
         });
         let mut all = QueueCommandOutcome::default();
@@ -170,7 +172,7 @@ impl Api {
                 Ok(QueueCommandOutcome {
                     records: left @ 1..,
                     ..
-                }) if matches!(what, QueueCommand::Ingress { wait: true, .. }) => {
+                }) if matches!(command, QueueCommand::Ingress { wait: true, .. }) => {
                     missing.add(
                         &node,
                         format!(
@@ -246,7 +248,7 @@ impl Api {
     pub(super) async fn send_command_to_owners(
         &self,
         topic: &Arc<Topic>,
-        what: &QueueCommand,
+        command: &QueueCommand,
         wanted: impl Fn(PartitionIndex) -> bool,
         others: &[NodeId],
     ) -> (QueueCommandOutcome, UnreachedNodes) {
@@ -261,10 +263,10 @@ impl Api {
             let partitions = (0..).map(PartitionIndex).zip(now.partitions.iter());
             let owners = partitions
                 .filter(|(index, _)| wanted(*index))
-                .map(|(_, one)| &one.owner);
+                .map(|(_, assignment)| &assignment.owner);
             let nodes: BTreeSet<_> = owners.chain(others).cloned().collect();
             let mut missing = UnreachedNodes::default();
-            let outcome = self.order_all(nodes, &now, what, &mut missing).await;
+            let outcome = self.order_all(nodes, &now, command, &mut missing).await;
             (now, outcome, missing)
         };
         let lacks = |(now, outcome, _): &(Arc<Topic>, QueueCommandOutcome, UnreachedNodes)| {
@@ -302,7 +304,8 @@ impl Api {
         forget_ids: bool,
     ) -> Result<PurgeOutcome, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let (topic, mut missing) = (self.confirmed(name).await?, UnreachedNodes::default());
+        let topic = self.confirmed(name).await?;
+        let mut missing = UnreachedNodes::default();
         if forget_ids {
             self.require(Feature::JobControl).await?;
         }
@@ -424,22 +427,23 @@ impl Api {
         let described = self
             .describe_topics(&[topic.id], Retention::default())
             .await;
-        let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
-        for one in described.iter().flat_map(|view| &view.partitions) {
-            let index = PartitionIndex(one.index);
-            if !one.known || outcome.partitions.contains(&index) {
+        let mut ends = BTreeMap::new();
+        let mut nodes = BTreeSet::new();
+        for partition in described.iter().flat_map(|view| &view.partitions) {
+            let index = PartitionIndex(partition.index);
+            if !partition.known || outcome.partitions.contains(&index) {
                 continue;
             }
-            if dry_run || one.hwm == 0 {
-                outcome.records += one.unfinished();
+            if dry_run || partition.hwm == 0 {
+                outcome.records += partition.unfinished();
                 outcome.partitions.insert(index);
             } else {
-                ends.insert(index, (Epoch(one.epoch), Offset(one.hwm)));
-                nodes.insert(NodeId(one.owner.clone()));
+                ends.insert(index, (Epoch(partition.epoch), Offset(partition.hwm)));
+                nodes.insert(NodeId(partition.owner.clone()));
             }
         }
-        let what = QueueCommand::Purge { ends: ends.clone() };
-        outcome.merge(self.order_all(nodes, topic, &what, missing).await);
+        let command = QueueCommand::Purge { ends: ends.clone() };
+        outcome.merge(self.order_all(nodes, topic, &command, missing).await);
         ends.retain(|index, _| outcome.partitions.contains(index));
         ends
     }
@@ -462,10 +466,8 @@ impl Api {
             "resume_topic"
         };
         self.audit(json!({ "command": command, "name": name }));
-        let (topic, mut missing) = (
-            resolve_topic(self.ctx(), name).await?,
-            UnreachedNodes::default(),
-        );
+        let topic = resolve_topic(self.ctx(), name).await?;
+        let mut missing = UnreachedNodes::default();
         self.await_owners(&topic, &mut missing).await?;
         Ok(PauseView {
             paused,
@@ -481,7 +483,8 @@ impl Api {
         action: JobAction,
     ) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let (topic, (index, offset)) = (self.confirmed(name).await?, place);
+        let topic = self.confirmed(name).await?;
+        let (index, offset) = place;
         let assignment = topic.partitions.get(index.0 as usize);
         let assignment = assignment
             .ok_or_else(|| faults::unknown_partition(name, index, topic.partitions.len()))?;
@@ -498,8 +501,8 @@ impl Api {
             .who
             .user()
             .map_or_else(|| "an operator".into(), |user| format!("user {user}"));
-        let what = QueueCommand::Settle { place, action, by };
-        self.send_command_to_owner(&topic, index, what).await
+        let command = QueueCommand::Settle { place, action, by };
+        self.send_command_to_owner(&topic, index, command).await
     }
 
     /// Sends a command for one record to its partition's owner, and retries at the new owner after
@@ -508,10 +511,10 @@ impl Api {
         &self,
         topic: &Topic,
         index: PartitionIndex,
-        what: QueueCommand,
+        command: QueueCommand,
     ) -> Result<(), WireFault> {
         let gives_back =
-            matches!(what, QueueCommand::Settle { action, .. } if action == JobAction::GiveBack);
+            matches!(command, QueueCommand::Settle { action, .. } if action == JobAction::GiveBack);
         // Set if a former owner executed the command. The change then reaches the new owner with
         // the lease table.
         let was_begun = Cell::new(false);
@@ -522,7 +525,10 @@ impl Api {
                 .assignment(key(topic, index))
                 .map(|now| now.owner.clone());
             let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
-            match self.send_command_to_node(&owner, topic, what.clone()).await {
+            match self
+                .send_command_to_node(&owner, topic, command.clone())
+                .await
+            {
                 Ok(outcome) => {
                     was_begun.set(was_begun.get() || outcome.records > 0);
                     // Releasing the record a second time could end the lease of the record's next

@@ -87,7 +87,8 @@ impl Api {
         &self,
         mut request: ParsedProduceRequest,
     ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
-        let (topic, options) = (&request.topic, &mut request.options);
+        let topic = &request.topic;
+        let options = &mut request.options;
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
         // who could detach the child anyway.
         let may_forward = || {
@@ -150,12 +151,13 @@ impl Api {
     /// Leases records. They are given back if the answer is dropped before the caller has it.
     pub(crate) async fn consume(
         &self,
-        request: ConsumeCallParams,
+        params: ConsumeCallParams,
     ) -> Result<LeasedRecords, WireFault> {
-        let (began, arrived_at) = (Instant::now(), mono_ms());
+        let began = Instant::now();
+        let arrived_at = mono_ms();
         let leasing = async {
-            let visibility_ms = request.options.visibility_ms;
-            let leased = self.lease(request, began).await?;
+            let visibility_ms = params.options.visibility_ms;
+            let leased = self.lease(params, began).await?;
             Ok(leased
                 .renew_if_stale(self.shard(), began, visibility_ms)
                 .await)
@@ -168,7 +170,7 @@ impl Api {
         let answer = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
         if let Ok(leased) = &answer {
             let first = leased.records.first();
-            self.note_call(leased.topic, first.map(|one| one.lease.partition));
+            self.note_call(leased.topic, first.map(|record| record.lease.partition));
         }
         let outcome = match &answer {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
@@ -213,59 +215,60 @@ impl Api {
 
     async fn lease(
         &self,
-        request: ConsumeCallParams,
+        params: ConsumeCallParams,
         began: Instant,
     ) -> Result<LeasedRecords, WireFault> {
-        check_lease_time("visibilityMs", request.options.visibility_ms.into(), 0)?;
+        check_lease_time("visibilityMs", params.options.visibility_ms.into(), 0)?;
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = self.charge_call_memory(request.topic.len() + request.consumer.len());
-        let permit = self.enter(Operation::Consume, &request.topic).await?;
-        let spec = self.check_consume(&request).await?;
-        let (router, user) = (&self.frontend.router, self.caller.who.user());
-        if let Some(leased) = router.poll_others_if_due(&spec).await {
+        let reservation = self.charge_call_memory(params.topic.len() + params.consumer.len());
+        let permit = self.enter(Operation::Consume, &params.topic).await?;
+        let request = self.check_consume(&params).await?;
+        let router = &self.frontend.router;
+        let user = self.caller.who.user();
+        if let Some(leased) = router.poll_others_if_due(&request).await {
             return Ok(leased);
         }
         // This does not cover other nodes, which may be slow and bound their own responses.
-        let max_bytes = spec.max_bytes;
+        let max_bytes = request.max_bytes;
         let answer_memory = self
             .gate
             .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.connection)
             .await?;
         drop(reservation);
-        let mut leased = local::lease(self.shard(), spec, None, answer_memory).await;
+        let mut leased = local::lease(self.shard(), request, None, answer_memory).await;
         if !found_nothing(&leased) {
             return leased;
         }
-        if let Some(leased) = Box::pin(router.poll_others(&spec, user, request.wait_ms)).await {
+        if let Some(leased) = Box::pin(router.poll_others(&request, user, params.wait_ms)).await {
             return Ok(leased);
         }
-        if request.wait_ms > 0 {
+        if params.wait_ms > 0 {
             drop(permit);
             let _parked = self.gate.acquire_poll_permit(&self.connection)?;
-            let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
+            let until = began + Duration::from_millis(params.wait_ms.min(WAIT_MAX_MS).into());
 
             // What arrives now is shared among all waiting workers.
-            let for_slots = spec.without_ahead();
+            let for_slots = request.without_ahead();
             let parked = router.long_poll(&for_slots, user, until);
-            leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
+            leased = Box::pin(self.poll_while_authorized(&params.topic, parked)).await;
         }
         match leased? {
             empty if empty.records.is_empty() => {
-                router.recent_remote_error(&spec).map_or(Ok(empty), Err)
+                router.recent_remote_error(&request).map_or(Ok(empty), Err)
             }
             leased => Ok(leased),
         }
     }
 
     /// Checks a consume against its topic, and completes its lease request.
-    async fn check_consume(&self, request: &ConsumeCallParams) -> Result<LeaseRequest, WireFault> {
-        let topic = self.shard().resolve_topic(&request.topic, None).await?;
-        if let Some(partition) = request.options.partition {
+    async fn check_consume(&self, params: &ConsumeCallParams) -> Result<LeaseRequest, WireFault> {
+        let topic = self.shard().resolve_topic(&params.topic, None).await?;
+        if let Some(partition) = params.options.partition {
             Box::pin(self.require(Feature::Access)).await?;
             let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
-                faults::unknown_partition(&request.topic, partition, topic.partitions.len())
+                faults::unknown_partition(&params.topic, partition, topic.partitions.len())
             })?;
             if !self.ctx().applied_metadata().is_alive(&assignment.owner) {
                 return Err(faults::refusal::refusal_to_wire_fault(&Refusal::OwnerDead));
@@ -280,23 +283,26 @@ impl Api {
                 .hint("consume a child, or alter the topic with --feed-only=false"));
         }
         // A waiting long poll would be woken for records that it does not take.
-        if request.options.below.is_some() && request.wait_ms > 0 {
+        if params.options.below.is_some() && params.wait_ms > 0 {
             return Err(faults::invalid(
                 "a consume with `below` cannot wait",
                 "set waitMs to 0",
             ));
         }
-        let mut spec = request.options;
-        if spec.holder == LeaseHolderHash(0)
+        let mut request = params.options;
+        if request.holder == LeaseHolderHash(0)
             || self.caller.is_denied(self.ctx(), Operation::Peer, "")
         {
-            spec.holder = self.record_consumer_activity(topic.id, &request.consumer, None)?;
+            request.holder = self.record_consumer_activity(topic.id, &params.consumer, None)?;
         }
-        spec.topic = topic.id;
-        spec.max_records = spec.max_records.clamp(1, BATCH_MAX_RECORDS);
-        spec.ahead = (spec.ahead.min(AHEAD_MAX)).min(BATCH_MAX_RECORDS - spec.max_records);
-        spec.max_bytes = spec.max_bytes.clamp(1, READ_MAX_BYTES);
-        Ok(spec)
+        request.topic = topic.id;
+        request.max_records = request.max_records.clamp(1, BATCH_MAX_RECORDS);
+        request.ahead = request
+            .ahead
+            .min(AHEAD_MAX)
+            .min(BATCH_MAX_RECORDS - request.max_records);
+        request.max_bytes = request.max_bytes.clamp(1, READ_MAX_BYTES);
+        Ok(request)
     }
 
     /// The topic's settings, for a consumer that uses the default visibility timeout or backoff.
@@ -363,7 +369,8 @@ impl Api {
             .gate
             .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.connection)
             .await?;
-        let (shard, topic) = (self.shard().clone(), topic.to_owned());
+        let shard = self.shard().clone();
+        let topic = topic.to_owned();
         task::finish_even_if_cancelled("a replay", async move {
             let _permit = answer_permit;
             super::move_retry::read_records_at_owner(&shard, &topic, range, local_only).await

@@ -145,8 +145,8 @@ impl Api {
         self.await_dispatch_to_owners(from).await;
         let counts = self.count_queue_records(from).await?;
         let mut ends = vec![Offset(0); counts.partitions.len() + counts.unknown.len()];
-        for one in &counts.partitions {
-            ends[one.index as usize] = Offset(one.hwm);
+        for partition in &counts.partitions {
+            ends[partition.index as usize] = Offset(partition.hwm);
         }
         let redrive = Redrive {
             id: rand::random(),
@@ -160,8 +160,8 @@ impl Api {
             status: RedriveStatus::Running,
             report: None,
         };
-        let why = |one: &PartitionView| {
-            narad_text::names::explain_missing_partition_stats(from.name.as_str(), one)
+        let why = |partition: &PartitionView| {
+            narad_text::names::explain_missing_partition_stats(from.name.as_str(), partition)
         };
         let left_out = counts
             .unknown

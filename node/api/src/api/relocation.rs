@@ -74,7 +74,9 @@ impl Hosts {
 }
 
 fn take_one(quota: &AtomicU32) -> bool {
-    (quota.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))).is_ok()
+    quota
+        .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+        .is_ok()
 }
 
 /// Counts a connection as a guest of `host`, until it is dropped.
@@ -133,7 +135,10 @@ impl Api {
             let key = partition.map(|partition| PartitionKey { topic, partition });
             let owner = key.map(|key| self.ctx().shard_index_for_partition(key));
             let is_alone = !self.connection.has_concurrent_calls();
-            (self.placement.affinity.borrow_mut()).note_call(topic, owner, is_alone);
+            self.placement
+                .affinity
+                .borrow_mut()
+                .note_call(topic, owner, is_alone);
         }
     }
 
@@ -145,7 +150,8 @@ impl Api {
 
     /// Whether and where this connection should move. Call it at rest.
     pub(crate) fn review_placement(&self) -> Option<Destination> {
-        let (mut affinity, shard) = (self.placement.affinity.borrow_mut(), self.shard());
+        let mut affinity = self.placement.affinity.borrow_mut();
+        let shard = self.shard();
         if !affinity.begin_review(mono_ms) {
             return None;
         }
@@ -162,13 +168,16 @@ impl Api {
             guests: hosts.of(shard).guests.load(Relaxed),
             has_room: hosts.of(shard).take.load(Relaxed) > 0,
         });
-        (affinity.choose_host(shard.index, candidates)).map(Destination::Host)
+        affinity
+            .choose_host(shard.index, candidates)
+            .map(Destination::Host)
     }
 
     /// Takes room at the destination. `None` means that the connection stays. `socket` must be
     /// open.
     pub(crate) fn depart(&self, destination: Destination, socket: RawFd) -> Option<Departure> {
-        let (hosts, shard) = (&self.frontend.hosts, self.shard());
+        let hosts = &self.frontend.hosts;
+        let shard = self.shard();
         let (to, quota) = match destination {
             Destination::Host(to) => (to, &hosts.of(to).take),
             Destination::Back(to) => (to, &hosts.of(shard.index).send_back),
@@ -186,7 +195,10 @@ impl Api {
             return None;
         }
         let old = &self.placement;
-        let accepted_by = old.guest.take().map_or(shard.index, |one| one.accepted_by);
+        let accepted_by = old
+            .guest
+            .take()
+            .map_or(shard.index, |guest| guest.accepted_by);
         let guest = (to != accepted_by).then(|| {
             hosts.of(to).guests.fetch_add(1, Relaxed);
             Guest {
@@ -218,7 +230,9 @@ impl Api {
     /// The login of the session at this address, if it is one of this connection's.
     pub(crate) fn login_at(&self, address: usize) -> Option<Principal> {
         let sessions = self.sessions.borrow();
-        let session = sessions.iter().find(|one| one.as_ptr().addr() == address)?;
+        let session = sessions
+            .iter()
+            .find(|session| session.as_ptr().addr() == address)?;
         Some(session.upgrade()?.caller.who.clone())
     }
 
@@ -238,11 +252,9 @@ impl Departure {
         stream: AcceptedStream,
         serve: impl FnOnce(Api, AcceptedStream, RawFd) -> F + Send + 'static,
     ) {
-        let ((_, tls), hosts, to) = (
-            stream.into_socket_and_session(),
-            self.hosts.clone(),
-            self.to,
-        );
+        let (_, tls) = stream.into_socket_and_session();
+        let hosts = self.hosts.clone();
+        let to = self.to;
         let arrive = move |frontend| {
             task::spawn("a connection", self.arrive(frontend, tls, serve));
         };
@@ -259,12 +271,9 @@ impl Departure {
         let _counted = CountedConnection::begin();
         let shard = frontend.router.shard.clone();
         let memory_slot = shard.memory.register_connection();
-        (shard.memory).admit_regardless(
-            &shard.ctx,
-            &memory_slot,
-            self.charged_to,
-            self.caller.from,
-        );
+        shard
+            .memory
+            .admit_regardless(&shard.ctx, &memory_slot, self.charged_to, self.caller.from);
         let resumed =
             accept::resume_stream(&shard.ctx, self.socket, tls, memory_slot.credit.clone());
         let (stream, socket) = match resumed.await {
@@ -307,7 +316,8 @@ pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals):
     let host = frontend.hosts.of(shard.index);
     let measure = async {
         loop {
-            let (began, cpu_time) = (Instant::now(), thread_cpu_time());
+            let began = Instant::now();
+            let cpu_time = thread_cpu_time();
             sleep_ms(SHARD_LOAD_TICK_MS).await;
             let busy = thread_cpu_time().saturating_sub(cpu_time);
             let load = ShardLoad {

@@ -16,7 +16,7 @@ impl Api {
             members: state
                 .members
                 .values()
-                .map(|one| member_from_metadata(one))
+                .map(|member| member_from_metadata(member))
                 .collect(),
             applied: state.applied.0,
             local: true,

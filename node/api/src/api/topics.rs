@@ -47,7 +47,7 @@ impl Api {
         detail: ListDetail,
     ) -> Result<Vec<FullTopicView>, WireFault> {
         let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
-        topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        topics.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
     }
 
@@ -121,11 +121,12 @@ impl Api {
         let unknown = |views: &Vec<FullTopicView>| {
             let all = views
                 .iter()
-                .flat_map(|view| view.partitions.iter().map(|one| (view.id, one)));
-            let silent = all.filter(|(_, one)| !one.known && one.failure.is_empty());
-            Vec::from_iter(silent.map(|(id, one)| PartitionKey {
+                .flat_map(|view| view.partitions.iter().map(|partition| (view.id, partition)));
+            let silent =
+                all.filter(|(_, partition)| !partition.known && partition.failure.is_empty());
+            Vec::from_iter(silent.map(|(id, partition)| PartitionKey {
                 topic: TopicId(id),
-                partition: PartitionIndex(one.index),
+                partition: PartitionIndex(partition.index),
             }))
         };
         let describe = async || self.shard().describe_topics(ids, retention).await;
@@ -248,10 +249,13 @@ impl Api {
         topic: &TopicView,
     ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
         let _permit = self.enter(Operation::Look, &topic.name).await?;
-        let filled = topic.partitions.iter().filter(|one| one.hwm > one.start);
-        let reads = filled.map(async |one| {
+        let filled = topic
+            .partitions
+            .iter()
+            .filter(|partition| partition.hwm > partition.start);
+        let reads = filled.map(async |partition| {
             let range = ReplayRange {
-                partition: PartitionIndex(one.index),
+                partition: PartitionIndex(partition.index),
                 from: Offset(0),
                 from_time: WallMs(0),
                 to: Offset(u64::MAX),
@@ -267,7 +271,7 @@ impl Api {
             )
             .await
             .ok()?;
-            Some((one.index, batch.records.first()?.1.get().time))
+            Some((partition.index, batch.records.first()?.1.get().time))
         });
         Ok(futures::stream::iter(reads)
             .buffer_unordered(READS_AT_ONCE)
@@ -287,7 +291,8 @@ impl Api {
         self.check_topic_settings(name, &settings).await?;
         self.may_name(change.iter().copied()).await?;
         let found = resolve_topic(self.ctx(), name).await?;
-        let (topic, state) = (found.id, self.ctx().applied_metadata());
+        let topic = found.id;
+        let state = self.ctx().applied_metadata();
         let stays_missing =
             state.is_dead_letter_topic_missing(&found) && !change.contains(&Setting::DeadLetter);
         let held_back =

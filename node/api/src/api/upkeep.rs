@@ -38,7 +38,7 @@ impl Api {
     pub(super) async fn add_disk_full_hints(&self, placed: &mut [ProducedRecordOutcome]) {
         let mut full = placed
             .iter_mut()
-            .filter_map(|one| match one {
+            .filter_map(|outcome| match outcome {
                 ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => {
                     Some(fault)
                 }
@@ -48,10 +48,8 @@ impl Api {
         if full.peek().is_none() {
             return;
         }
-        let (state, mut sizes) = (
-            self.ctx().applied_metadata(),
-            BTreeMap::<String, u64>::new(),
-        );
+        let state = self.ctx().applied_metadata();
+        let mut sizes = BTreeMap::<String, u64>::new();
         let mut worst = (0, String::new(), 0, 0);
         for stat in Box::pin(local_partition_stats(
             self.ctx(),
@@ -60,7 +58,8 @@ impl Api {
         ))
         .await
         {
-            let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
+            let key = stat.copy.key;
+            let figures = stat.figures.unwrap_or_default();
             let name = narad_control::plans::topic_name_of_partition(&state, key);
             if figures.backlog.pinned_bytes > worst.0 && self.may_see_topic(&name) {
                 worst = (
@@ -128,10 +127,8 @@ impl Api {
             )
         })
         .into();
-        let (settings, metrics) = (
-            lines(format!("{:#?}", ctx.config)),
-            lines(ctx.render_metrics().await),
-        );
+        let settings = lines(format!("{:#?}", ctx.config));
+        let metrics = lines(ctx.render_metrics().await);
         Ok(
             json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": narad_base::process::log::recent_lines() }),
         )

@@ -214,11 +214,13 @@ impl Api {
         match change {
             AccessChange::Created { .. } => {}
             AccessChange::Add { .. } => {
-                drop(narad_core::ids::NodeId::parse(user).map_err(|error| {
+                narad_core::ids::NodeId::parse(user).map_err(|error| {
                     faults::invalid(format!("a user's name {error}"), "choose another name")
-                })?)
+                })?;
             }
-            _ => drop(self.local_user_view(user)?),
+            _ => {
+                self.local_user_view(user)?;
+            }
         }
         self.change(Command::ChangeAccess {
             user: user.into(),

@@ -32,7 +32,7 @@ pub(super) async fn produce(
         narad_base::metrics::Call::Produce,
         call.caller_api_session().await?.produce(request).await,
     )?;
-    let outcomes = placed.into_iter().map(|one| match one {
+    let outcomes = placed.into_iter().map(|outcome| match outcome {
         ProducedRecordOutcome::Committed {
             partition,
             offset,
@@ -116,7 +116,9 @@ pub(super) async fn consume(
         leased => leased?,
     };
 
-    let messages = (leased.iter()).map(|one| Message::from_leased_record(call.args[0], one));
+    let messages = leased
+        .iter()
+        .map(|record| Message::from_leased_record(call.args[0], record));
     Ok(LeasesResponse {
         records: JsonLinesResponse::serialize_items(messages),
         acks,

@@ -202,7 +202,7 @@ impl<const STATUS: u16> ResponseBody for EmptyResponse<STATUS> {
 impl<A: ResponseBody, B: ResponseBody> ResponseBody for futures::future::Either<A, B> {
     fn into_reply(self) -> Reply {
         match self {
-            Self::Left(one) => one.into_reply(),
+            Self::Left(left) => left.into_reply(),
             Self::Right(other) => other.into_reply(),
         }
     }

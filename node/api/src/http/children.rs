@@ -75,11 +75,9 @@ pub(super) async fn detach(
     _: NoQuery,
     (): (),
 ) -> HandlerResult<AffectedTopicsResponse> {
-    let (api, name, parent) = (
-        call.caller_api_session().await?,
-        call.args[1],
-        Some(call.args[0]),
-    );
+    let api = call.caller_api_session().await?;
+    let name = call.args[1];
+    let parent = Some(call.args[0]);
     let detached = async {
         let touched = AffectedTopicsResponse::from_removal_preview(
             api.preview_detach_child(name, parent).await,

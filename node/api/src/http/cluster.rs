@@ -126,7 +126,8 @@ pub(super) async fn decommission(
     query: DrainQuery,
     (): (),
 ) -> HandlerResult<Either<Json<Drain>, Json<Drain, 202>>> {
-    let (api, id) = (call.caller_api_session().await?, node(call)?);
+    let api = call.caller_api_session().await?;
+    let id = node(call)?;
     let drain = |removed: bool| Drain {
         draining: !removed,
         id: id.0.clone(),
@@ -157,7 +158,8 @@ pub(super) async fn decommission(
 }
 
 pub(super) async fn keep(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
-    let (api, id) = (call.caller_api_session().await?, node(call)?);
+    let api = call.caller_api_session().await?;
+    let id = node(call)?;
     api.set_draining(&id, false).await.map_err(not_done)?;
     Ok(Json(Drain {
         draining: false,
@@ -195,7 +197,8 @@ pub(super) async fn forget(
     query: ForgetQuery,
     (): (),
 ) -> HandlerResult<Json<Forgotten>> {
-    let (api, id) = (call.caller_api_session().await?, node(call)?);
+    let api = call.caller_api_session().await?;
+    let id = node(call)?;
     if !query.accept_loss {
         return Err(Problem::bad_request(
             format!("giving {id} up loses what only its disk holds"),

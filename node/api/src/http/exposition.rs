@@ -53,8 +53,8 @@ fn prometheus(open_metrics: &str) -> String {
             .lines()
             .filter_map(|line| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
                 ["#", "UNIT" | "EOF", ..] => None,
-                ["#", what, name, rest] if counters.contains(name) => {
-                    Some(format!("# {what} {name}_total {rest}\n"))
+                ["#", keyword, name, rest] if counters.contains(name) => {
+                    Some(format!("# {keyword} {name}_total {rest}\n"))
                 }
                 _ => Some(format!("{line}\n")),
             });

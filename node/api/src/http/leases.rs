@@ -232,7 +232,8 @@ async fn settle(
     lines: &[Line],
 ) -> HandlerResult<SettleResults> {
     let mut how = verdict.how()?;
-    let (api, topic) = (call.caller_api_session().await?, call.args[0]);
+    let api = call.caller_api_session().await?;
+    let topic = call.args[0];
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<HandlerResult<Vec<_>>>()?.into_iter();
     let counted = match &mut how {
@@ -263,7 +264,7 @@ async fn settle(
         call.ignored.note("consumer");
     }
     let mut settled = Vec::with_capacity(lines.len());
-    let runs = lines.chunk_by(|one, next| !has_failed || one.reason == next.reason);
+    let runs = lines.chunk_by(|line, next| !has_failed || line.reason == next.reason);
     for run in runs.chain(lines.is_empty().then_some(lines)) {
         let own = run
             .first()
@@ -279,7 +280,7 @@ async fn settle(
     }
     let explained = settled
         .into_iter()
-        .map(|one| one.map_err(|fault| gone(fault, topic)));
+        .map(|result| result.map_err(|fault| gone(fault, topic)));
     Ok(explained.collect())
 }
 
@@ -336,7 +337,8 @@ pub(super) async fn ack_before_consume(
     call: &HttpCall<'_>,
     receipt_handle: &str,
 ) -> HandlerResult<()> {
-    let (api, topic) = (call.caller_api_session().await?, call.args[0]);
+    let api = call.caller_api_session().await?;
+    let topic = call.args[0];
     let acking = api.settle_or_extend_leases(
         topic,
         Settle::Ack.into(),
@@ -365,13 +367,16 @@ pub(super) async fn ack_before_leases(call: &HttpCall<'_>, handles: &str) -> Han
     let api = call.caller_api_session().await?;
     let topic = call.args[0];
     let acking = api.settle_or_extend_leases(topic, Settle::Ack.into(), leases, false, "");
-    let acked = (acking.await).or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)));
+    let acked = acking
+        .await
+        .or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)));
 
-    let letter = |one: Result<(), WireFault>| match one.map_err(|fault| gone(fault, topic).code) {
-        Ok(()) => 'd',
-        Err(ErrorCode::StaleLease) => 'g',
-        Err(_) => 'r',
-    };
+    let letter =
+        |result: Result<(), WireFault>| match result.map_err(|fault| gone(fault, topic).code) {
+            Ok(()) => 'd',
+            Err(ErrorCode::StaleLease) => 'g',
+            Err(_) => 'r',
+        };
     Ok(acked?.into_iter().map(letter).collect())
 }
 
@@ -387,7 +392,7 @@ pub(super) async fn many<V: SettleParams>(
     })?;
     drop(body);
     let settled = settle(call, &verdict, &lines).await?;
-    let outcomes = settled.into_iter().map(|one| match one {
+    let outcomes = settled.into_iter().map(|result| match result {
         Ok(()) => Outcome::Done { ok: true },
         Err(fault) => Outcome::Refused {
             error: fault.into(),

@@ -35,7 +35,7 @@ pub(super) type BatchOutcomesResponse =
 pub(super) fn build_batch_response(outcomes: Vec<Outcome>) -> HandlerResult<BatchOutcomesResponse> {
     let refused = outcomes
         .iter()
-        .filter(|one| matches!(one, Outcome::Refused { .. }))
+        .filter(|outcome| matches!(outcome, Outcome::Refused { .. }))
         .count();
     match outcomes.first() {
         Some(Outcome::Refused { error }) if refused == outcomes.len() => Err(error.clone()),

@@ -103,9 +103,9 @@ pub(super) fn parse_lease_ms(name: &str, text: Option<&str>) -> HandlerResult<u3
 }
 
 impl Parameter {
-    fn new((name, schema): (&String, &Value)) -> Self {
+    fn new(name: &str, schema: &Value) -> Self {
         Self {
-            name: name.clone(),
+            name: name.to_owned(),
             is_list: schema["type"] == "array",
             optional: schema["type"].is_array(),
         }
@@ -153,7 +153,9 @@ impl RouteInputs {
             query,
             body,
             body_max_bytes,
-            parameters: properties.map(Parameter::new).collect(),
+            parameters: properties
+                .map(|(name, schema)| Parameter::new(name, schema))
+                .collect(),
             is_strict: schema["additionalProperties"] == false,
         }
     }
@@ -279,7 +281,11 @@ impl RouteInputs {
                     .as_ref()
                     .is_some_and(|text| is_no_op_value(&name, text))
             };
-            if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
+            if let Some(parameter) = self
+                .parameters
+                .iter()
+                .find(|parameter| parameter.name == name)
+            {
                 let value = parameter.read(text.as_deref(), &self.query)?;
                 if let (Some(Value::Array(list)), Value::Array(more)) =
                     (all.get_mut(&*name), &value)

@@ -46,7 +46,8 @@ pub(super) async fn purge(
     let purged = api
         .purge_topic(call.args[0], query.dry_run, query.forget_ids)
         .await?;
-    let (view, ids_still_count) = (purged.view, purged.ids_still_count.then_some(true));
+    let view = purged.view;
+    let ids_still_count = purged.ids_still_count.then_some(true);
     if view.unreached.is_empty() || query.dry_run {
         return Ok(Json(Purged {
             view,
@@ -91,10 +92,8 @@ pub(super) async fn cancel(
         .key
         .filter(|key| !key.is_empty())
         .map(|key| bytes("key", key));
-    let (named, id) = (
-        which.partition.map(PartitionIndex),
-        bytes("dedup_id", which.dedup_id),
-    );
+    let named = which.partition.map(PartitionIndex);
+    let id = bytes("dedup_id", which.dedup_id);
     let found = call
         .caller_api_session()
         .await?
@@ -179,8 +178,8 @@ struct Job {
 }
 
 impl Job {
-    fn new(topic: &str, one: FullJobView<StoredRecord>) -> Self {
-        let job = one.job;
+    fn new(topic: &str, view: FullJobView<StoredRecord>) -> Self {
+        let job = view.job;
         let message =
             Message::from_stored_record(topic, job.partition, Offset(job.offset), job.record.get());
         Self {
@@ -190,8 +189,8 @@ impl Job {
             consumer: job.consumer,
             user: job.user,
             address: job.address,
-            reason: one.reason,
-            reason_kept: one.reason_lost.then_some(false),
+            reason: view.reason,
+            reason_kept: view.reason_lost.then_some(false),
         }
     }
 }
@@ -247,7 +246,7 @@ pub(super) async fn jobs(
         .await?
         .list_unacked_jobs(call.args[0], query)
         .await?;
-    let jobs = view.jobs.into_iter().map(|one| Job::new(call.args[0], one));
+    let jobs = view.jobs.into_iter().map(|job| Job::new(call.args[0], job));
     Ok(Json(Jobs {
         jobs: jobs.collect(),
         next_page_token: view.next.map_or_else(String::new, |(partition, offset)| {

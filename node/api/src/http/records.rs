@@ -88,7 +88,10 @@ impl Message {
             timestamp_ms: record.time.0,
             headers: extras::record_headers_as_json(record.extras),
             at_ms: record.extras.at().map(|at| at.0),
-            dedup_id: (record.extras.fields().dedup_id)
+            dedup_id: record
+                .extras
+                .fields()
+                .dedup_id
                 .map(|id| String::from_utf8_lossy(id).into()),
             receipt_handle: None,
             deliveries: None,
@@ -96,17 +99,17 @@ impl Message {
         }
     }
 
-    pub(super) fn from_leased_record(topic: &str, one: &DeliveredRecord) -> Self {
+    pub(super) fn from_leased_record(topic: &str, delivered: &DeliveredRecord) -> Self {
         let LeaseRef {
             partition,
             offset,
             nonce,
-        } = one.lease;
+        } = delivered.lease;
         Self {
             receipt_handle: Some(format!("{}:{}:{}", partition.0, offset.0, nonce.0)),
-            deliveries: Some(one.deliveries),
-            alone: one.alone.then_some(true),
-            ..Self::from_stored_record(topic, partition.0, offset, one.record.get())
+            deliveries: Some(delivered.deliveries),
+            alone: delivered.alone.then_some(true),
+            ..Self::from_stored_record(topic, partition.0, offset, delivered.record.get())
         }
     }
 
@@ -171,8 +174,9 @@ impl Destination {
             false => {
                 let bytes = records.len() * all.as_ref().cost_bytes();
                 faults::check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
-                let each = records.iter();
-                each.map(|record| extras::merge_request_wide_options(record.extras, all.as_ref()))
+                records
+                    .iter()
+                    .map(|record| extras::merge_request_wide_options(record.extras, all.as_ref()))
                     .collect()
             }
         };
@@ -443,7 +447,7 @@ pub(super) async fn consume(
             .lease_records(call, query.params.request(call, 1)?)
             .await?
             .first()
-            .map(|one| Message::from_leased_record(topic, one)),
+            .map(|record| Message::from_leased_record(topic, record)),
         (Some(_), None) => {
             return Err(Problem::bad_request(
                 "an offset needs a partition",

@@ -97,10 +97,8 @@ pub(super) async fn start(
     query: StartQuery,
     (): (),
 ) -> HandlerResult<Json<LatestRedrive, 202>> {
-    let (api, rate) = (
-        call.caller_api_session().await?,
-        query.records_per_s.map(NonZeroU32::get),
-    );
+    let api = call.caller_api_session().await?;
+    let rate = query.records_per_s.map(NonZeroU32::get);
     let started = api.start_redrive(call.args[0], rate).await?;
     Ok(answer(&api, Some(started)))
 }
@@ -120,7 +118,8 @@ pub(super) async fn cancel(
     _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<LatestRedrive, 202>> {
-    let (api, name) = (call.caller_api_session().await?, call.args[0]);
+    let api = call.caller_api_session().await?;
+    let name = call.args[0];
     match api.cancel_redrive(name, None).await? {
         None => Err(Problem::new(
             409,

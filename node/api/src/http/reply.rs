@@ -113,7 +113,8 @@ impl Problem {
     }
 
     pub(super) fn into_http_response(self) -> Reply {
-        let (status, seconds) = (self.status, self.retry_after_ms.div_ceil(1_000).max(1));
+        let status = self.status;
+        let seconds = self.retry_after_ms.div_ceil(1_000).max(1);
         let mut reply = json_response(status, &Failure { error: self });
         let headers = reply.headers_mut();
         match status {

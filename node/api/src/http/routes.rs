@@ -203,7 +203,8 @@ pub(super) async fn route_http_request(
         .path()
         .strip_prefix(go::GO_CLIENT_PATH_PREFIX)
         .filter(|path| path.starts_with('/'));
-    let (path, go) = (below.unwrap_or(head.uri.path()), below.is_some());
+    let path = below.unwrap_or(head.uri.path());
+    let go = below.is_some();
     let found = ROUTES
         .iter()
         .filter(|route| route.answers(head.method.as_str()))

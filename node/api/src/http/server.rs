@@ -104,9 +104,11 @@ fn run(
 }
 
 async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, unread: Bytes) {
-    let (connection, activity) = (&*connection, &IoActivity::default());
+    let connection = &*connection;
+    let activity = &IoActivity::default();
     // Each request holds a clone until its whole response is with hyper.
-    let (requests, stays_open) = (Rc::new(()), &Cell::new(false));
+    let requests = Rc::new(());
+    let stays_open = &Cell::new(false);
     let service = hyper::service::service_fn(|request| {
         let running = requests.clone();
         async move {

@@ -34,7 +34,8 @@ const DEFAULT_REGION: &str = "us-east-1";
 /// Whether an HTTP request is for the SQS API. Narad's own routes never overlap with SQS queue
 /// URLs.
 pub(super) fn is_sqs_request(head: &Parts) -> bool {
-    let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+    let path = head.uri.path();
+    let query = head.uri.query().unwrap_or_default();
     if path.starts_with("/v1/") || !matches!(head.method, Method::GET | Method::POST) {
         return false;
     }
@@ -119,7 +120,8 @@ impl Exchange<'_> {
     }
 
     async fn run(&mut self, parts: &Parts, body: Incoming) -> Result<Vec<u8>, SqsCallError> {
-        let (connection, head) = (self.connection, self.head);
+        let connection = self.connection;
+        let head = self.head;
         connection.set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
         let signature = Signature::read(&head);
         let plain = connection
@@ -170,10 +172,8 @@ impl Exchange<'_> {
         plain: &Api,
         signature: &Signature<'_>,
     ) -> Result<Option<CachedSqsAccessKey>, SqsCallError> {
-        let (access, key_id) = (
-            self.connection.ctx.applied_metadata().access.clone(),
-            signature.key_id(),
-        );
+        let access = self.connection.ctx.applied_metadata().access.clone();
+        let key_id = signature.key_id();
         if !self.needs_login() && access.users.is_empty() {
             return Ok(None);
         }
@@ -205,7 +205,8 @@ impl Exchange<'_> {
     }
 
     async fn act(&mut self, api: &Api, body: &[u8], region: &str) -> Result<Vec<u8>, SqsCallError> {
-        let (connection, head) = (self.connection, self.head);
+        let connection = self.connection;
+        let head = self.head;
         let target =
             (self.protocol == Protocol::Json).then(|| head.header(TARGET).unwrap_or_default());
         let request = Request::read(target, head.path, head.query, body)?;

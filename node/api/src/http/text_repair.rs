@@ -15,7 +15,9 @@ pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
     if !skip_whitespace_and_bom(&text).starts_with(['{', '[']) {
         return Some(text.into_owned());
     }
-    let (mut all, mut rest, mut is_in_string) = (String::with_capacity(text.len()), &*text, false);
+    let mut all = String::with_capacity(text.len());
+    let mut rest = &*text;
+    let mut is_in_string = false;
     while let Some(next) = rest.chars().next() {
         let mut length = next.len_utf8();
         match next {

@@ -122,10 +122,8 @@ pub(super) async fn list(
     } else {
         ListDetail::Statistics
     };
-    let (from, limit) = (
-        TopicId(paging.page_token.unwrap_or(0)),
-        paging.limit.map_or(usize::MAX, usize::from),
-    );
+    let from = TopicId(paging.page_token.unwrap_or(0));
+    let limit = paging.limit.map_or(usize::MAX, usize::from);
     let (topics, next) = call
         .caller_api_session()
         .await?
@@ -142,7 +140,8 @@ pub(super) async fn list(
 
 /// The topic that the path names, with its statistics.
 pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<FullTopicView> {
-    let (name, hint) = (call.args[0], "see /v1/topics");
+    let name = call.args[0];
+    let hint = "see /v1/topics";
     call.caller_api_session()
         .await?
         .describe_topic(name, Retention::default())
@@ -184,9 +183,11 @@ pub(super) async fn describe(
     }
     // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty
     // partition.
-    let mut asked = (view.partitions.iter())
-        .filter(|one| which.partition.is_none_or(|index| index == one.index));
-    if let Some(unknown) = asked.find(|one| call.go && !one.known) {
+    let mut asked = view
+        .partitions
+        .iter()
+        .filter(|partition| which.partition.is_none_or(|index| index == partition.index));
+    if let Some(unknown) = asked.find(|partition| call.go && !partition.known) {
         let message = narad_text::names::explain_missing_partition_stats(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
@@ -201,16 +202,16 @@ pub(super) async fn describe(
     let stats = view
         .partitions
         .iter()
-        .filter(|one| which.partition.is_none_or(|index| index == one.index))
-        .map(|one| PartitionStats {
-            index: one.index,
-            segments: one.segments,
-            oldest_offset: one.start,
-            next_offset: one.hwm,
-            high_watermark: one.hwm,
-            size_bytes: one.bytes,
-            oldest_segment_at: times.get(&one.index).map(|time| time.0 / 1_000),
-            owner_node: one.owner.clone(),
+        .filter(|partition| which.partition.is_none_or(|index| index == partition.index))
+        .map(|partition| PartitionStats {
+            index: partition.index,
+            segments: partition.segments,
+            oldest_offset: partition.start,
+            next_offset: partition.hwm,
+            high_watermark: partition.hwm,
+            size_bytes: partition.bytes,
+            oldest_segment_at: times.get(&partition.index).map(|time| time.0 / 1_000),
+            owner_node: partition.owner.clone(),
         });
     Ok(Json(Topic {
         partition_stats: Some(stats.collect()),
@@ -233,16 +234,23 @@ pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResul
     let due = topic
         .partitions
         .iter()
-        .filter(|one| one.ready() + one.backlog.blocked > 0);
+        .filter(|partition| partition.ready() + partition.backlog.blocked > 0);
     // An owner that has not read its oldest record yet reports an age of 0.
-    let (aged, unread): (Vec<_>, Vec<_>) = due.partition(|one| one.backlog.oldest_ready_ms > 0);
+    let (aged, unread): (Vec<_>, Vec<_>) =
+        due.partition(|partition| partition.backlog.oldest_ready_ms > 0);
     let unread = unread
         .iter()
-        .filter(|one| one.ready() > 0 && one.failure.is_empty());
-    let unknown = (topic.partitions.iter()).filter(|one| !one.known || !one.failure.is_empty());
+        .filter(|partition| partition.ready() > 0 && partition.failure.is_empty());
+    let unknown = topic
+        .partitions
+        .iter()
+        .filter(|partition| !partition.known || !partition.failure.is_empty());
     Ok(Json(Age {
         unknown_partitions: unknown.count() + unread.count(),
-        oldest_waiting_ms: aged.iter().map(|one| one.backlog.oldest_ready_ms).max(),
+        oldest_waiting_ms: aged
+            .iter()
+            .map(|partition| partition.backlog.oldest_ready_ms)
+            .max(),
     }))
 }
 
@@ -332,7 +340,8 @@ pub(super) async fn create(
     _: NoQuery,
     Json(mut wanted): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic, 201>> {
-    let (api, (settings, _)) = (call.caller_api_session().await?, wanted.settings()?);
+    let api = call.caller_api_session().await?;
+    let (settings, _) = wanted.settings()?;
     let name = parse_topic_name(&wanted.name.unwrap_or_default())?;
     let partitions = wanted.partitions.filter(|count| *count > 0);
     if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
@@ -379,7 +388,8 @@ pub(super) async fn alter(
     _: NoQuery,
     Json(mut wanted): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic>> {
-    let (api, (settings, change)) = (call.caller_api_session().await?, wanted.settings()?);
+    let api = call.caller_api_session().await?;
+    let (settings, change) = wanted.settings()?;
     if wanted.name.is_some() || wanted.parent.is_some() || wanted.fanout_delay_ms.is_some() {
         return Err(Problem::bad_request(
             "name, parent and delay cannot be changed here",
@@ -441,10 +451,14 @@ impl AffectedTopicsResponse {
 
 impl super::bodies::ResponseBody for AffectedTopicsResponse {
     fn into_reply(self) -> super::reply::Reply {
-        let (mut reply, mut items, mut bytes) = (super::reply::empty_response(204), Vec::new(), 0);
-        for one in &self.0 {
-            let (topic, relation, records) = (&one.topic, &one.relation, one.records);
-            let exact = u8::from(one.exact);
+        let mut reply = super::reply::empty_response(204);
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        for lag in &self.0 {
+            let topic = &lag.topic;
+            let relation = &lag.relation;
+            let records = lag.records;
+            let exact = u8::from(lag.exact);
             let item = format!("\"{topic}\";relation={relation};records={records};exact=?{exact}");
             bytes += item.len() + 2;
             if bytes > TOUCHES_MAX_BYTES {
@@ -469,7 +483,8 @@ pub(super) async fn delete(
     _: NoQuery,
     (): (),
 ) -> HandlerResult<AffectedTopicsResponse> {
-    let (api, name) = (call.caller_api_session().await?, call.args[0]);
+    let api = call.caller_api_session().await?;
+    let name = call.args[0];
     let touched =
         AffectedTopicsResponse::from_removal_preview(api.preview_delete_topic(name).await)?;
     api.delete_topic(name).await?;

@@ -137,7 +137,8 @@ pub(super) async fn add(
         (Some(password), false, false) => NewSecret::Password(Secret(password)),
         (None, true, false) => NewSecret::Token,
         (None, false, true) => {
-            let (api, grants) = (call.caller_api_session().await?, Some(grants(new.grants)?));
+            let api = call.caller_api_session().await?;
+            let grants = Some(grants(new.grants)?);
             let (user, key) = api.set_access_key(&new.username, grants).await?;
             return Ok(Json(User {
                 access_key_id: Some(key.id),
@@ -197,7 +198,8 @@ pub(super) async fn set_password(
     _: NoQuery,
     Json(new): Json<NewPassword>,
 ) -> HandlerResult<EmptyResponse> {
-    let (api, name) = (call.caller_api_session().await?, call.args[0]);
+    let api = call.caller_api_session().await?;
+    let name = call.args[0];
     if api.caller.who.user() == Some(name)
         && api
             .caller

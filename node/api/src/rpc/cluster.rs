@@ -73,7 +73,8 @@ pub(super) async fn decommission(
 ) -> RpcResult {
     let params = params.get()?;
     let id = parse_node_id(params.get_node()?.to_str()?)?;
-    let (draining, dry_run) = (!params.get_cancel(), params.get_dry_run());
+    let draining = !params.get_cancel();
+    let dry_run = params.get_dry_run();
     if !dry_run {
         api.set_draining(&id, draining).await?;
     }

@@ -76,7 +76,8 @@ fn serve_moved(
     moved: Moved,
 ) -> LocalBoxFuture<'static, ()> {
     async move {
-        let (ctx, connection) = (api.shard().ctx.clone(), api.connection.clone());
+        let ctx = api.shard().ctx.clone();
+        let connection = api.connection.clone();
         let served = accept::run_rpc_task(&ctx, "rpc", serve(api, stream, socket, Some(moved)));
         accept::run_rpc_until_shutdown(&ctx, &connection, served).await;
     }

@@ -199,10 +199,8 @@ async fn relay(
     results.get().set_full_of_delays(is_full());
     let mut slots = results.get().init_slots(list_len(count));
     for index in 0..list_len(count) {
-        let (slot, mut out) = (
-            appended.offset_of_record(index as usize),
-            slots.reborrow().get(index),
-        );
+        let slot = appended.offset_of_record(index as usize);
+        let mut out = slots.reborrow().get(index);
         out.set_offset(slot.offset.0);
         out.set_duplicate(slot.is_duplicate);
     }
@@ -213,7 +211,8 @@ fn read_relay(
     params: peer::RelayParams,
 ) -> Result<(PartitionKey, narad_storage::Batch), WireFault> {
     let key = read_partition_key(params.get()?.get_partition()?);
-    let (list, mut extras) = (params.get()?.get_records()?, Vec::new());
+    let list = params.get()?.get_records()?;
+    let mut extras = Vec::new();
     check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let bytes = records.iter().map(|record| record.bytes()).sum();
@@ -299,21 +298,21 @@ fn write_stats(
     stats: &[PartitionStat],
 ) {
     for (index, stat) in (0u32..).zip(stats) {
-        let mut one = list.reborrow().get(index);
+        let mut entry = list.reborrow().get(index);
         let figures = stat.figures.unwrap_or_default();
-        one.set_topic(stat.copy.key.topic.0);
-        one.set_index(stat.copy.key.partition.0);
-        one.set_epoch(stat.copy.epoch.0);
-        one.set_start(figures.start.0);
-        one.set_hwm(figures.hwm.0);
-        one.set_frontier(figures.frontier.0);
-        one.set_bytes(figures.bytes);
-        narad_wire::write_fields!(one.reborrow(), stat; failure, lags[lag]);
-        one.set_segments(figures.segments);
-        one.set_failures(figures.failures);
+        entry.set_topic(stat.copy.key.topic.0);
+        entry.set_index(stat.copy.key.partition.0);
+        entry.set_epoch(stat.copy.epoch.0);
+        entry.set_start(figures.start.0);
+        entry.set_hwm(figures.hwm.0);
+        entry.set_frontier(figures.frontier.0);
+        entry.set_bytes(figures.bytes);
+        narad_wire::write_fields!(entry.reborrow(), stat; failure, lags[lag]);
+        entry.set_segments(figures.segments);
+        entry.set_failures(figures.failures);
         if let Some(expiring) = figures.expiring {
-            write_expiring(one.reborrow().init_expiring(), expiring);
+            write_expiring(entry.reborrow().init_expiring(), expiring);
         }
-        write_backlog(one.init_backlog(), &figures.backlog);
+        write_backlog(entry.init_backlog(), &figures.backlog);
     }
 }

@@ -44,10 +44,8 @@ pub(super) async fn cancel(
     results: &mut node::CancelResults,
 ) -> RpcResult {
     let params = message.get()?;
-    let (topic, id) = (
-        params.get_topic()?.to_string()?,
-        params.get_dedup_id()?.to_vec(),
-    );
+    let topic = params.get_topic()?.to_string()?;
+    let id = params.get_dedup_id()?.to_vec();
     let key = params.has_key().then_some(params.get_key()?.to_vec());
     let named = super::records::parse_optional_partition(params.get_partition())?;
     drop(message);
@@ -118,12 +116,12 @@ pub(super) async fn jobs(
     }
     let mut list = answer.init_jobs(list_len(view.jobs.len()));
     for (index, job) in (0..).zip(&view.jobs) {
-        let mut one = list.reborrow().get(index);
-        write_fields!(one.reborrow(), job; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address, reason_lost);
+        let mut entry = list.reborrow().get(index);
+        write_fields!(entry.reborrow(), job; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address, reason_lost);
         if let Some(reason) = &job.reason {
-            one.set_reason(reason);
+            entry.set_reason(reason);
         }
-        write_record(one.init_record(), job.record.get());
+        write_record(entry.init_record(), job.record.get());
     }
     Ok(())
 }
@@ -149,7 +147,8 @@ pub(super) async fn redrive_job(
     results: &mut node::RedriveJobResults,
 ) -> RpcResult {
     let params = params.get()?;
-    let (name, partition) = (params.get_topic()?.to_str()?, params.get_partition());
+    let name = params.get_topic()?.to_str()?;
+    let partition = params.get_partition();
     let place = (PartitionIndex(partition), Offset(params.get_offset()));
     let to = api.redrive_job(name, place).await?;
     results.get().set_to(&to);

@@ -63,7 +63,8 @@ pub(super) fn parse_optional_partition(index: i32) -> Result<Option<PartitionInd
 fn read_produce(params: node::ProduceParams) -> Result<ParsedProduceRequest, WireFault> {
     let params = params.get()?;
     let partition = parse_optional_partition(params.get_partition())?;
-    let (list, mut extras) = (params.get_records()?, Vec::new());
+    let list = params.get_records()?;
+    let mut extras = Vec::new();
     faults::check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     ParsedProduceRequest::new(
@@ -230,7 +231,8 @@ pub(super) async fn replay(
         max_records: params.get_max_records() as usize,
         max_bytes: params.get_max_bytes() as usize,
     };
-    let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
+    let topic = params.get_topic()?.to_string()?;
+    let local_only = params.get_local_only();
     drop(message);
     let batch = api.replay(&topic, range, local_only).await?;
     let room = deliveries_message_bytes(batch.records.len(), batch.bytes());
@@ -241,9 +243,9 @@ pub(super) async fn replay(
 /// Writes each produced record's outcome into the RPC response.
 fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[ProducedRecordOutcome]) {
     let mut results = builder.init_results(list_len(placed.len()));
-    for (index, one) in (0u32..).zip(placed) {
+    for (index, outcome) in (0u32..).zip(placed) {
         let mut result = results.reborrow().get(index);
-        match one {
+        match outcome {
             ProducedRecordOutcome::Committed {
                 partition,
                 offset,
@@ -272,17 +274,17 @@ fn fill_leased(
         builder.set_receipt(api.receipts.issue(got.guard, visibility_ms));
     }
     let mut list = builder.init_records(list_len(got.records.len()));
-    for (index, one) in (0u32..).zip(&got.records) {
+    for (index, delivered) in (0u32..).zip(&got.records) {
         let mut delivery = list.reborrow().get(index);
-        delivery.set_deliveries(one.deliveries);
-        delivery.set_alone(one.alone);
-        delivery.set_first_ms(one.first.unwrap_or_default().0);
+        delivery.set_deliveries(delivered.deliveries);
+        delivery.set_alone(delivered.alone);
+        delivery.set_first_ms(delivered.first.unwrap_or_default().0);
         delivery.set_topic_id(got.topic.0);
         let mut lease = delivery.reborrow().init_lease();
-        lease.set_partition(one.lease.partition.0);
-        lease.set_offset(one.lease.offset.0);
-        lease.set_nonce(one.lease.nonce.0);
-        write_record(delivery.init_record(), one.record.get());
+        lease.set_partition(delivered.lease.partition.0);
+        lease.set_offset(delivered.lease.offset.0);
+        lease.set_nonce(delivered.lease.nonce.0);
+        write_record(delivery.init_record(), delivered.record.get());
     }
 }
 
@@ -313,10 +315,10 @@ fn fill_settled(
     settled: &SettleResults,
 ) {
     for (index, result) in (0u32..).zip(settled) {
-        let mut one = builder.reborrow().get(index);
+        let mut entry = builder.reborrow().get(index);
         match result {
-            Ok(()) => one.set_ok(()),
-            Err(fault) => write_fault(one.init_error(), fault),
+            Ok(()) => entry.set_ok(()),
+            Err(fault) => write_fault(entry.init_error(), fault),
         }
     }
 }
@@ -329,8 +331,8 @@ fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBat
     builder.set_skipped(batch.skipped);
     let mut list = builder.init_records(list_len(batch.records.len()));
     for (index, (offset, record)) in (0u32..).zip(&batch.records) {
-        let mut one = list.reborrow().get(index);
-        one.set_offset(offset.0);
-        write_record(one.init_record(), record.get());
+        let mut entry = list.reborrow().get(index);
+        entry.set_offset(offset.0);
+        write_record(entry.init_record(), record.get());
     }
 }

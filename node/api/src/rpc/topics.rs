@@ -86,7 +86,10 @@ pub(super) async fn alter(
             "name each setting that is to be changed once",
         ));
     }
-    let change: Result<_, _> = list.iter().map(|one| one.map(setting_from_wire)).collect();
+    let change: Result<_, _> = list
+        .iter()
+        .map(|setting| setting.map(setting_from_wire))
+        .collect();
     let change = change.map_err(|_| {
         faults::invalid(
             "a setting that this node does not know",

@@ -80,10 +80,8 @@ pub(super) async fn change_grants(
     results: &mut node::ChangeGrantsResults,
 ) -> RpcResult {
     let params = params.get()?;
-    let (grant, revoke) = (
-        read_grants(params.get_grant()?)?,
-        read_grants(params.get_revoke()?)?,
-    );
+    let grant = read_grants(params.get_grant()?)?;
+    let revoke = read_grants(params.get_revoke()?)?;
     let user = api
         .change_grants(params.get_name()?.to_str()?, Some(revoke), grant)
         .await?;

@@ -64,9 +64,10 @@ pub(super) fn cache_receive_response(
 ) {
     let leases = leased
         .iter()
-        .map(|one| (one.lease, one.deliveries, one.first))
+        .map(|record| (record.lease, record.deliveries, record.first))
         .collect();
-    let (now, mut kept) = (mono_ms(), kept());
+    let now = mono_ms();
+    let mut kept = kept();
     if kept.by_age.len() >= KEPT_MAX
         && let Some((at, oldest)) = kept.by_age.pop_front()
         // A newer receive may have been cached under the same attempt id since.

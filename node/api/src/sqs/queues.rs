@@ -27,10 +27,8 @@ fn not_empty<T>(list: Vec<T>, name: &str) -> Result<Vec<T>, Error> {
 
 impl SqsCall<'_> {
     pub(super) async fn create_queue(&self, answer: &mut Answer) -> Done {
-        let (name, attributes) = (
-            self.params().required("QueueName")?,
-            self.params().text_map(ATTRIBUTES, "Name")?,
-        );
+        let name = self.params().required("QueueName")?;
+        let attributes = self.params().text_map(ATTRIBUTES, "Name")?;
         let mut draft = Draft::new(name, &attributes, wall_ms())?;
         // Only this action spells `tags` in lower case in JSON, and some clients send `Tags`
         // anyway.
@@ -96,10 +94,8 @@ impl SqsCall<'_> {
             .params()
             .text("NextToken")?
             .filter(|token| !token.is_empty());
-        let (after, max) = (
-            token.map(read).transpose()?.unwrap_or_default(),
-            asked.unwrap_or(LISTED_MAX) as usize,
-        );
+        let after = token.map(read).transpose()?.unwrap_or_default();
+        let max = asked.unwrap_or(LISTED_MAX) as usize;
         let found = self
             .api
             .list_sqs_queue_names(&after, max + 1, wanted)
@@ -135,7 +131,11 @@ impl SqsCall<'_> {
 
     pub(super) async fn get_queue_attributes(&self, answer: &mut Answer) -> Done {
         let asked = self.params().texts(["AttributeNames", "AttributeName"])?;
-        let is_asked = |name: &str| asked.iter().any(|one| *one == name || *one == "All");
+        let is_asked = |name: &str| {
+            asked
+                .iter()
+                .any(|wanted| *wanted == name || *wanted == "All")
+        };
         // Workers and autoscalers poll the message counts often, and reading those needs no call to
         // the Raft leader.
         let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
@@ -153,7 +153,9 @@ impl SqsCall<'_> {
         }
         let mut all = draft.attributes(&self.site);
         let is_known = |name: &str| {
-            name == "All" || COUNTS.contains(&name) || all.iter().any(|one| one.0 == name)
+            name == "All"
+                || COUNTS.contains(&name)
+                || all.iter().any(|attribute| attribute.0 == name)
         };
         if let Some(name) = asked.iter().find(|name| !is_known(name)) {
             return Err(unknown(name).into());
@@ -211,10 +213,8 @@ impl SqsCall<'_> {
     }
 
     pub(super) async fn add_permission(&self) -> Done {
-        let (label, accounts) = (
-            self.params().required("Label")?,
-            self.params().texts(["AWSAccountIds", "AWSAccountId"])?,
-        );
+        let label = self.params().required("Label")?;
+        let accounts = self.params().texts(["AWSAccountIds", "AWSAccountId"])?;
         let actions = self.params().texts(["Actions", "ActionName"])?;
         self.alter(|draft| draft.add_permission(label, &accounts, &actions, &self.site))
             .await

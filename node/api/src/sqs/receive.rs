@@ -37,11 +37,10 @@ impl SqsCall<'_> {
         answer: &mut Answer,
         lease: impl LeaseRecordsFn,
     ) -> Done {
-        let (topic, params) = (self.topic(Operation::Consume).await?, self.params());
-        let (wanted, visibility_s) = (
-            Wanted::read(params)?,
-            params.number("VisibilityTimeout", VISIBILITY_S)?,
-        );
+        let topic = self.topic(Operation::Consume).await?;
+        let params = self.params();
+        let wanted = Wanted::read(params)?;
+        let visibility_s = params.number("VisibilityTimeout", VISIBILITY_S)?;
         let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
         let request = ConsumeCallParams {
             topic: topic.name.0.clone(),
@@ -80,14 +79,17 @@ impl SqsCall<'_> {
                 (leased, (id, wall_ms(), visibility_ms / 1_000))
             }
         };
-        let mut messages: Vec<_> = leased.iter().map(|one| received(one, receipt)).collect();
+        let mut messages: Vec<_> = leased
+            .iter()
+            .map(|delivered| received(delivered, receipt))
+            .collect();
         if topic.settings.ordered {
             sort_groups(&mut messages);
         }
         answer.reserve(
             leased
                 .iter()
-                .map(|one| one.record.bytes() + MESSAGE_COST_BYTES)
+                .map(|delivered| delivered.record.bytes() + MESSAGE_COST_BYTES)
                 .sum(),
         );
         narad_sqs::received::write(answer, &messages, &topic, &wanted, &self.site);
@@ -108,13 +110,11 @@ impl SqsCall<'_> {
         earlier: attempts::CachedSqsReceive,
         visibility_ms: u32,
     ) -> Done<Option<(Vec<DeliveredRecord>, attempts::SharedReceiptHandleFields)>> {
-        let (name, how) = (
-            topic.name.as_str(),
-            Settle::Extend {
-                visibility_ms: visibility_ms.into(),
-            },
-        );
-        let leases = earlier.leases.iter().map(|one| one.0).collect();
+        let name = topic.name.as_str();
+        let how = Settle::Extend {
+            visibility_ms: visibility_ms.into(),
+        };
+        let leases = earlier.leases.iter().map(|held| held.0).collect();
         let mut leased = Vec::new();
         let extended = self
             .api
@@ -148,20 +148,20 @@ impl SqsCall<'_> {
 }
 
 fn received(
-    one: &DeliveredRecord,
+    delivered: &DeliveredRecord,
     (topic, received, visibility_s): attempts::SharedReceiptHandleFields,
 ) -> Received<'_> {
     Received {
-        record: one.record.get(),
+        record: delivered.record.get(),
         receipt: Receipt {
             topic,
-            partition: one.lease.partition,
-            offset: one.lease.offset,
-            nonce: one.lease.nonce,
+            partition: delivered.lease.partition,
+            offset: delivered.lease.offset,
+            nonce: delivered.lease.nonce,
             received,
             visibility_s,
         },
-        deliveries: one.deliveries,
-        first_delivered: one.first,
+        deliveries: delivered.deliveries,
+        first_delivered: delivered.first,
     }
 }

@@ -93,11 +93,12 @@ impl SqsCall<'_> {
             .into_iter()
             .map(|message| message.map(&mut named))
             .collect();
-        let (name, sender) = (topic.name.as_str(), self.api.caller.who.user());
+        let name = topic.name.as_str();
+        let sender = self.api.caller.who.user();
         let extras: Vec<_> = all
             .iter()
             .flatten()
-            .map(|one| one.message.extras(&one.id, sender, self.trace))
+            .map(|entry| entry.message.extras(&entry.id, sender, self.trace))
             .collect();
         if extras.is_empty() {
             return Ok(all);
@@ -106,7 +107,7 @@ impl SqsCall<'_> {
             .iter()
             .flatten()
             .zip(&extras)
-            .map(|(one, extras)| one.message.record(extras));
+            .map(|(entry, extras)| entry.message.record(extras));
         let placed = self
             .api
             .produce(ParsedProduceRequest::new(
@@ -117,7 +118,11 @@ impl SqsCall<'_> {
             )?)
             .await;
         self.api.ctx().metrics.count_call(Counted::Produce, &placed);
-        for (outcome, placed) in all.iter_mut().filter(|one| one.is_ok()).zip(placed?) {
+        for (outcome, placed) in all
+            .iter_mut()
+            .filter(|outcome| outcome.is_ok())
+            .zip(placed?)
+        {
             match (placed, outcome.as_mut()) {
                 (ProducedRecordOutcome::Refused(fault), _) => *outcome = Err(error(&fault)),
                 (

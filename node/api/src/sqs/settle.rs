@@ -123,17 +123,16 @@ impl SqsCall<'_> {
         topic: &Topic,
         entries: &[Params<'_>],
     ) -> Done<Vec<Result<(), Error>>> {
-        let (mut outcomes, mut wishes) = (Vec::with_capacity(entries.len()), Vec::new());
+        let mut outcomes = Vec::with_capacity(entries.len());
+        let mut wishes = Vec::new();
         for (at, entry) in entries.iter().enumerate() {
             outcomes.push(
                 Wish::read(*entry, topic, self.request.action).map(|wish| wishes.push((at, wish))),
             );
         }
-        for same in wishes.chunk_by(|one, next| one.1.how == next.1.how) {
-            let (how, leases) = (
-                same[0].1.how,
-                same.iter().map(|(_, wish)| wish.lease).collect(),
-            );
+        for same in wishes.chunk_by(|wish, next| wish.1.how == next.1.how) {
+            let how = same[0].1.how;
+            let leases = same.iter().map(|(_, wish)| wish.lease).collect();
             let settled = self
                 .api
                 .settle_or_extend_leases(

@@ -33,7 +33,8 @@ impl SqsCall<'_> {
     }
 
     pub(super) async fn start_message_move_task(&self, answer: &mut Answer) -> Done {
-        let (source, rate) = (self.source()?, self.params().number(RATE, MOVES_PER_S)?);
+        let source = self.source()?;
+        let rate = self.params().number(RATE, MOVES_PER_S)?;
         let to = self
             .params()
             .text(DESTINATION)?
@@ -54,17 +55,14 @@ impl SqsCall<'_> {
     }
 
     pub(super) async fn list_message_move_tasks(&self, answer: &mut Answer) -> Done {
-        let (source, max) = (
-            self.source()?,
-            self.params()
-                .number("MaxResults", 1..=REDRIVE_HISTORY_MAX as u32)?,
-        );
+        let source = self.source()?;
+        let max = self
+            .params()
+            .number("MaxResults", 1..=REDRIVE_HISTORY_MAX as u32)?;
         let all = found(SOURCE, self.api.list_redrives(source).await)?;
         let latest = all.iter().take(max.unwrap_or(1) as usize);
-        let (names, source) = (
-            ["Results", "ListMessageMoveTasksResultEntry"],
-            self.site.arn(source),
-        );
+        let names = ["Results", "ListMessageMoveTasksResultEntry"];
+        let source = self.site.arn(source);
         answer.list(names, latest, |fields, task| {
             self.write_task(fields, task, &source)
         });

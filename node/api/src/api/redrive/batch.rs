@@ -64,25 +64,23 @@ pub(super) fn group_by_destination<'a>(
     redrive: &Redrive,
     leased: Vec<&'a DeliveredRecord>,
 ) -> DeadLettersByDestination<'a> {
-    let (sources, mut sorted) = (
-        dead_letter_sources(state, from),
-        DeadLettersByDestination::default(),
-    );
-    for one in leased {
-        let letter = one.record.to_record();
+    let sources = dead_letter_sources(state, from);
+    let mut sorted = DeadLettersByDestination::default();
+    for delivered in leased {
+        let letter = delivered.record.to_record();
         let name = match &redrive.to {
             Some(to) => Some(to.as_str()),
             None if redrive.is_sqs_move_task() && letter.origin().is_none() => None,
             None => source_topic(&letter, &sources),
         };
         let Some(name) = name else {
-            sorted.homeless.push(one);
+            sorted.homeless.push(delivered);
             continue;
         };
         let (partitions, skips_delay) = partitions_and_delay(state, from, name);
         let redriven = match redrive.is_sqs_move_task() {
             true => RedriveRecord {
-                record: new_message(from, one, letter),
+                record: new_message(from, delivered, letter),
                 partition: None,
                 needs_hand_over: skips_delay,
             },
@@ -97,15 +95,16 @@ pub(super) fn group_by_destination<'a>(
             .going
             .entry(way)
             .or_default()
-            .push((one, redriven.record));
+            .push((delivered, redriven.record));
     }
     sorted
 }
 
 /// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved
 /// again after a crash.
-fn new_message(from: &Topic, one: &DeliveredRecord, letter: Record) -> Record {
-    let (record, lease) = (narad_sqs::message::moved(letter), one.lease);
+fn new_message(from: &Topic, delivered: &DeliveredRecord, letter: Record) -> Record {
+    let record = narad_sqs::message::moved(letter);
+    let lease = delivered.lease;
     match from.settings.ordered {
         true => record.dedup_id(format!("{}-{}-{}", from.id, lease.partition, lease.offset)),
         false => record,
@@ -116,9 +115,10 @@ fn new_message(from: &Topic, one: &DeliveredRecord, letter: Record) -> Record {
 pub(super) fn no_destination_error(
     state: &MetaState,
     from: &Topic,
-    one: &DeliveredRecord,
+    delivered: &DeliveredRecord,
 ) -> WireFault {
-    let (letter, source) = (one.record.to_record(), &from.name);
+    let letter = delivered.record.to_record();
+    let source = &from.name;
     let message = match letter.origin() {
         None => format!("a message was sent to {source} directly"),
         Some((name, _)) if state.names.get(name).is_none() => format!(
@@ -135,7 +135,8 @@ pub(super) fn no_destination_error(
 pub(super) async fn produce_and_ack_dead_letters<'a>(
     api: &Api,
     from: &Topic,
-    (way, going): (RedriveDestination, Vec<(&'a DeliveredRecord, Record)>),
+    way: RedriveDestination,
+    going: Vec<(&'a DeliveredRecord, Record)>,
 ) -> RedriveSendResult<'a> {
     let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
     let request = ParsedProduceRequest::new(
@@ -145,15 +146,20 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
         way.needs_hand_over.into(),
     );
     drop(records);
-    let (mut stored, mut refused) = (Vec::new(), Vec::new());
+    let mut stored = Vec::new();
+    let mut refused = Vec::new();
     match async { api.produce(request?).await }.await {
-        Err(fault) => refused.extend(letters.into_iter().map(|one| (one, fault.clone()))),
+        Err(fault) => refused.extend(
+            letters
+                .into_iter()
+                .map(|delivered| (delivered, fault.clone())),
+        ),
         Ok(placed) => {
-            for (one, placed) in letters.into_iter().zip(placed) {
+            for (delivered, placed) in letters.into_iter().zip(placed) {
                 match placed {
-                    ProducedRecordOutcome::Refused(fault) => refused.push((one, *fault)),
+                    ProducedRecordOutcome::Refused(fault) => refused.push((delivered, *fault)),
                     ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
-                        stored.push(one.lease)
+                        stored.push(delivered.lease)
                     }
                 }
             }
@@ -165,7 +171,8 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
 
 /// Acks moved records, retrying for a while, because an unacked record would be moved twice.
 async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResults {
-    let (until, mut acks) = (mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS), Vec::new());
+    let until = mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS);
+    let mut acks = Vec::new();
     while !leases.is_empty() {
         let asked = std::mem::take(&mut leases);
         let settled = api.settle_or_extend_leases(

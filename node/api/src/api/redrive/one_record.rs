@@ -155,11 +155,13 @@ impl Api {
         place: RecordPosition,
         to: &str,
     ) -> Result<(), WireFault> {
-        let (action, by) = (JobAction::Discard, String::new());
+        let action = JobAction::Discard;
+        let by = String::new();
         let ack = QueueCommand::Settle { place, action, by };
         match self.send_command_to_owner(from, place.0, ack).await {
             Err(fault) if fault.detail != JOB_FINISHED_ERROR_DETAIL => {
-                let (record, why) = (record_name(from, place), fault.message);
+                let record = record_name(from, place);
+                let why = fault.message;
                 let message = format!(
                     "{record} is stored in {to}, but may still be a dead letter too: {why}"
                 );

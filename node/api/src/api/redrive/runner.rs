@@ -48,7 +48,7 @@ fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Op
     let runner = topic
         .partitions
         .iter()
-        .map(|one| &one.owner)
+        .map(|assignment| &assignment.owner)
         .find(|owner| state.is_alive(owner));
     (runner == Some(&ctx.id)).then_some(redrive)
 }
@@ -56,8 +56,9 @@ fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Op
 /// Runs all of this node's redrives on one shard, until the future is dropped.
 pub(crate) async fn run_active_redrives(frontend: Frontend) {
     let ctx = frontend.router.shard.ctx.clone();
-    let (mut meta, mut ids, mut running) =
-        (ctx.meta.clone(), BTreeSet::new(), FuturesUnordered::new());
+    let mut meta = ctx.meta.clone();
+    let mut ids = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
     if ctx
         .confirmed
         .clone()
@@ -91,7 +92,9 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
         match select(pin!(changed), pin!(ended)).await {
             Either::Left((Err(_), _)) => return,
             Either::Left((Ok(()), _)) => {}
-            Either::Right((id, _)) => drop(ids.remove(&id)),
+            Either::Right((id, _)) => {
+                ids.remove(&id);
+            }
         }
     }
 }
@@ -120,9 +123,11 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
         return id;
     };
     runner.report(None).await;
-    let (mut reported_at, mut end) = (mono_ms(), None);
+    let mut reported_at = mono_ms();
+    let mut end = None;
     while let Some(status) = runner.status() {
-        let (began, before) = (mono_ms(), runner.redrive.moved);
+        let began = mono_ms();
+        let before = runner.redrive.moved;
         if end.is_none() {
             end = runner.step(&status).await;
             if let Some(end) = &end {
@@ -153,7 +158,8 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
 impl Runner {
     fn new(frontend: &Frontend, id: TopicId) -> Option<Self> {
         let shard = &frontend.router.shard;
-        let (ctx, state) = (&shard.ctx, shard.ctx.applied_metadata());
+        let ctx = &shard.ctx;
+        let state = shard.ctx.applied_metadata();
         let topic = state.topics.get(&id)?.clone();
         let redrive = own_redrive(ctx, &state, &topic)?.clone();
         let who = redrive
@@ -239,27 +245,44 @@ impl Runner {
 
     /// Finds the partitions that have records older than the redrive. Returns whether any may have.
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
-        let (counts, ends) = (
-            self.api.count_queue_records(&self.topic).await?,
-            &self.redrive.ends,
-        );
-        let end = |one: &PartitionView| ends.get(one.index as usize).map_or(0, |end| end.0);
-        let later = |one: &PartitionView| one.hwm.saturating_sub(end(one)).min(one.waiting());
+        let counts = self.api.count_queue_records(&self.topic).await?;
+        let ends = &self.redrive.ends;
+        let end =
+            |partition: &PartitionView| ends.get(partition.index as usize).map_or(0, |end| end.0);
+        let later = |partition: &PartitionView| {
+            partition
+                .hwm
+                .saturating_sub(end(partition))
+                .min(partition.waiting())
+        };
         self.leftovers.later = counts.partitions.iter().map(later).sum();
         self.open = counts.partitions;
-        self.open.retain(|one| one.frontier < end(one));
-        self.round = Vec::from_iter(self.open.iter().map(|one| PartitionIndex(one.index)));
-        let unknown = counts.unknown.iter().find(|one| end(one) > 0);
+        self.open
+            .retain(|partition| partition.frontier < end(partition));
+        self.round = Vec::from_iter(
+            self.open
+                .iter()
+                .map(|partition| PartitionIndex(partition.index)),
+        );
+        let unknown = counts.unknown.iter().find(|partition| end(partition) > 0);
         if self.open.is_empty() && unknown.is_none() {
             return Ok(false);
         } else if !std::mem::replace(&mut self.is_idle, true) {
             return Ok(true);
         }
         let is_task = self.redrive.is_sqs_move_task();
-        self.check_stall(is_task && self.open.iter().any(|one| one.backlog.spent > 0))?;
-        if let Some(one) = unknown {
-            let why =
-                narad_text::names::explain_missing_partition_stats(self.topic.name.as_str(), one);
+        self.check_stall(
+            is_task
+                && self
+                    .open
+                    .iter()
+                    .any(|partition| partition.backlog.spent > 0),
+        )?;
+        if let Some(partition) = unknown {
+            let why = narad_text::names::explain_missing_partition_stats(
+                self.topic.name.as_str(),
+                partition,
+            );
             return Err(super::away(why));
         } else if !is_task && !self.leftovers.should_poll_again(&self.open, ends) {
             return Ok(false);
@@ -271,7 +294,8 @@ impl Runner {
     /// Fails if the redrive is blocked permanently. Leases and delays do not count, since they
     /// expire.
     fn check_stall(&self, has_spent: bool) -> Result<(), WireFault> {
-        let (state, name) = (self.api.ctx().applied_metadata(), &self.topic.name);
+        let state = self.api.ctx().applied_metadata();
+        let name = &self.topic.name;
         let topic = state.topics.get(&self.topic.id).unwrap_or(&self.topic);
         let next = topic.settings.dead_letter.as_ref();
         if topic.settings.paused {
@@ -292,7 +316,8 @@ impl Runner {
     }
 
     async fn move_batch(&mut self, partition: PartitionIndex) -> Result<(), WireFault> {
-        let (is_task, rate) = (self.redrive.is_sqs_move_task(), self.redrive.records_per_s);
+        let is_task = self.redrive.is_sqs_move_task();
+        let rate = self.redrive.records_per_s;
         let end = self.redrive.ends[partition.0 as usize];
         let request = ConsumeCallParams {
             topic: self.topic.name.0.clone(),
@@ -329,10 +354,10 @@ impl Runner {
         self.is_idle = false;
         self.leftovers.reset_idle_rounds();
         // `below` does not filter redeliveries, so records newer than the redrive can still arrive.
-        let is_wanted = |one: &&DeliveredRecord| is_task || one.lease.offset < end;
+        let is_wanted = |letter: &&DeliveredRecord| is_task || letter.lease.offset < end;
         let (wanted, later): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
         let mut staying = self.send(wanted).await?;
-        staying.extend(later.into_iter().map(|one| (one, None)));
+        staying.extend(later.into_iter().map(|letter| (letter, None)));
         self.leftovers.keep_leased(staying);
         leased.guard.disarm();
         self.round.push(partition);
@@ -346,18 +371,18 @@ impl Runner {
         &mut self,
         leased: Vec<&'a DeliveredRecord>,
     ) -> Result<Vec<(&'a DeliveredRecord, Option<String>)>, WireFault> {
-        let (state, is_task) = (
-            self.api.ctx().applied_metadata(),
-            self.redrive.is_sqs_move_task(),
-        );
+        let state = self.api.ctx().applied_metadata();
+        let is_task = self.redrive.is_sqs_move_task();
         let sorted = batch::group_by_destination(&state, &self.topic, &self.redrive, leased);
-        let sending = futures::stream::iter(sorted.going)
-            .map(|going| batch::produce_and_ack_dead_letters(&self.api, &self.topic, going));
+        let sending = futures::stream::iter(sorted.going).map(|(way, going)| {
+            batch::produce_and_ack_dead_letters(&self.api, &self.topic, way, going)
+        });
         let sent: Vec<_> = sending
             .buffer_unordered(CONCURRENT_PRODUCES_MAX)
             .collect()
             .await;
-        let (mut staying, mut failure) = (Vec::new(), None);
+        let mut staying = Vec::new();
+        let mut failure = None;
         for RedriveSendResult { way, refused, acks } in sent {
             if let moved @ 1.. = acks.iter().flatten().count() as u64 {
                 self.redrive.moved += moved;
@@ -369,7 +394,7 @@ impl Runner {
             if refused.is_empty() {
                 self.failing.remove(&way);
             }
-            for (one, fault) in refused {
+            for (letter, fault) in refused {
                 if is_task {
                     failure.get_or_insert(fault);
                     continue;
@@ -384,15 +409,15 @@ impl Runner {
                 if is_transient(&fault) && self.may_retry(&way) {
                     failure.get_or_insert(WireFault { message, ..fault });
                 } else {
-                    staying.push((one, Some(message)));
+                    staying.push((letter, Some(message)));
                 }
             }
         }
-        if let Some(one) = sorted.homeless.first().filter(|_| is_task) {
-            failure.get_or_insert(batch::no_destination_error(&state, &self.topic, one));
+        if let Some(letter) = sorted.homeless.first().filter(|_| is_task) {
+            failure.get_or_insert(batch::no_destination_error(&state, &self.topic, letter));
         }
         let homeless = sorted.homeless.into_iter();
-        staying.extend(homeless.map(|one| (one, Some(NO_STORY.into()))));
+        staying.extend(homeless.map(|letter| (letter, Some(NO_STORY.into()))));
         failure.map_or(Ok(staying), Err)
     }
 
@@ -415,9 +440,8 @@ impl Runner {
 
     /// Writes the redrive's progress, and its final status if any, to the metadata.
     async fn report(&mut self, end: Option<&RedriveStatus>) {
-        let (api, edit) = (&self.api, |queue: &mut SqsQueueMetadata| {
-            self.write(queue, end)
-        });
+        let api = &self.api;
+        let edit = |queue: &mut SqsQueueMetadata| self.write(queue, end);
         // A progress update is not a user's command, so it is not audited.
         let propose = |change| async move {
             Ok::<_, WireFault>(api.ctx().propose_metadata_command(change).await?.1)

@@ -63,10 +63,10 @@ impl RedriveSkippedRecords {
     /// counted.
     pub(super) fn keep_leased(&mut self, staying: Vec<(&DeliveredRecord, Option<String>)>) {
         let mut records = Vec::new();
-        for (one, why) in staying {
-            records.push(one.clone());
-            let place = (one.lease.partition, one.lease.offset);
-            if let (None, Some(mut why)) = (self.held.insert(place, one.lease), why) {
+        for (letter, why) in staying {
+            records.push(letter.clone());
+            let place = (letter.lease.partition, letter.lease.offset);
+            if let (None, Some(mut why)) = (self.held.insert(place, letter.lease), why) {
                 if self.reasons.len() >= REDRIVE_SKIP_REASONS_MAX
                     && !self.reasons.contains_key(&why)
                 {
@@ -88,7 +88,8 @@ impl RedriveSkippedRecords {
     /// Settles the held leases without authorisation, since the user may have lost the grant. A
     /// missed lease simply expires.
     async fn settle(&self, how: Settle) {
-        let (name, verdict) = (self.topic.name.as_str(), how.into());
+        let name = self.topic.name.as_str();
+        let verdict = how.into();
         for leases in Vec::from_iter(self.held.values().copied()).chunks(BATCH_MAX_RECORDS) {
             drop(owners::settle_leases_at_owners(&self.shard, name, &verdict, leases, false).await);
         }
@@ -120,16 +121,19 @@ impl RedriveSkippedRecords {
     }
 
     pub(super) const fn reset_idle_rounds(&mut self) {
-        (self.idle_rounds, self.quiet_rounds) = (0, 0);
+        self.idle_rounds = 0;
+        self.quiet_rounds = 0;
     }
 
     /// Counts an empty polling round, and returns whether the redrive should poll again.
     pub(super) fn should_poll_again(&mut self, open: &[PartitionView], ends: &[Offset]) -> bool {
-        let is_in_doubt = open.iter().any(|one| {
-            let later = one.hwm.saturating_sub(ends[one.index as usize].0);
-            one.ready() > later
-                || one.backlog.blocked_by == Some(Block::Handover)
-                || (self.may_have_lost_leases && self.with_others(one) > 0)
+        let is_in_doubt = open.iter().any(|partition| {
+            let later = partition
+                .hwm
+                .saturating_sub(ends[partition.index as usize].0);
+            partition.ready() > later
+                || partition.backlog.blocked_by == Some(Block::Handover)
+                || (self.may_have_lost_leases && self.with_others(partition) > 0)
         });
         self.idle_rounds += 1;
         self.quiet_rounds = if is_in_doubt {
@@ -147,18 +151,19 @@ impl RedriveSkippedRecords {
         let mut why = "The redrive stopped early.".to_owned();
         if let Some(open) = open {
             let sum = |figure: &dyn Fn(&PartitionView) -> u64| open.iter().map(figure).sum::<u64>();
-            let leased = sum(&|one| self.with_others(one));
+            let leased = sum(&|partition| self.with_others(partition));
             // Other consumers or a purge may have acked some of the records.
             let gone = rest.saturating_sub(leased + sum(&PartitionView::waiting));
             rest -= gone;
             if let records @ 1.. = gone.min(self.later) {
                 self.reasons.insert(PUT_BACK.into(), records);
             }
-            let (mut unexplained, mut causes) = (rest, Vec::new());
+            let mut unexplained = rest;
+            let mut causes = Vec::new();
             for (records, cause) in [
                 (leased, "in flight"),
-                (sum(&|one| one.backlog.delayed), "delayed"),
-                (sum(&|one| one.backlog.spent), "spent"),
+                (sum(&|partition| partition.backlog.delayed), "delayed"),
+                (sum(&|partition| partition.backlog.spent), "spent"),
                 (rest, "held back by earlier records"),
             ] {
                 if let records @ 1.. = records.min(unexplained) {

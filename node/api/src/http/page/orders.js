@@ -18,7 +18,7 @@ function parseHeaders(text) {
 }
 
 // A dialog may stay open while its topic is deleted and made anew.
-async function checkSameTopic(name, id) {
+export async function checkSameTopic(name, id) {
   if ((await json("GET", topicPath(name))).id !== id) throw new Error(`${name} was deleted and created again since you asked. Nothing was changed.`);
 }
 
@@ -47,6 +47,7 @@ export const askPurge = ({ id, name, children }) => askAfter(`Purge ${name}?`, a
   return {
     verb: "Purge",
     isGrave: true,
+    change: { isPurge: true },
     body: [
       note(`This ends ${counted(records, "record")}, in whatever state, and any that arrive until you confirm. It cannot be undone.`, ""),
       children.length && note("Its children keep theirs, and still get what they are owed."),
@@ -75,23 +76,30 @@ export function askPause({ name, settings: { paused } }) {
 
 // By route: the button's text, and what the command does.
 export const RECORD_ORDERS = {
-  "give-back": ["Give back", "It is due at once. A consumer that holds it loses its lease, but may still be working on it."],
+  "give-back": ["Give back", "It is ready again at once. A consumer that holds it loses its lease, but may still be working on it."],
   "dead-letter": ["Dead-letter", "It moves to the dead-letter topic, whoever holds it. A redrive brings it back."],
   "redrive-one": ["Redrive", "It goes back to the topic that it came from, with its key and its producer's headers, and leaves this one."],
   discard: ["Discard", "It counts as acked, whoever holds it, and is not delivered again. This cannot be undone."],
 };
 
-export function askAboutRecord({ id, name }, { order, partition, offset }) {
+export const childrenNote = (to, children, what) =>
+  children > 0 && note(`${counted(children, "child", "children")} of ${to} ${children === 1 ? "gets" : "get"} ${what} again.`, "warn");
+
+export function askAboutRecord({ id, name }, { order, partition, offset }, warnings) {
   const [verb, effect] = RECORD_ORDERS[order];
   ask({
     title: `${verb} record ${offset} of ${name}/${partition}?`,
     verb,
     isGrave: order === "discard",
-    body: note(effect, ""),
+    body: [note(effect, ""), warnings],
+    change: { place: { partition, offset } },
     act: async () => {
       await checkSameTopic(name, id);
       const answer = await request("POST", `${topicPath(name)}/${order}?partition=${partition}&offset=${offset}`);
-      return order === "redrive-one" && note(`It went back to ${JSON.parse(answer).to}.`, "good");
+      if (order !== "redrive-one") return null;
+
+      const { to, children } = JSON.parse(answer);
+      return [note(`It went back to ${to}.`, "good"), childrenNote(to, children, "it")];
     },
   });
 }

@@ -14,6 +14,8 @@ const REST_MAX_MS = 15_000;
 // Rows of a table. Ages are asked for the topics in these rows only.
 const ROWS_MAX = 25;
 const FINISHED_MAX = 5;
+// Moves that the banner names. It must leave room for the page on a phone.
+const BANNER_MOVES_MAX = 2;
 // An age costs a disk read in each partition.
 const AGE_KEPT_MS = 10_000;
 
@@ -82,8 +84,28 @@ function moveRow(move) {
   ];
 }
 
+function moveSentence({ topic, partition, source, target, percent, bytes_done: done, bytes_left: left, eta_ms: etaMs }) {
+  return note([
+    element("strong", {}, `${topic}/${partition} is moving`),
+    ` from ${source} to ${target}`,
+    percent != null && `: ${size(done)} of ${size(done + left)} copied`,
+    etaMs && `, ${duration(etaMs)} left`,
+    ".",
+  ], "");
+}
+
+// A topic's dialog covers the page, so it has a banner of its own.
+function showBanners(moves) {
+  const more = moves.length - BANNER_MOVES_MAX;
+  for (const id of ["moving", "topic-moving"]) {
+    show(id, moves.slice(0, BANNER_MOVES_MAX).map(moveSentence), more > 0 && note(`${counted(more, "more partition is", "more partitions are")} moving.`));
+  }
+}
+
 function showMoves() {
   const { moves, finished } = state.moves;
+  showBanners(moves);
+
   const rows = [...moves.slice(0, ROWS_MAX), ...finished.slice(-FINISHED_MAX).reverse()].map(moveRow);
   show("moves",
     note(moves.length ? `${count(moves.length)} running` : "No partition is moving."),
@@ -207,7 +229,7 @@ async function refreshPart(id, path, take) {
 
 function showTrouble(failure) {
   $("trouble").hidden = !failure;
-  for (const id of ["summary", "charts", "topic-charts", "partitions"]) $(id).classList.toggle("stale", Boolean(failure));
+  for (const id of ["moving", "summary", "charts", "topic-moving", "topic-charts", "partitions"]) $(id).classList.toggle("stale", Boolean(failure));
   show("topic-trouble", failure && note(`${failure.message} Dimmed figures are out of date.`, "bad"));
   if (!failure) return show("updated", `as of ${new Date().toLocaleTimeString()}`);
   if (!state.cluster || !state.topics) show("updated");

@@ -84,16 +84,16 @@ export function show(id, ...children) {
 // --- Requests
 
 export class Failure extends Error {
-  constructor(status, message) {
+  // `code` is absent unless a node has answered.
+  constructor(status, message, code) {
     super(message);
     this.status = status;
+    this.code = code;
   }
 }
 
-function refusal({ status, headers }, body) {
+function refusal(status, error) {
   if (status === 401) return "Log in with your user name and a password or token.";
-  // A proxy's errors are not in our shape.
-  const error = headers.get("Content-Type") === "application/json" && JSON.parse(body).error;
   if (error?.code === "unknownPath") return "This node's release cannot do this yet. Upgrade it.";
   const why = error?.message ? `${error.message} (${error.hint})` : `status ${status}`;
   if (error?.code === "unsupported") return `The cluster cannot do this yet: ${why}`;
@@ -113,8 +113,11 @@ export async function request(method, path, body) {
     throw new Failure(0, `This node does not answer.${method === "GET" ? "" : " It may have carried out the request."}`);
   }
   isLoggedIn = response.status !== 401;
-  if (!response.ok) throw new Failure(response.status, refusal(response, answer));
-  return answer;
+  if (response.ok) return answer;
+
+  // A proxy's errors are not in our shape.
+  const error = response.headers.get("Content-Type") === "application/json" ? JSON.parse(answer).error : null;
+  throw new Failure(response.status, refusal(response.status, error), error?.code);
 }
 
 export const json = async (method, path, body) => JSON.parse(await request(method, path, JSON.stringify(body)));
@@ -131,13 +134,13 @@ export const unreachedNotes = (unreached, consequence) =>
 
 // --- Confirmations
 
-const asking = { act: null, running: false };
+const asking = { act: null, change: null, running: false, isStopped: false };
 
 // `act` returns what there is to report. A failure leaves the form as it was typed.
-// The document gets the event "changed" afterwards.
-export function ask({ title, body, verb, isGrave, act }) {
+// The document gets the event "changed" afterwards, with `change` as its detail.
+export function ask({ title, body, verb, isGrave, act, change }) {
   if (asking.running) return;
-  asking.act = act;
+  Object.assign(asking, { act, change, isStopped: false });
   show("ask-title", title);
   $("ask-body").replaceChildren(...present([body]));
   show("ask-outcome");
@@ -157,9 +160,17 @@ export async function askAfter(title, prepare) {
   if (waiting.isConnected && $("ask").open) ask({ title, ...question });
 }
 
+// An `act` of many steps calls this before each. Returns false once the user has pressed Stop.
+export function goOn(...progress) {
+  show("ask-outcome", progress);
+  show("cancel", "Stop");
+  return !asking.isStopped;
+}
+
 async function carryOut(event) {
   event.preventDefault();
   if (asking.running || !asking.act) return;
+  const { change } = asking;
   asking.running = true;
   enable("confirm", false);
   show("ask-outcome", note("Working…"));
@@ -175,13 +186,14 @@ async function carryOut(event) {
     $("ask").showModal();
     show("ask-outcome", note(failure.message, "bad"));
   }
-  document.dispatchEvent(new Event("changed"));
+  document.dispatchEvent(new CustomEvent("changed", { detail: change }));
 }
 
 // A command that is on its way keeps the dialog open, to say how it has ended.
 export function dismiss(event) {
   event?.preventDefault();
-  if (!asking.running) $("ask").close();
+  if (asking.running) asking.isStopped = true;
+  else $("ask").close();
 }
 
 $("ask-form").onsubmit = carryOut;

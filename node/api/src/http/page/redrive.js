@@ -1,10 +1,15 @@
-// Starts, shows and stops the redrive of a dead-letter topic. The cluster runs it, so the tab may close.
+// Sends dead letters back. The cluster runs the redrive of a whole topic, so the tab may close.
+// The matches of a search are sent by the tab, one after the other.
 
 import { unfinished } from "./figures.js";
-import { ask, askAfter, code, count, counted, element, gauge, getJson, json, note, sum, topicPath } from "./parts.js";
+import { checkSameTopic, childrenNote } from "./orders.js";
+import { ask, askAfter, code, count, counted, element, gauge, getJson, goOn, json, note, sum, topicPath } from "./parts.js";
 
 // Destinations that the question describes.
 const NAMED_MAX = 10;
+// So many failures in a row have a common cause, as a missing grant or a full disk.
+const FAILURES_IN_A_ROW_MAX = 10;
+const FAILURES_SHOWN_MAX = 3;
 const STATUSES = { running: "is running", cancelling: "is stopping", cancelled: "was stopped", completed: "has ended", failed: "has failed" };
 
 export const redrivePath = (name) => `${topicPath(name)}/redrive`;
@@ -43,6 +48,16 @@ function warnings({ name, children, settings, delay_ms: delayMs, at_quota: isAtQ
   ].filter(Boolean);
 }
 
+// `letters` narrows the destinations to those that their headers name.
+export function destinationWarnings(topics, name, letters) {
+  const mayGetOne = (topic) => !letters || letters.some(({ headers }) => (headers?.["narad.topic"] ?? topic.name) === topic.name);
+  const warned = topics.filter((one) => one.settings.dead_letter === name && mayGetOne(one)).flatMap(warnings);
+  return [
+    warned.slice(0, NAMED_MAX).map((text) => note(text, "warn")),
+    warned.length > NAMED_MAX && note(`${counted(warned.length - NAMED_MAX, "more such warning is", "more such warnings are")} not shown.`, "warn"),
+  ];
+}
+
 export const askRedrive = (name) => askAfter(`Redrive ${name}?`, async () => {
   const [{ topics }, from, { redrive }] = await Promise.all(["topics", topicPath(name), redrivePath(name)].map(getJson));
   if (isActive(redrive)) return { body: note(`A redrive of ${name} runs already. Wait for its end, or stop it.`, "warn") };
@@ -50,14 +65,12 @@ export const askRedrive = (name) => askAfter(`Redrive ${name}?`, async () => {
   if (from.settings.paused) return { body: note(`${name} is paused, so it hands out no records. Resume it first.`, "warn") };
   if (!records && from.partitions.every((one) => one.known)) return { body: note(`${name} has no unfinished record.`) };
   const sources = from.dead_letter_sources;
-  const warned = topics.filter((one) => one.settings.dead_letter === name).flatMap(warnings);
   return {
     verb: "Redrive",
     body: [
       note(`This sends up to ${counted(records, "record")} back, each to the topic that it came from: ${
         sources.length > NAMED_MAX ? `one of ${count(sources.length)}` : sources.join(", ")}. They keep their keys and their producers' headers.`, ""),
-      warned.slice(0, NAMED_MAX).map((text) => note(text, "warn")),
-      warned.length > NAMED_MAX && note(`${counted(warned.length - NAMED_MAX, "more such warning is", "more such warnings are")} not shown.`, "warn"),
+      destinationWarnings(topics, name),
       note(["It goes on if this tab is closed. To choose records or another destination, use ", code("narad topic redrive"), "."]),
     ],
     act: async () => {
@@ -65,3 +78,72 @@ export const askRedrive = (name) => askAfter(`Redrive ${name}?`, async () => {
     },
   };
 });
+
+// --- The matches of a search
+
+// One that has failed is left out, since it may be stored already and would be stored twice.
+export const sendable = (matches) => matches.filter((job) => job.state !== "in_flight" && !job.redriveFailure);
+
+const isUnknown = (failure) => !failure.code || ["unknownOutcome", "timeout"].includes(failure.code);
+
+function sentReport({ wanted, tried, destinations, failures, ending }) {
+  const unknown = failures.filter(isUnknown);
+  const refused = failures.filter((failure) => !isUnknown(failure));
+  return [
+    note(`${count(tried - failures.length)} of ${counted(wanted, "record")} went back.`, ""),
+    [...destinations].map(([to, { records, children }]) => [
+      note(`${counted(records, "record")} went back to ${to}.`, "good"),
+      childrenNote(to, children, records === 1 ? "it" : "them"),
+    ]),
+    refused.length && note(`${counted(refused.length, "record was", "records were")} refused${refused.length > FAILURES_SHOWN_MAX ? ", among them" : ""}:`, "bad"),
+    refused.slice(-FAILURES_SHOWN_MAX).map((failure) => note(failure.message, "bad")),
+    unknown.map((failure) => note(`Whether 1 record went back is not known. ${failure.message}`, "bad")),
+    tried < wanted && note(`${counted(wanted - tried, "record was", "records were")} not tried, ${ending}.`, "warn"),
+  ];
+}
+
+async function sendEach(name, letters, onSent) {
+  const account = { wanted: letters.length, tried: 0, destinations: new Map(), failures: [], ending: "since you stopped" };
+  let failuresInARow = 0;
+
+  for (const letter of letters) {
+    const { wanted, tried, destinations, failures } = account;
+    const progress = `${count(tried - failures.length)} of ${counted(wanted, "record")} sent back${failures.length ? `, ${count(failures.length)} failed` : ""}…`;
+    if (!goOn(note(progress, ""), gauge("Records tried", tried, wanted))) break;
+
+    account.tried += 1;
+    try {
+      const { to, children } = await json("POST", `${topicPath(name)}/redrive-one?partition=${letter.partition}&offset=${letter.offset}`);
+      destinations.set(to, { children, records: 1 + (destinations.get(to)?.records ?? 0) });
+      failuresInARow = 0;
+      onSent(letter);
+    } catch (failure) {
+      failures.push(failure);
+      letter.redriveFailure = failure.message;
+      failuresInARow += 1;
+      if (isUnknown(failure)) return { ...account, ending: "since that outcome is not known" };
+      if (failuresInARow === FAILURES_IN_A_ROW_MAX) return { ...account, ending: `after ${failuresInARow} failures in a row` };
+    }
+  }
+  return account;
+}
+
+export function askRedriveMatches(topics, { id, name }, { text, matches, isComplete }, onSent) {
+  const letters = sendable(matches);
+  const leftOut = matches.length - letters.length;
+  ask({
+    title: `Redrive ${counted(letters.length, "record")} of ${name}?`,
+    verb: "Redrive",
+    body: [
+      note(["What the search for ", code(text), " has found goes back, each record to the topic that it came from."], ""),
+      !isComplete && note("The search has not looked at every record, so more may match. Those stay.", "warn"),
+      leftOut && note(`${counted(leftOut, "match is", "matches are")} left out: in flight, or tried before.`, "warn"),
+      destinationWarnings(topics, name, letters),
+      note(["This tab sends them, so keep it open. For very many, use ", code("narad topic redrive --search"), "."]),
+    ],
+    act: async () => {
+      await checkSameTopic(name, id);
+      return sentReport(await sendEach(name, letters, onSent));
+    },
+  });
+}

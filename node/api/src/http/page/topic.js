@@ -4,10 +4,10 @@
 import { STATE_HEADS, charts, pinnedText, pinning, stateCells, states } from "./figures.js";
 import { RECORD_ORDERS, askAboutRecord, askPause, askPublish, askPurge } from "./orders.js";
 import {
-  $, UNKNOWN, badge, code, count, counted, dismiss, duration, element, enable, getJson, lines, note, pairs, present,
-  show, size, small, table, topicPath, unreachedNotes,
+  $, Failure, UNKNOWN, badge, code, count, counted, dismiss, duration, element, enable, gauge, getJson, lines, note, pairs,
+  present, show, size, small, sum, table, topicPath, unreachedNotes,
 } from "./parts.js";
-import { askRedrive, redrivePath, redriveReport, stopRedrive } from "./redrive.js";
+import { askRedrive, askRedriveMatches, destinationWarnings, redrivePath, redriveReport, sendable, stopRedrive } from "./redrive.js";
 
 // Partitions that the dialog shows and reads. Each read may bring 4 MiB.
 const PARTITIONS_MAX = 12;
@@ -17,18 +17,24 @@ const PINNING_MAX = 3;
 // A record of 1 MiB would bury the others.
 const TEXT_MAX_CHARS = 2_000;
 const HEADER_MAX_CHARS = 600;
+// A search pauses once it holds so much, which bounds the tab's memory.
+const MATCHES_MAX = 1_000;
+const MATCHES_MAX_CHARS = 32 * 1024 ** 2;
 // The node's lists of jobs, with the states that each holds. It lists ready, blocked and spent records together.
 const LISTS = {
   waiting: { ready: "ready", blocked: "blocked", spent: "spent" },
   in_flight: { inFlight: "in flight" },
   delayed: { delayed: "delayed" },
 };
+const statesOf = (list) => (list === "any" ? { unfinished: "unfinished" } : LISTS[list]);
 
 const anyOf = new Intl.ListFormat("en", { type: "disjunction" });
 
 let topics = null;
-// Null while no topic is open. `list` is one of LISTS, "newest", "one" for the record at `place`, or null for the first
-// that has records. `tokens` lead to the pages so far, and `next` to the one after.
+// Null while no topic is open. `list` is one of LISTS, "any" for all of them, "tail" for the end of
+// the log, or "one" for the record at `place`. `picked` is the list that the user asked for, and
+// `text` what to search it for. `tokens` lead to the pages so far, and `next` to the one after.
+// `read` is the topic as it was when the `shown` records were read.
 let view = null;
 const opened = () => topics?.find((topic) => topic.name === view?.name);
 
@@ -185,7 +191,8 @@ function standing({ state, headers, deliveries, consumer, user, address, at_ms: 
   ], "");
 }
 
-function lastFailure({ reason, reason_kept: isKept }) {
+function lastFailure({ reason, reason_kept: isKept, headers }) {
+  if (reason && headers?.["narad.topic"] && reason === headers["narad.reason"]) return null;
   if (reason) return note(["Last failure: ", element("bdi", { class: "reason" }, reason)], "bad");
   return isKept === false && note("The reason for its last failure was not kept.", "warn");
 }
@@ -201,6 +208,18 @@ function deadLetterHeaders(headers) {
   ], "bad");
 }
 
+// A dead letter has its detail as a header too. They differ only if it has failed here as well.
+function details({ partition, offset, detail, headers }) {
+  const header = headers?.["narad.detail"];
+  const texts = new Set(present([detail, header?.base64 ?? header]));
+  return [...texts].map((text, index) => {
+    const id = `detail-${partition}-${offset}-${index}`;
+    return element("details", view.openDetails.has(id) ? { open: "" } : {},
+      element("summary", { id }, index ? "Detail from before it was a dead letter" : "Detail"),
+      element("pre", { class: "detail" }, text));
+  });
+}
+
 function orderButtons({ state, partition, offset, deliveries }, { settings, dead_letter_sources: sources }) {
   // A record that waits for its producer's time cannot be made due.
   const mayGiveBack = state === "in_flight" || (state === "delayed" && deliveries);
@@ -214,6 +233,7 @@ function orderButtons({ state, partition, offset, deliveries }, { settings, dead
 
 function recordCard(record, topic) {
   const { partition, offset, key, payload, state, headers = {} } = record;
+  const otherHeaders = Object.entries(headers).filter(([name]) => name !== "narad.detail");
   return element("article", {},
     element("div", { class: "bar" },
       element("div", {},
@@ -226,14 +246,76 @@ function recordCard(record, topic) {
         ]),
         deadLetterHeaders(headers),
         lastFailure(record),
-        state && standing(record)),
+        state && standing(record),
+        record.redriveFailure && note(`Its redrive is not confirmed. ${record.redriveFailure}`, "bad")),
       state && element("div", { class: "buttons" }, orderButtons(record, topic))),
+    details(record),
     payload && element("pre", {}, cut(payload)),
-    record.headers && pairs(Object.entries(headers).map(([name, value]) => [name, headerText(value)])));
+    record.headers && pairs(otherHeaders.map(([name, value]) => [name, headerText(value)])));
 }
 
+function showRecords(notes, records = []) {
+  for (const summary of $("records").querySelectorAll("summary")) {
+    view.openDetails[summary.parentNode.open ? "add" : "delete"](summary.id);
+  }
+
+  view.shown = records;
+  $("records").classList.remove("stale");
+  show("records", notes, records.map((record) => recordCard(record, view.read)));
+}
+
+function showPager(hasPrevious, hasNext) {
+  $("records-pager").hidden = !hasPrevious && !hasNext;
+  show("earlier", $("newest").checked ? "Newer records" : "Earlier records");
+  show("later", $("newest").checked ? "Older records" : "Later records");
+  enable("earlier", hasPrevious);
+  enable("later", Boolean(hasNext));
+}
+
+const action = (order, text, id = order) => element("button", { id, "data-order": order }, text);
+
+// Older members refuse a search, the newest first and all states at once, but not the plain lists.
+const failureNotes = (failure) => [
+  note(failure.message, "warn"),
+  failure.code === "unsupported" && (view.text || view.list === "any" || $("newest").checked) && action("plain", "Show the plain list"),
+];
+
+async function jobs(name, list, query) {
+  const given = Object.entries({ state: list, ...query }).filter(([, value]) => value !== "");
+  const page = await getJson(`${topicPath(name)}/jobs?${new URLSearchParams(given)}`);
+
+  // Behind a load balancer, an older node may answer, and pass over what it does not know.
+  if ((query.search || query.newest) && page.scanned == null) {
+    throw new Failure(200, "The node that answered cannot do this yet. Upgrade it.", "unsupported");
+  }
+  const listOf = ({ state = list }) => (state === "ready" ? "waiting" : state);
+  const records = page.jobs.map((job) => ({ ...job, state: listOf(job) }));
+  return { records, unreached: page.unreached, next: page.next_page_token, scanned: page.scanned };
+}
+
+// The unfinished ones of at most RECORDS_MAX offsets. The plain lists serve in every cluster.
+async function jobsBetween(name, partition, first, last) {
+  const pages = [];
+  for (const list of Object.keys(LISTS)) {
+    let token = `${partition}:${first}`;
+    for (let calls = 0; token && calls < RECORDS_MAX; calls += 1) {
+      const page = await jobs(name, list, { partition, page_token: token, max: Math.min(RECORDS_MAX, last - first + 1) });
+      pages.push(page);
+      token = page.records.at(-1)?.offset < last && page.next;
+    }
+  }
+  return { records: pages.flatMap((page) => page.records).filter((job) => job.offset <= last), unreached: pages[0].unreached };
+}
+
+async function oneJob(name, { partition, offset }) {
+  const { records, unreached } = await jobsBetween(name, partition, Number(offset), Number(offset));
+  return { records: records.slice(-1), unreached, none: `Record ${offset} of partition ${partition} is not among the unfinished ones now.` };
+}
+
+const isAt = ({ partition, offset }) => (job) => job.partition === Number(partition) && job.offset === Number(offset);
+
 // An answer ends at 4 MiB, so large records take another try nearer the end.
-async function newestOf(name, { index, start, hwm }) {
+async function tailOf(name, { index, start, hwm }) {
   let records = [];
   for (const most of [RECORDS_MAX, 3]) {
     records = await lines("GET", `${topicPath(name)}/records?partition=${index}&offset=${Math.max(start, hwm - most)}&max=${most}`);
@@ -242,26 +324,32 @@ async function newestOf(name, { index, start, hwm }) {
   return records;
 }
 
-async function newest({ name, partitions }, isOutdated) {
+async function tail({ name, partitions }, isOutdated) {
   let records = [];
   for (const partition of chosen(partitions).filter((one) => one.hwm > one.start && !one.failure)) {
     if (isOutdated()) break;
-    records.push(...await newestOf(name, partition));
+    records.push(...await tailOf(name, partition));
     records = records.sort((a, b) => b.timestamp_ms - a.timestamp_ms || b.offset - a.offset).slice(0, RECORDS_MAX);
   }
-  return { records, unreached: [], none: "No records to show." };
+
+  // The log does not say which records are unfinished, and only those have actions.
+  let remark = "Finished records have no actions.";
+  for (const { index, frontier } of partitions) {
+    const offsets = records.filter((one) => one.partition === index && one.offset >= frontier).map((one) => one.offset);
+    if (!offsets.length || isOutdated()) continue;
+    const found = await jobsBetween(name, index, Math.min(...offsets), Math.max(...offsets)).catch(() => null);
+    if (!found || found.unreached.length) remark = "The states of some could not be read, so they have no actions.";
+    records = records.map((record) => found?.records.findLast(isAt(record)) ?? record);
+  }
+  return { records, unreached: [], remark, none: "No records to show." };
 }
 
-async function jobs(name, state, query) {
-  const given = Object.entries({ state, ...query }).filter(([, value]) => value !== "");
-  const { jobs: found, unreached, next_page_token: next } = await getJson(`${topicPath(name)}/jobs?${new URLSearchParams(given)}`);
-  return { records: found.map((job) => ({ ...job, state })), unreached, next, none: `No record is ${anyOf.format(Object.values(LISTS[state]))}.` };
-}
+const listQuery = () => ({ partition: $("partition").value, newest: $("newest").checked || "" });
 
-async function oneJob(name, { partition, offset }) {
-  const pages = await Promise.all(Object.keys(LISTS).map((state) => jobs(name, state, { partition, page_token: `${partition}:${offset}`, max: 1 })));
-  const records = pages.flatMap((page) => page.records).filter((job) => job.offset === Number(offset)).slice(0, 1);
-  return { records, unreached: pages[0].unreached, none: `Record ${offset} of partition ${partition} is not among the unfinished ones now.` };
+async function listPage({ name, list, tokens }) {
+  const page = await jobs(name, list, { ...listQuery(), page_token: tokens.at(-1), max: RECORDS_MAX });
+  const none = `No record ${page.next || tokens.length > 1 ? "on this page " : ""}is ${anyOf.format(Object.values(statesOf(list)))}.`;
+  return { ...page, none };
 }
 
 function markList() {
@@ -269,36 +357,44 @@ function markList() {
 }
 
 async function readRecords() {
-  const { name, place, tokens } = view;
+  const { name, place, tokens, text } = view;
   const reading = (view.reading = Symbol());
   const isOutdated = () => view?.reading !== reading;
+
+  // Matches go at once, so that they never pass for those of another search.
+  if (text || view.search) {
+    showRecords(note("Reading…"));
+    showPager();
+  }
+  view.search = null;
+  show("searched");
   markList();
   $("records").classList.add("stale");
-  let shown, page;
+
+  let topic, notes, page;
   try {
-    const topic = await getJson(topicPath(name));
+    topic = await getJson(topicPath(name));
     if (isOutdated()) return;
     const list = (view.list ??= Object.keys(LISTS).find((one) => filledStates(one, states(topic.partitions)).length) ?? "waiting");
     markList();
     if (!chosen(topic.partitions).length) throw new Error(`The partitions are 0 to ${topic.partitions.length - 1}.`);
-    if (list === "newest") page = await newest(topic, isOutdated);
+    if (text) return startSearch(topic);
+
+    if (list === "tail") page = await tail(topic, isOutdated);
     else if (list === "one") page = await oneJob(name, place);
-    else page = await jobs(name, list, { partition: $("partition").value, page_token: tokens.at(-1), max: RECORDS_MAX });
-    shown = [
-      note(page.records.length ? `As of ${new Date().toLocaleTimeString()}. Reading them here takes no lease.` : page.none),
+    else page = await listPage(view);
+    notes = [
+      note(page.records.length ? `As of ${new Date().toLocaleTimeString()}. Reading them here takes no lease. ${page.remark ?? ""}` : page.none),
       unreachedNotes(page.unreached, "so its records are missing"),
-      page.records.map((record) => recordCard(record, topic)),
     ];
   } catch (failure) {
-    shown = note(failure.message, "warn");
+    notes = !isOutdated() && failureNotes(failure);
   }
   if (isOutdated()) return;
-  view.next = page?.next;
-  $("records").classList.remove("stale");
-  show("records", shown);
-  $("records-pager").hidden = !view.next && tokens.length < 2;
-  enable("earlier", tokens.length > 1);
-  enable("later", view.next);
+
+  Object.assign(view, { read: topic, next: page?.next });
+  showRecords(notes, page?.records);
+  showPager(tokens.length > 1, view.next);
 }
 
 function choose(list, place) {
@@ -306,10 +402,150 @@ function choose(list, place) {
   return readRecords();
 }
 
-function turnTo(tokens) {
-  Object.assign(view, { tokens, next: "" });
-  readRecords();
+function chooseWithoutSearch(list, place) {
+  $("search-form").reset();
+  Object.assign(view, { text: "", picked: null });
+  return choose(list, place);
+}
+
+function turn(pages) {
+  const { search, tokens, next } = view;
+  if ($(pages < 0 ? "earlier" : "later").ariaDisabled === "true") return;
+
+  if (search) {
+    search.page += pages;
+    showSearch();
+  } else if (pages < 0 ? tokens.length > 1 : next) {
+    Object.assign(view, { tokens: pages < 0 ? tokens.slice(0, -1) : [...tokens, next], next: "" });
+    readRecords();
+  }
   $("lists").scrollIntoView({ block: "nearest" });
+}
+
+// --- Searching
+
+// Settles with the latest call of any search. The next waits for it, so there are never two.
+let searchCall = Promise.resolve();
+
+const isFull = ({ matches, heldChars }) => matches.length >= MATCHES_MAX || (matches.length > 0 && heldChars >= MATCHES_MAX_CHARS);
+
+function searchProgress(search) {
+  const { text, scanned, expected, matches, found, run, isAtEnd, atMs } = search;
+  const total = Math.max(scanned, expected);
+  const looked = isAtEnd ? counted(scanned, "record") : `${count(scanned)} of about ${counted(total, "record")}`;
+  const stage = run ? "is running" : isAtEnd ? `ended at ${new Date(atMs).toLocaleTimeString()}` : "is stopped";
+  const letters = view.read.dead_letter_sources.length ? sendable(matches).length : 0;
+  return [
+    element("div", { class: "bar" },
+      note([
+        "The search for ", code(text), ` ${stage}: ${looked} looked at, ${count(found)} found`,
+        matches.length < found && `, ${count(matches.length)} of them still listed`, ".",
+      ], ""),
+      element("div", { class: "buttons" },
+        letters && action("redrive-matches", `Redrive ${count(letters)} found`),
+        !isAtEnd && (run ? action("stop-search", "Stop", "step-search") : action("continue-search", "Continue", "step-search")))),
+    !isAtEnd && gauge("Records looked at", scanned, total),
+    !isAtEnd && isFull(search) && note("The page holds no more matches. Continue drops these from the list, and finds the next.", "warn"),
+  ];
+}
+
+function nothingFound({ list, query, isAtEnd, unreached }) {
+  if (!isAtEnd) return note("Nothing is found so far. Records that it has not looked at may match.");
+  const which = `No ${anyOf.format(Object.values(statesOf(list)))} record${query.partition && ` of partition ${query.partition}`}`;
+  const deadLetter = view.read.settings.dead_letter;
+  return note([
+    `${which}${unreached.size ? " that was reached" : ""} has this text in its value, key, producer's headers or reason. `,
+    "Finished records and details are not searched. ",
+    deadLetter && ["Dead letters are in ", element("a", { href: `#/${deadLetter}` }, deadLetter), "."],
+  ]);
+}
+
+function showSearch() {
+  const { search } = view;
+  const { matches, failure } = search;
+  if (failure && !search.scanned) {
+    show("searched");
+    return showRecords(failureNotes(failure));
+  }
+
+  const lastPage = Math.max(0, Math.ceil(matches.length / RECORDS_MAX) - 1);
+  search.page = Math.min(search.page, lastPage);
+  show("searched", searchProgress(search), failure && failureNotes(failure), unreachedNotes([...search.unreached.values()], "so matches may be missing"));
+  showRecords(!search.found && nothingFound(search), matches.slice(search.page * RECORDS_MAX, (search.page + 1) * RECORDS_MAX));
+  showPager(search.page > 0, search.page < lastPage);
+}
+
+function startSearch(topic) {
+  const { text, list } = view;
+  const query = { ...listQuery(), search: text };
+  const figures = states(topic.partitions.filter((one) => !query.partition || one.index === Number(query.partition)));
+  const expected = sum(Object.keys(statesOf(list)), (state) => figures[state]);
+
+  view.read = topic;
+  view.search = { text, list, query, expected, token: "", scanned: 0, found: 0, matches: [], heldChars: 0, unreached: new Map(), page: 0 };
+  continueSearch();
+}
+
+// An answer that comes after a stop is dropped. The token has not moved, so nothing is missed.
+async function continueSearch() {
+  const { name, search } = view;
+  const run = Symbol();
+  const isStopped = () => view?.search !== search || search.run !== run;
+  if (isFull(search) || !search.matches.length) Object.assign(search, { matches: [], heldChars: 0 });
+  Object.assign(search, { run, failure: null });
+  showSearch();
+
+  await searchCall;
+  while (!isStopped()) {
+    const query = { ...search.query, page_token: search.token, max: MATCHES_MAX - search.matches.length };
+    searchCall = jobs(name, search.list, query).catch((failure) => ({ failure }));
+    const { failure, records, unreached, next, scanned } = await searchCall;
+    if (isStopped()) return;
+
+    if (!failure) {
+      search.matches.push(...records);
+      search.found += records.length;
+      search.heldChars += JSON.stringify(records).length;
+      search.scanned += scanned;
+      for (const missed of unreached) search.unreached.set(missed.node, missed);
+      Object.assign(search, { token: next, isAtEnd: !next, atMs: Date.now() });
+    }
+    if (failure || search.isAtEnd || isFull(search)) Object.assign(search, { run: null, failure });
+    showSearch();
+  }
+}
+
+function stopSearch() {
+  view.search.run = null;
+  showSearch();
+}
+
+function redriveMatches() {
+  const { search, read } = view;
+  stopSearch();
+  askRedriveMatches(topics ?? [], read, { ...search, isComplete: search.isAtEnd && !search.unreached.size }, (sent) => {
+    search.matches = search.matches.filter((job) => job !== sent);
+  });
+}
+
+// A search may have taken minutes, so an order about one record reads only that one again.
+async function followChange({ place, isPurge }) {
+  const { name, search } = view;
+  if (!search || isPurge) return readRecords();
+
+  const now = place && await oneJob(name, place).catch(() => null);
+  if (now && !now.unreached.length) {
+    const kept = now.records.filter((job) => search.list === "any" || job.state === search.list);
+    search.matches = search.matches.flatMap((job) => (isAt(place)(job) ? kept.map((fresh) => ({ ...fresh, redriveFailure: job.redriveFailure })) : job));
+  }
+  if (view?.search === search) showSearch();
+}
+
+// A search looks at all states, unless the user has picked one.
+function applySearchForm() {
+  view.text = $("search").value;
+  const unpicked = view.text ? "any" : null;
+  choose(view.picked ?? unpicked);
 }
 
 // --- Opening and closing
@@ -325,7 +561,7 @@ export function showTopic(listed) {
 
 export function followAddress() {
   const [before, name] = [view?.name, location.hash.match(/^#\/([\w.-]+)$/)?.[1]];
-  view = name ? { name } : null;
+  view = name ? { name, openDetails: new Set() } : null;
   dismiss();
   $("topic").close();
   if (!view) return $(`open-${before}`)?.focus();
@@ -336,7 +572,19 @@ export function followAddress() {
   showTopic(topics);
   $("topic").showModal();
   $("topic").scrollTop = 0;
-  choose(null);
+  chooseWithoutSearch(null);
+}
+
+function orderAboutRecord(order) {
+  const letters = view.shown.filter(isAt(order));
+  askAboutRecord(view.read, order, order.order === "redrive-one" && destinationWarnings(topics ?? [], view.name, letters));
+}
+
+function pick(list) {
+  if (list === "tail") return chooseWithoutSearch(list);
+  view.picked = list;
+  view.text = $("search").value;
+  choose(list);
 }
 
 $("close").onclick = $("topic").oncancel = () => {
@@ -344,14 +592,24 @@ $("close").onclick = $("topic").oncancel = () => {
   followAddress();
 };
 $("topic").onclick = ({ target: { dataset } }) => {
-  if (dataset.order in RECORD_ORDERS) askAboutRecord(opened(), dataset);
+  if (dataset.order in RECORD_ORDERS) orderAboutRecord(dataset);
+  if (dataset.order === "stop-search") stopSearch();
+  if (dataset.order === "continue-search") continueSearch();
+  if (dataset.order === "redrive-matches") redriveMatches();
+  if (dataset.order === "plain") chooseWithoutSearch(null);
   if (dataset.order === "stop-redrive") stopRedrive(view.name);
   if (!["find", "why-delayed"].includes(dataset.order)) return;
   $("partition").value = "";
-  choose(dataset.order === "find" ? "one" : "delayed", { ...dataset }).then(() => $("lists").scrollIntoView());
+  chooseWithoutSearch(dataset.order === "find" ? "one" : "delayed", { ...dataset }).then(() => $("lists").scrollIntoView());
   $("reread").focus();
 };
-for (const button of $("lists").children) button.onclick = () => choose(button.id.replace("list-", ""));
+for (const button of $("lists").children) button.onclick = () => pick(button.id.replace("list-", ""));
+$("search-form").onsubmit = (event) => {
+  event.preventDefault();
+  applySearchForm();
+};
+$("search").oninput = () => void (view.text && !$("search").value && applySearchForm());
+$("newest").onchange = applySearchForm;
 $("partition").onchange = () => {
   showFigures();
   choose(view.list === "one" ? "waiting" : view.list);
@@ -360,10 +618,10 @@ $("reread").onclick = () => {
   view.isRefused = false;
   readRecords();
 };
-$("earlier").onclick = () => view.tokens.length > 1 && turnTo(view.tokens.slice(0, -1));
-$("later").onclick = () => view.next && turnTo([...view.tokens, view.next]);
+$("earlier").onclick = () => turn(-1);
+$("later").onclick = () => turn(1);
 $("publish").onclick = () => askPublish(opened());
 $("pause-topic").onclick = () => askPause(opened());
 $("purge").onclick = () => askPurge(opened());
 $("redrive").onclick = () => askRedrive(view.name);
-document.addEventListener("changed", () => view && readRecords());
+document.addEventListener("changed", ({ detail }) => view && followChange(detail ?? {}));

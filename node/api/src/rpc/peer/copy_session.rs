@@ -154,7 +154,8 @@ pub(in crate::rpc) async fn freeze(
     write_manifest(results.get().init_capture(), &capture.manifest);
     if let Some(tail) = capture.tail {
         results.get().set_tail(&tail.bytes);
-        let (metrics, direction) = (&server.ctx().metrics, MoveDirection::Out);
+        let metrics = &server.ctx().metrics;
+        let direction = MoveDirection::Out;
         metrics
             .copied_bytes
             .get_or_create(&DirectionLabel { direction })
