@@ -26,6 +26,7 @@ pub(crate) mod topics;
 mod upkeep;
 pub(crate) mod users;
 
+use crate::limits::CONNECTION_UNSENT_MAX_BYTES;
 use gate::{CallAdmissionPermit, CallLimiter, LargeResponseKind};
 use narad_base::caller::Caller;
 use narad_base::context::NodeContext;
@@ -41,7 +42,6 @@ use narad_core::meta::{Command, Reply};
 use narad_shard::Shard;
 use narad_shard::consumers::ConsumeRouter;
 use narad_shard::consumers::receipts::Receipts;
-use narad_shard::limits::CONNECTION_UNSENT_MAX_BYTES;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{ConnectionState, MemoryShare};
 use std::cell::{Cell, RefCell};

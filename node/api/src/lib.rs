@@ -9,6 +9,7 @@ narad_wire::runtime_hooks!();
 mod api;
 pub mod executor;
 pub mod http;
+mod limits;
 pub mod ready;
 mod rpc;
 mod sqs;

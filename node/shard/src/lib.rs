@@ -154,8 +154,8 @@ pub struct Shard {
     rotation: Cell<u32>,
     pub memory: Rc<ShardMemory>,
     logs: Logs,
-    pub produce: produce::ShardProduceState,
-    pub deliver: deliver::ShardDeliveryState,
+    produce: produce::ShardProduceState,
+    deliver: deliver::ShardDeliveryState,
     moves: moves::ShardMoveState,
     upkeep: upkeep::ShardMaintenanceState,
 }

@@ -1,4 +1,4 @@
-//! Bounds of the data plane and of the RPC servers, each with its reason.
+//! Bounds of the data plane, each with its reason.
 //!
 //! Invariants: every queue, task set, retry and wait of a shard has its bound here; assertions tie
 //! together the bounds that depend on each other.
@@ -15,8 +15,6 @@ pub(crate) const SHARD_CONCURRENT_REQUESTS_MAX: usize = 4_096;
 /// group commits, and few enough that one client cannot take a shard's memory (calls x batch
 /// bytes).
 pub const CALLS_PER_CONNECTION: usize = 128;
-/// Calls of one connection that may wait for a permit; further ones are answered `busy`.
-pub const CALLS_WAITING_PER_CONNECTION: usize = 4_096;
 
 /// Content bytes at which a batch is split before it goes into a log. A part and its overhead fit
 /// one frame and one group commit.
@@ -36,24 +34,6 @@ pub(crate) const PRODUCE_FORWARD_ATTEMPTS_MAX: usize = 3;
 /// the same time.
 pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 
-/// Most topic settings that one request may name; more than exist.
-pub const SETTINGS_PER_REQUEST_MAX: u32 = 64;
-/// The memory reserved per lease for the response to an ack or nack: enough to build and encode an
-/// error with its texts.
-pub const SETTLE_RESULT_MEMORY_BYTES: u64 = 512;
-/// The memory reserved for a list response, independent of the number of topics.
-pub const LIST_RESPONSE_BASE_BYTES: u64 = 128 << 10;
-/// The memory reserved per topic or partition in a list response, as a view and as JSON.
-pub const LIST_RESPONSE_ITEM_BYTES: u64 = 1 << 10;
-/// Once a connection has this many unsent response bytes, its calls with large responses wait.
-pub const CONNECTION_UNSENT_MAX_BYTES: u64 = 32 << 20;
-/// Most bytes of large responses of one kind that are being built for one connection: eight of the
-/// largest, which keeps a disk busy.
-pub const RESPONSES_IN_PROGRESS_MAX_BYTES: usize = 8 * READ_MAX_BYTES;
-/// Once a connection has this many unsent response bytes, no more records are leased to it. The
-/// other limits on responses apply only when a call begins, so they do not cover long polls.
-pub const STOP_LEASING_AT_UNSENT_BYTES: u64 =
-    CONNECTION_UNSENT_MAX_BYTES + RESPONSES_IN_PROGRESS_MAX_BYTES as u64;
 /// The memory that a pending record costs on top of its content.
 pub const RECORD_MEMORY_OVERHEAD_BYTES: usize = 96;
 /// How far a record's time may be ahead of this node's clock: more than clock skew or a wrong time
@@ -62,9 +42,6 @@ pub(crate) const TIME_AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Most partitions that a produced batch is tried on before it is buffered in the ingress WAL.
 pub(crate) const PRODUCE_REROUTES_MAX: usize = 4;
-
-/// Most long polls that may wait on one connection. A peer node holds one for each of its clients.
-pub const LONG_POLLS_PER_CONNECTION: usize = 1_024;
 
 /// How long a first append waits for its log to be created and recorded in Raft. After that the
 /// records go through the ingress WAL.
@@ -129,9 +106,6 @@ pub(crate) const LEASE_SAVES_BEFORE_COMPACTION_MAX: usize = 64;
 pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
 /// How long an operator's command waits for its metadata to be applied.
 pub(crate) const COMMAND_METADATA_WAIT_MS: u64 = 2_000;
-/// How long after a record was produced a cancel or an SQS short poll waits for it to leave the
-/// ingress WAL: enough to open a log at its owner.
-pub const WAL_DISPATCH_WAIT_MS: u64 = 500;
 /// How long a purge waits for its topic's records to leave an ingress WAL, and how often it checks.
 /// The wait far exceeds a move's write freeze.
 pub(crate) const WAL_DRAIN_TIMEOUT_MS: u64 = 3_000;
@@ -184,9 +158,6 @@ pub(crate) const REDRIVE_POLL_MS: u64 = 50;
 /// Interval at which an owner lets a waiting consumer try records that are held back without an
 /// event to end that.
 pub(crate) const WAITER_SWEEP_MS: u64 = 1_000;
-/// Interval at which a shard measures its load, to take connections or send them back. It spans
-/// many scheduler slices.
-pub const SHARD_LOAD_TICK_MS: u64 = 250;
 /// Duration of one long poll of another node.
 pub(crate) const REMOTE_LONG_POLL_MS: u32 = 500;
 /// With so many polls of other nodes under way, a shard has further topics watched without polling
@@ -313,7 +284,6 @@ const _: () = {
             <= MAX_FRAME_PAYLOAD_BYTES
     );
     assert!(LOG_SCAN_BATCH_BYTES < READ_MAX_BYTES);
-    assert!(CONNECTION_UNSENT_MAX_BYTES as usize >= 4 * READ_MAX_BYTES);
     assert!(MOVE_SOURCE_TICK_MS * 8 <= MOVE_FREEZE_TIMEOUT_MS);
     assert!(PEER_CALL_TIMEOUT_MS > HEARTBEAT_MS);
     assert!((REMOTE_LONG_POLL_MS as u64) < PEER_CALL_TIMEOUT_MS);
@@ -349,12 +319,6 @@ pub(crate) const DELAYED_FANOUT_LINGER_MS: u64 = 200;
 /// Interval at which a task that waits to copy records to a delayed child topic checks the wall
 /// clock, which may have been set.
 pub(crate) const DELAYED_FANOUT_CLOCK_CHECK_MS: u64 = 60_000;
-/// How many times attaching a child topic queries the parent's owners. A node that is taking a
-/// partition over can answer a moment later.
-pub const ATTACH_CHILD_ATTEMPTS_MAX: u32 = 4;
-/// Pause between queries to the parent's owners when attaching a child topic; longer than an
-/// ownership change takes.
-pub const ATTACH_CHILD_RETRY_MS: u64 = 100;
 
 /// How long a move's source, asked to open a copy session, waits for the move to appear in its
 /// metadata. Equals the target's first backoff after a refusal.

@@ -5,6 +5,7 @@
 //! concurrent change.
 
 use super::Api;
+use crate::limits::{LIST_RESPONSE_ITEM_BYTES, WAL_DISPATCH_WAIT_MS};
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
@@ -16,9 +17,7 @@ use narad_core::ids::{NodeId, TopicId, TopicName};
 use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_shard::consumers::owners;
-use narad_shard::limits::{
-    LIST_RESPONSE_ITEM_BYTES, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
-};
+use narad_shard::limits::{PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use narad_shard::sleep_ms;
 use narad_shard::upkeep::describe::topics_by_name_from;
 use narad_sqs::attributes::Draft;

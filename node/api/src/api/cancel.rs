@@ -6,6 +6,7 @@
 
 use super::Api;
 use super::queues::UnreachedNodes;
+use crate::limits::WAL_DISPATCH_WAIT_MS;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::lookup::{resolve_topic, resolve_topic_with_partition};
@@ -17,7 +18,7 @@ use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::Topic;
 use narad_core::record::{Extras, Fields, Sender};
 use narad_core::routing::partition_for_key;
-use narad_shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, WAL_DISPATCH_WAIT_MS};
+use narad_shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS};
 use narad_shard::sleep_ms;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{CancelOutcome, Unreached};

@@ -2,6 +2,7 @@
 //! children with their lag.
 
 use super::Api;
+use crate::limits::{ATTACH_CHILD_ATTEMPTS_MAX, ATTACH_CHILD_RETRY_MS};
 use narad_base::clock::wall_ms;
 use narad_base::faults::{self, refusal};
 use narad_base::lookup::{resolve_topic, topic_in_local_metadata};
@@ -12,7 +13,6 @@ use narad_core::meta::{
     AttachedChildTopic, ChildAttachmentSpec, Command, Refusal, Reply, Topic, TopicSettings,
 };
 use narad_core::retention::Retention;
-use narad_shard::limits::{ATTACH_CHILD_ATTEMPTS_MAX, ATTACH_CHILD_RETRY_MS};
 use narad_shard::upkeep::describe::topic_view_from_metadata;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};

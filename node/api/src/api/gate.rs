@@ -4,13 +4,14 @@
 //! a separate bound, so they never keep other calls out; a large answer is counted before its data
 //! is read, or all running calls would pass the check at once.
 
+use crate::limits::{
+    CALLS_WAITING_PER_CONNECTION, CONNECTION_UNSENT_MAX_BYTES, LIST_RESPONSE_BASE_BYTES,
+    LONG_POLLS_PER_CONNECTION, RESPONSES_IN_PROGRESS_MAX_BYTES,
+};
 use narad_base::faults;
 use narad_core::budget::MEMORY_PER_LONG_POLL_BYTES;
 use narad_core::defaults::RECORD_MAX_BYTES;
-use narad_shard::limits::{
-    CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION, CONNECTION_UNSENT_MAX_BYTES,
-    LIST_RESPONSE_BASE_BYTES, LONG_POLLS_PER_CONNECTION, RESPONSES_IN_PROGRESS_MAX_BYTES,
-};
+use narad_shard::limits::CALLS_PER_CONNECTION;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
 use narad_wire::rpc::{ConnectionState, MemoryReservation, MemoryShare};

@@ -4,7 +4,6 @@
 use super::move_retry::read_records_at_owner;
 use super::queues::UnreachedNodes;
 use super::{Api, CallPermits, LargeResponseKind};
-use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::lookup::{resolve_topic_with_partition, topic_in_local_metadata};
 use narad_base::messages::commands::{
@@ -62,12 +61,8 @@ impl Api {
                 user: user.into(),
                 address: ip.to_string(),
             };
-            self.shard().deliver.consumers.borrow_mut().record_request(
-                topic,
-                holder,
-                mono_ms(),
-                identity,
-            );
+            self.shard()
+                .record_consumer_request(topic, holder, identity);
         }
         Ok(holder)
     }

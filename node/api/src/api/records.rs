@@ -4,6 +4,7 @@
 
 use super::Api;
 use super::gate::LargeResponseKind;
+use crate::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
 use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
 use narad_base::faults;
@@ -22,7 +23,6 @@ use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_core::record::Sender;
 use narad_shard::consumers::owners::{self, SettleResults};
 use narad_shard::consumers::{LeasedRecords, found_nothing, local};
-use narad_shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
 use narad_shard::partition::stall::POST_STALL_WINDOW_MS;
 use narad_shard::placed::ProducedRecordOutcome;
 pub(crate) use narad_shard::produce::ParsedProduceRequest;
@@ -118,7 +118,7 @@ impl Api {
         let charge = self
             .connection
             .charge(MemoryShare::Requests, request.cost_bytes);
-        let producing = shard.produce.producing.clone();
+        let producing = shard.track_produce();
         let _permit = self.enter(Operation::Produce, topic).await?;
         if options.named.is_none()
             && !self.placement.has_moved()
@@ -192,7 +192,7 @@ impl Api {
         if leased.records.is_empty() {
             return Ok(leased);
         }
-        if arrived_at < self.shard().deliver.deadlines.stalls.observe(mono_ms()) {
+        if self.shard().may_have_lost_caller(arrived_at) {
             let fault = WireFault::new(
                 ErrorCode::Busy,
                 "this node stood still, and the call may be old",

@@ -9,6 +9,7 @@
 //! found on arrival.
 
 use super::{Api, Frontend};
+use crate::limits::SHARD_LOAD_TICK_MS;
 use futures::future::{join, select};
 use narad_base::accept::{self, AcceptedStream};
 use narad_base::caller::Caller;
@@ -19,7 +20,6 @@ use narad_core::access::Principal;
 use narad_core::affinity::{ConnectionAffinity, Host, ShardLoad};
 use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
 use narad_core::ids::{PartitionIndex, PartitionKey, ShardIndex, TopicId};
-use narad_shard::limits::SHARD_LOAD_TICK_MS;
 use narad_shard::sleep_ms;
 use narad_wire::tls::rustls;
 use nix::time::ClockId;
@@ -162,8 +162,8 @@ impl Api {
             return Some(Destination::Back(guest.accepted_by));
         }
         let topic = affinity.topic()?;
-        let signals = shard.topic_signals(topic);
-        let candidates = signals.board.shards_with_partitions().map(|shard| Host {
+        let shards = shard.shards_with_partitions(topic);
+        let candidates = shards.into_iter().map(|shard| Host {
             shard,
             guests: hosts.of(shard).guests.load(Relaxed),
             has_room: hosts.of(shard).take.load(Relaxed) > 0,

@@ -2,6 +2,7 @@
 
 use super::Api;
 use super::move_retry::retry_during_moves;
+use crate::limits::LIST_RESPONSE_ITEM_BYTES;
 use futures::StreamExt;
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
@@ -14,7 +15,6 @@ use narad_core::ids::{
 use narad_core::meta::{Command, NodePartitionCounts, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
-use narad_shard::limits::LIST_RESPONSE_ITEM_BYTES;
 use narad_shard::upkeep::describe::{
     topic_view_from_metadata, topics_by_name_from, view_with_optional_partitions,
     view_without_dead_letter_sources,

@@ -2,12 +2,12 @@
 
 use crate::api::Api;
 use crate::api::topics::ListDetail;
+use crate::limits::SETTINGS_PER_REQUEST_MAX;
 use narad_base::faults::{self, parse_node_id};
 use narad_base::methods::RpcResult;
 use narad_core::ids::{ClusterId, RecoveryId};
 use narad_core::retention::Retention;
 use narad_schema::client_capnp::node;
-use narad_shard::limits::SETTINGS_PER_REQUEST_MAX;
 use narad_text::names::parse_topic_name;
 use narad_wire::convert::{
     list_len, read_settings, setting_from_wire, write_full_topic, write_topic, write_touch,

@@ -23,8 +23,9 @@ use crate::partition::deadlines::LeaseExpiryTimers;
 use crate::partition::readiness::TopicSignals;
 use crate::partition::saving::SaveQueue;
 use children::ChildBatchPermits;
-use narad_core::consumers::ConsumerActivityTable;
-use narad_core::ids::TopicId;
+use narad_base::clock::mono_ms;
+use narad_core::consumers::{ConsumerActivityTable, Identity, LeaseHolderHash};
+use narad_core::ids::{MonoMs, ShardIndex, TopicId};
 use narad_core::leases::ClockSnapshot;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,11 +34,11 @@ use tokio::sync::Notify;
 
 /// A shard's state for consumers and child topics.
 #[derive(Default)]
-pub struct ShardDeliveryState {
-    pub deadlines: Rc<LeaseExpiryTimers>,
+pub(crate) struct ShardDeliveryState {
+    pub(super) deadlines: Rc<LeaseExpiryTimers>,
     pub(super) saves: Rc<SaveQueue>,
     feed_permits: ChildBatchPermits,
-    pub consumers: RefCell<ConsumerActivityTable>,
+    pub(super) consumers: RefCell<ConsumerActivityTable>,
     topics: RefCell<BTreeMap<TopicId, Rc<TopicSignals>>>,
     /// The clocks as all lease tables last got them.
     pub(super) clock: Cell<Option<ClockSnapshot>>,
@@ -72,7 +73,7 @@ impl ShardDeliveryState {
 
 impl Shard {
     /// What this shard's partitions and consumers of a topic share.
-    pub fn topic_signals(&self, topic: TopicId) -> Rc<TopicSignals> {
+    pub(crate) fn topic_signals(&self, topic: TopicId) -> Rc<TopicSignals> {
         let ctx = &self.ctx;
         let mut topics = self.deliver.topics.borrow_mut();
         let create = || TopicSignals {
@@ -86,5 +87,28 @@ impl Shard {
             .entry(topic)
             .or_insert_with(|| create().into())
             .clone()
+    }
+
+    /// The shards of this node that have partitions of the topic.
+    pub fn shards_with_partitions(&self, topic: TopicId) -> Vec<ShardIndex> {
+        let signals = self.topic_signals(topic);
+        signals.board.shards_with_partitions().collect()
+    }
+
+    /// Notes a consumer's call. `identity` is asked only for a consumer that has none yet.
+    pub fn record_consumer_request(
+        &self,
+        topic: TopicId,
+        holder: LeaseHolderHash,
+        identity: impl FnOnce() -> Identity,
+    ) {
+        let mut consumers = self.deliver.consumers.borrow_mut();
+        consumers.record_request(topic, holder, mono_ms(), identity);
+    }
+
+    /// Whether a call that arrived then may have waited through a stall of this shard, and so may
+    /// have lost its caller.
+    pub fn may_have_lost_caller(&self, arrived_at: MonoMs) -> bool {
+        arrived_at < self.deliver.deadlines.stalls.observe(mono_ms())
     }
 }

@@ -20,10 +20,10 @@ use tokio::sync::Notify;
 /// The time of the next lease expiry, due record, token or dead letter for each partition of a
 /// shard.
 #[derive(Default)]
-pub struct LeaseExpiryTimers {
+pub(crate) struct LeaseExpiryTimers {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
     added: Notify,
-    pub stalls: ProcessStallDetector,
+    pub(crate) stalls: ProcessStallDetector,
 }
 
 /// One partition's entry in the [`LeaseExpiryTimers`].

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// What one shard's partitions and consumers of a topic share.
-pub struct TopicSignals {
-    pub board: Arc<TopicBoard>,
+pub(crate) struct TopicSignals {
+    pub(crate) board: Arc<TopicBoard>,
     /// Notified when a partition opens or stops, its handover ends, or its dead letters have moved.
     pub(crate) changes: Notify,
     /// Notified when the topic's living owners may have changed.

@@ -19,7 +19,7 @@ const _: () = assert!(4 * MOVE_SOURCE_TICK_MS <= GAP_MS);
 
 /// Detects that the process was paused, from long gaps between the shard's clock readings.
 #[derive(Default)]
-pub struct ProcessStallDetector {
+pub(crate) struct ProcessStallDetector {
     last_observed: Cell<Option<MonoMs>>,
     stale_before: Cell<MonoMs>,
     /// When the shard last resumed after a stall.
@@ -29,7 +29,7 @@ pub struct ProcessStallDetector {
 impl ProcessStallDetector {
     /// Records that the shard is running at `now`. Calls that began before the returned time may
     /// have lost their callers.
-    pub fn observe(&self, now: MonoMs) -> MonoMs {
+    pub(crate) fn observe(&self, now: MonoMs) -> MonoMs {
         let last = self.last_observed.get().unwrap_or(now);
         self.last_observed.set(Some(now.max(last)));
         let gap_ms = now.since(last);

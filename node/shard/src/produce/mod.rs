@@ -30,6 +30,7 @@ pub(super) use placement::store_accepted_records;
 pub use placement::validate_and_store_records;
 pub use request::ParsedProduceRequest;
 
+use crate::Shard;
 use narad_core::ids::{NodeId, TopicId};
 use narad_core::routing::StickyPartition;
 use std::cell::{Cell, RefCell};
@@ -38,7 +39,7 @@ use std::rc::Rc;
 
 /// A shard's state for producers.
 #[derive(Default)]
-pub struct ShardProduceState {
+pub(crate) struct ShardProduceState {
     /// Each topic's sticky partition for records without a key.
     sticky: RefCell<BTreeMap<TopicId, StickyPartition>>,
     steps: RefCell<BTreeMap<TopicId, Rc<steps::ProduceBatcher>>>,
@@ -50,7 +51,7 @@ pub struct ShardProduceState {
     /// Records being appended to the WAL, which does not count them yet.
     wal_in_flight: Cell<u64>,
     /// Counts the produce calls in flight: each holds a clone until it is answered.
-    pub producing: Rc<()>,
+    producing: Rc<()>,
     /// Held while enabling headers, delays and dedup ids through Raft, so that concurrent calls
     /// propose only one entry.
     allowing_extras: tokio::sync::Mutex<()>,
@@ -61,5 +62,12 @@ impl ShardProduceState {
         self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
         self.steps.borrow_mut().retain(|topic, _| keep(*topic));
         self.accepted.borrow_mut().retain(|topic, _| keep(*topic));
+    }
+}
+
+impl Shard {
+    /// Counts a produce call as in flight until the result is dropped.
+    pub fn track_produce(&self) -> Rc<()> {
+        self.produce.producing.clone()
     }
 }

@@ -213,7 +213,7 @@ impl Shard {
             return Err(faults::shutting_down());
         }
         self.ctx.refuse_if_disk_hangs()?;
-        let _producing = self.produce.producing.clone();
+        let _producing = self.track_produce();
         let is_moving = self
             .applied_metadata()
             .assignment(key)
