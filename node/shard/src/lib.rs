@@ -30,10 +30,10 @@ mod metadata;
 mod moves;
 mod open;
 pub mod partition;
+mod partition_queue;
 pub mod peers;
 pub mod placed;
 pub mod produce;
-mod reconcile_queue;
 mod requests;
 pub mod upkeep;
 

@@ -18,7 +18,7 @@ pub(crate) mod source;
 pub mod stall;
 mod write_rate;
 
-use crate::reconcile_queue::ReconcileQueue;
+use crate::partition_queue::PartitionQueue;
 use append::Appends;
 use claims::RedriveClaims;
 use deadlines::{LeaseExpiryTimers, PartitionTimer};
@@ -38,7 +38,7 @@ use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
 use narad_core::retention::SizeLimit;
 use narad_storage::Log;
 use narad_wire::error::WireFault;
-use saving::{SaveQueue, TableSaving};
+use saving::TableSaving;
 use source::MoveSource;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -52,8 +52,8 @@ pub(crate) struct SharedShardHandles {
     /// The topic's counters.
     pub(crate) flow: Rc<narad_base::metrics::TopicEventCounts>,
     pub(crate) topic: Rc<readiness::TopicSignals>,
-    pub(crate) reconcile_queue: Rc<ReconcileQueue>,
-    pub(crate) saves: Rc<SaveQueue>,
+    pub(crate) reconcile_queue: Rc<PartitionQueue>,
+    pub(crate) saves: Rc<PartitionQueue>,
     pub(crate) deadlines: Rc<LeaseExpiryTimers>,
     pub(crate) opens: Rc<Semaphore>,
     pub(crate) metadata: Rc<crate::metadata::ShardMetadataCache>,

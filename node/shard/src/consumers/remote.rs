@@ -25,6 +25,7 @@ use narad_base::task;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Member, MemberStatus, MetaState};
 use narad_wire::error::WireFault;
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
@@ -213,12 +214,12 @@ impl ConsumeRouter {
         user: Option<&str>,
         wait_ms: u32,
     ) -> Option<LeasedRecords> {
+        let has_line = LazyCell::new(|| {
+            let signals = self.shard.topic_signals(request.topic);
+            signals.board.has_line(&line_key(request, user))
+        });
         let is_idle = |owner: &Member| {
-            let has_line = || {
-                let signals = self.shard.topic_signals(request.topic);
-                signals.board.has_line(&line_key(request, user))
-            };
-            wait_ms >= REMOTE_LONG_POLL_MS && (has_line() || self.quiet(owner, request).is_some())
+            wait_ms >= REMOTE_LONG_POLL_MS && (*has_line || self.quiet(owner, request).is_some())
         };
         self.short_poll(request, wait_ms > 0, is_idle).await
     }

@@ -21,7 +21,7 @@ pub(crate) use requests::handle_delivery_request;
 use crate::Shard;
 use crate::partition::deadlines::LeaseExpiryTimers;
 use crate::partition::readiness::TopicSignals;
-use crate::partition::saving::SaveQueue;
+use crate::partition_queue::PartitionQueue;
 use children::ChildBatchPermits;
 use narad_base::clock::mono_ms;
 use narad_core::consumers::{ConsumerActivityTable, Identity, LeaseHolderHash};
@@ -36,7 +36,8 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(crate) struct ShardDeliveryState {
     pub(super) deadlines: Rc<LeaseExpiryTimers>,
-    pub(super) saves: Rc<SaveQueue>,
+    /// The partitions whose lease tables wait for the next round of saves.
+    pub(super) saves: Rc<PartitionQueue>,
     feed_permits: ChildBatchPermits,
     pub(super) consumers: RefCell<ConsumerActivityTable>,
     topics: RefCell<BTreeMap<TopicId, Rc<TopicSignals>>>,

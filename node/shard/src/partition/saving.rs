@@ -1,39 +1,12 @@
-//! Tracks whether a partition's lease table has changed without being saved, and for how long,
-//! and which partitions wait for the next round of saves.
+//! Tracks whether a partition's lease table has changed without being saved, and for how long.
 //!
 //! Invariants: the gauge `unwritten_frontiers` counts exactly those partitions, even if one is
 //! closed before its flush.
 
 use narad_base::context::NodeContext;
-use narad_core::ids::PartitionKey;
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::Notify;
-
-/// The partitions of a shard that have asked for a save, so that a round visits no others.
-#[derive(Default)]
-pub(crate) struct SaveQueue {
-    keys: RefCell<BTreeSet<PartitionKey>>,
-    woken: Notify,
-}
-
-impl SaveQueue {
-    pub(crate) fn add(&self, key: PartitionKey) {
-        self.keys.borrow_mut().insert(key);
-        self.woken.notify_one();
-    }
-
-    /// Waits for a request. It may be one that the last round has taken already.
-    pub(crate) async fn wait(&self) {
-        self.woken.notified().await;
-    }
-
-    pub(crate) fn take(&self) -> BTreeSet<PartitionKey> {
-        self.keys.take()
-    }
-}
 
 /// How far a partition's lease table is on the disk.
 pub(crate) struct TableSaving {

@@ -22,7 +22,7 @@ pub(super) mod timers;
 pub(super) mod trim;
 
 use crate::Shard;
-use crate::reconcile_queue::ReconcileQueue;
+use crate::partition_queue::PartitionQueue;
 use narad_base::messages::ShardAdminRequest;
 use narad_core::ids::{PartitionKey, TopicId};
 use std::cell::{Cell, RefCell};
@@ -42,7 +42,8 @@ pub(super) struct ShardMaintenanceState {
     pub(super) started: Cell<bool>,
     /// The partitions that were seen to have failed. Some may have recovered since.
     suspects: RefCell<BTreeSet<PartitionKey>>,
-    pub(super) reconcile_queue: Rc<ReconcileQueue>,
+    /// Partitions to reconcile because of a local event rather than a metadata change.
+    pub(super) reconcile_queue: Rc<PartitionQueue>,
 }
 
 impl ShardMaintenanceState {

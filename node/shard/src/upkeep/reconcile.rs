@@ -30,9 +30,9 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
     let mut seen: Option<Arc<MetaState>> = None;
     let mut full_pass_at = Instant::now();
     loop {
-        let woken = shard.upkeep.reconcile_queue.woken.notified();
+        let woken = shard.upkeep.reconcile_queue.wait();
         let state = meta.borrow_and_update().clone();
-        let mut keys = shard.upkeep.reconcile_queue.keys.take();
+        let mut keys = shard.upkeep.reconcile_queue.take();
         let changed = seen
             .as_ref()
             .filter(|_| Instant::now() < full_pass_at)
