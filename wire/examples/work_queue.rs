@@ -61,7 +61,9 @@ pub async fn run(client: &Client, topic: &str) -> Result<usize, WireError> {
     };
     match client.create_topic(topic, 4, None, &settings).await {
         Err(error) if error.code() == Some(ErrorCode::TopicExists) => {}
-        created => drop(created?),
+        created => {
+            created?;
+        }
     }
     let wanted = produce(client, topic).await?;
     work(client, topic, wanted).await?;
@@ -127,7 +129,12 @@ async fn look_again(client: &Client, topic: &str) -> Result<usize, WireError> {
         let partition = PartitionIndex(u32::try_from(partition).unwrap_or(u32::MAX));
         let mut replay = client.replay(topic, partition, Offset(0), None);
         while let Some(batch) = replay.next().await? {
-            jobs.extend(batch.records.into_iter().map(|one| one.record.value));
+            jobs.extend(
+                batch
+                    .records
+                    .into_iter()
+                    .map(|delivery| delivery.record.value),
+            );
         }
     }
     Ok(jobs.len())

@@ -120,10 +120,8 @@ impl Sources {
             Some(path) => read_secret(path).map(Some),
             None => Ok(variable(name).map(Secret)),
         };
-        let (password, token) = (
-            secret(&self.password_file, "NARAD_PASSWORD")?,
-            secret(&self.token_file, "NARAD_TOKEN")?,
-        );
+        let password = secret(&self.password_file, "NARAD_PASSWORD")?;
+        let token = secret(&self.token_file, "NARAD_TOKEN")?;
         let (holder, login) = match (&self.as_node, self.user.clone(), password, token) {
             (Some(id), ..) => (Principal::Node(NodeId(id.clone())), None),
             (_, Some(user), Some(password), _) => (Principal::Nobody, Some((user, password))),

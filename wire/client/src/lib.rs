@@ -209,7 +209,8 @@ impl Client {
     }
 
     async fn settle(&self, topic: &str, leases: &[Lease], how: Settle) -> Settled {
-        let (topic, leases) = (topic.to_owned(), leases.to_vec());
+        let topic = topic.to_owned();
+        let leases = leases.to_vec();
         self.with(move |client| async move { client.settle_once(&topic, &leases, how).await })
             .await
     }
@@ -240,7 +241,9 @@ impl Client {
         delay: Duration,
         reason: &str,
     ) -> Settled {
-        let (topic, leases, reason) = (topic.to_owned(), leases.to_vec(), reason.to_owned());
+        let topic = topic.to_owned();
+        let leases = leases.to_vec();
+        let reason = reason.to_owned();
         self.with(async move |client| {
             client
                 .nack_with_reason(&topic, &leases, millis(delay), &reason)
@@ -251,7 +254,8 @@ impl Client {
 
     /// The records are delivered again after `delay`, and this delivery does not count.
     pub async fn postpone(&self, topic: &str, leases: &[Lease], delay: Duration) -> Settled {
-        let (topic, leases) = (topic.to_owned(), leases.to_vec());
+        let topic = topic.to_owned();
+        let leases = leases.to_vec();
         self.with(async move |client| client.postpone(&topic, &leases, millis(delay)).await)
             .await
     }
@@ -259,7 +263,9 @@ impl Client {
     /// Dead-letters the records at once. Without a dead-letter topic, each is refused and its lease
     /// stays valid.
     pub async fn reject(&self, topic: &str, leases: &[Lease], reason: &str) -> Settled {
-        let (topic, leases, reason) = (topic.to_owned(), leases.to_vec(), reason.to_owned());
+        let topic = topic.to_owned();
+        let leases = leases.to_vec();
+        let reason = reason.to_owned();
         self.with(async move |client| client.reject(&topic, &leases, &reason).await)
             .await
     }
@@ -275,7 +281,9 @@ impl Client {
         dedup_id: &[u8],
         key: Option<&[u8]>,
     ) -> Result<CancelOutcome, WireError> {
-        let (topic, id, key) = (topic.to_owned(), dedup_id.to_vec(), key.map(<[u8]>::to_vec));
+        let topic = topic.to_owned();
+        let id = dedup_id.to_vec();
+        let key = key.map(<[u8]>::to_vec);
         self.with(async move |client| client.cancel(&topic, &id, key.as_deref()).await)
             .await
     }
@@ -291,7 +299,8 @@ impl Client {
         partitions: u32,
         settings: &view::Settings,
     ) -> Result<view::TopicView, WireError> {
-        let (name, settings) = (name.to_owned(), settings.clone());
+        let name = name.to_owned();
+        let settings = settings.clone();
         self.with(async move |client| client.ensure_topic(&name, partitions, &settings).await)
             .await
     }

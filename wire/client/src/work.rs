@@ -28,21 +28,22 @@ impl Client {
         stop: impl Future<Output = ()>,
         handler: impl Fn(Task) -> F + Send + Sync + 'static,
     ) -> Result<WorkerStats, WireError> {
-        let (topics, handler) = (topics.to_owned(), Arc::new(handler));
+        let topics = topics.to_owned();
+        let handler = Arc::new(handler);
         let runtime = tokio::runtime::Handle::current();
         let spawn = async move |task: Task| {
             let handler = handler.clone();
             // A `JoinSet` aborts the handler's task when dropped, as at the end of the grace
             // period.
-            let mut one = JoinSet::new();
+            let mut tasks = JoinSet::new();
             // An abort cannot stop a handler that blocks its thread.
             let slot = task.hold_slot();
             let handling = async move {
                 let _slot = slot;
                 handler(task).await
             };
-            one.spawn_on(handling, &runtime);
-            let ended = one.join_next().await.expect("it has a task");
+            tasks.spawn_on(handling, &runtime);
+            let ended = tasks.join_next().await.expect("it has a task");
             ended.unwrap_or_else(|error| match error.try_into_panic() {
                 Ok(payload) => Err(Failure::of_panic(&*payload)),
                 Err(_) => Err(Failure::stopped()),
@@ -50,11 +51,14 @@ impl Client {
         };
         let (go_on, stopped) = oneshot::channel::<()>();
         let mut working = pin!(self.with(move |client| async move {
-            let stopped = async { drop(stopped.await) };
+            let stopped = async {
+                let _ = stopped.await;
+            };
             let (worked, result) = client.worker(&topics, options).run(spawn, stopped).await;
             result.map(|()| worked)
         }));
-        let (mut stop, mut go_on) = (pin!(stop), Some(go_on));
+        let mut stop = pin!(stop);
+        let mut go_on = Some(go_on);
         poll_fn(|cx| {
             go_on.take_if(|_| stop.as_mut().poll(cx).is_ready());
             working.as_mut().poll(cx)

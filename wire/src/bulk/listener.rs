@@ -132,7 +132,8 @@ impl BulkServer {
             cpus,
         });
         let accept = {
-            let (shared, listener) = (shared.clone(), listener.clone());
+            let shared = shared.clone();
+            let listener = listener.clone();
             std::thread::Builder::new()
                 .name("bulk-accept".into())
                 .spawn(move || accept_loop(&shared, &listener, tls))?

@@ -69,7 +69,8 @@ impl LowWaterReader {
             return;
         }
         let mark = c_int::try_from(bytes).unwrap_or(c_int::MAX);
-        let (socket, len) = (stream.as_raw_fd(), size_of::<c_int>() as libc::socklen_t);
+        let socket = stream.as_raw_fd();
+        let len = size_of::<c_int>() as libc::socklen_t;
         // SAFETY: the descriptor belongs to the stream, and the option is a number that lives until
         // the call ends. (The nix crate does not name this option.)
         let done = unsafe {

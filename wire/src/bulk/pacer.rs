@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn lateness_is_made_up_for_as_far_as_it_may_be_saved() {
-        let (ms, start) = (Duration::from_millis, Instant::now());
+        let ms = Duration::from_millis;
+        let start = Instant::now();
         let now = start + ms(50);
         // The first send starts the clock.
         assert_eq!(due(None, now, ms(10), ms(5)), now + ms(10));

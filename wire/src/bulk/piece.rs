@@ -13,7 +13,7 @@
 //!
 //! | part of a piece | bytes |
 //! | --- | --- |
-//! | a [response header](super::header), with the piece's position in its segment and its length | 48 |
+//! | a [response header](super::header), with its position in the segment and its length | 48 |
 //! | segment base, segment epoch, positions of the range that are left after it, CRC32C | 28 |
 //! | the segment's bytes | as announced |
 //! | the source's times in µs: throttle, disk, socket, busy; CRC32C | 20 |
@@ -131,7 +131,8 @@ mod tests {
         assert_eq!(Piece::decode(512, 4_096, true, &place), Ok(piece));
         assert_eq!(decode_trailer(&trailer), Ok(times));
         for at in 0..PLACE_BYTES {
-            let (mut place, mut trailer) = (place, trailer);
+            let mut place = place;
+            let mut trailer = trailer;
             place[at] ^= 0x10;
             trailer[at % TRAILER_BYTES] ^= 0x10;
             assert!(

@@ -161,7 +161,8 @@ impl DiskReadPermit<'_> {
         if self.disk_guard.is_none() {
             return read();
         }
-        let (mut read, mut got) = (Some(read), None);
+        let mut read = Some(read);
+        let mut got = None;
         (self.gate.schedule_read)(&mut || got = read.take().map(|read| read()));
         got.expect("a read scheduler runs the read")
     }
@@ -201,7 +202,8 @@ mod tests {
         let first = gate.acquire(10, &AtomicBool::new(false));
         let (said, heard) = channel();
         for number in 0..4 {
-            let (entered, said) = (gate.clone(), said.clone());
+            let entered = gate.clone();
+            let said = said.clone();
             std::thread::spawn(move || {
                 // The last waiter would fit long before the one ahead of it.
                 let bytes = if number == 3 { 1 } else { 10 };
@@ -233,7 +235,9 @@ mod tests {
         let first = gate.acquire(100, &stopping);
         let (said, heard) = channel();
         for _ in 0..3 {
-            let (gate, stopping, said) = (gate.clone(), stopping.clone(), said.clone());
+            let gate = gate.clone();
+            let stopping = stopping.clone();
+            let said = said.clone();
             std::thread::spawn(move || {
                 let permit = gate.acquire(6, &stopping);
                 said.send(()).unwrap();

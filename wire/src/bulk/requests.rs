@@ -233,9 +233,11 @@ impl ServedStream<'_> {
         crc: u32,
         names_hwm: bool,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
-        let (shared, mut rest) = (self.shared, request.len);
+        let shared = self.shared;
+        let mut rest = request.len;
         let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
-        let (mut last_sent, mut backlog) = (Instant::now(), Backlog::default());
+        let mut last_sent = Instant::now();
+        let mut backlog = Backlog::default();
         loop {
             let patience = match backlog.is_caught_up {
                 true => keep_alive.saturating_sub(last_sent.elapsed()),
@@ -285,7 +287,8 @@ impl ServedStream<'_> {
                 return Ok(Err(refused));
             }
             self.is_behind = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
-            (rest, last_sent) = (piece.rest, Instant::now());
+            rest = piece.rest;
+            last_sent = Instant::now();
             if rest == 0 {
                 return Ok(Ok(()));
             }
@@ -328,11 +331,13 @@ impl ServedStream<'_> {
             Ok(grant) => grant,
             Err(refused) => return Ok(Err(refused)),
         };
-        let (began, busy_before, times) =
-            (Instant::now(), thread_busy_time(), SendTimes::default());
+        let began = Instant::now();
+        let busy_before = thread_busy_time();
+        let times = SendTimes::default();
         stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
         self.send(&range, &grant, backlog, &times)?;
-        let (throttle, disk) = (times.throttle.get(), times.disk.get());
+        let throttle = times.throttle.get();
+        let disk = times.disk.get();
         stream.write_all(&encode_trailer(SourceTimes {
             throttle_us: micros(throttle),
             disk_us: micros(disk),
@@ -400,11 +405,12 @@ impl ServedStream<'_> {
         backlog: Backlog,
         times: &SendTimes,
     ) -> Result<(), BulkStreamEndReason> {
-        let (Some(opened), Some(sender)) = (&self.opened, &mut self.sender) else {
-            unreachable!("the range was prepared");
-        };
-        let (shared, stream, file, unreadable) =
-            (self.shared, self.stream, &opened.file, grant.unreadable);
+        let opened = self.opened.as_ref().expect("the range was prepared");
+        let sender = self.sender.as_mut().expect("the range was prepared");
+        let shared = self.shared;
+        let stream = self.stream;
+        let file = &opened.file;
+        let unreadable = grant.unreadable;
         let block = if unreadable {
             limits::BULK_BLOCK_MAX_BYTES
         } else {
@@ -412,7 +418,8 @@ impl ServedStream<'_> {
         };
         let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
         let is_urgent = || range.drain || grant.signals.is_frozen();
-        let (len, mut sent) = (range.len, 0);
+        let len = range.len;
+        let mut sent = 0;
         while sent < len {
             let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
             let from = range.from + sent;

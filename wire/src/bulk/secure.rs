@@ -170,12 +170,13 @@ impl BulkTls {
                     {
                         oldest.abort();
                     }
-                    let (this, start, on_unauthenticated) =
-                        (self.clone(), start.clone(), on_unauthenticated.clone());
+                    let security = self.clone();
+                    let start = start.clone();
+                    let on_unauthenticated = on_unauthenticated.clone();
                     handshakes.push_back(tokio::spawn(async move {
                         match tokio::time::timeout(
                             Duration::from_millis(limits::CONNECT_DEADLINE_MS),
-                            this.admit(socket),
+                            security.admit(socket),
                         )
                         .await
                         {

@@ -358,7 +358,8 @@ fn fill(
 ) -> io::Result<usize> {
     let mut offset = i64::try_from(from).map_err(|_| io::ErrorKind::InvalidInput)?;
     reads.each(len, |_, piece| {
-        let (segment, to) = (file.as_fd(), pipe.write.as_fd());
+        let segment = file.as_fd();
+        let to = pipe.write.as_fd();
         let flags = SpliceFFlags::SPLICE_F_MOVE;
         retry(|| Ok(splice(segment, Some(&mut offset), to, None, piece, flags)?))
     })
@@ -369,7 +370,8 @@ fn empty(pipe: &SplicePipe, mut left: usize, more: bool, socket: &TcpStream) -> 
     let mut flags = SpliceFFlags::SPLICE_F_MOVE;
     flags.set(SpliceFFlags::SPLICE_F_MORE, more);
     while left > 0 {
-        let (from, to) = (pipe.read.as_fd(), socket.as_fd());
+        let from = pipe.read.as_fd();
+        let to = socket.as_fd();
         match retry(|| Ok(splice(from, None, to, None, left, flags)?))? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
             sent => left -= sent,

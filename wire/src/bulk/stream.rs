@@ -300,7 +300,9 @@ impl BulkStream {
             let piece = head
                 .read_place(&mut self.reader, &response, is_below_hwm)
                 .await?;
-            (head.piece, head.rest, self.broken) = (Some(piece), piece.rest, false);
+            head.piece = Some(piece);
+            head.rest = piece.rest;
+            self.broken = false;
         }
         Ok(head.piece)
     }
@@ -328,7 +330,8 @@ impl BulkStream {
         let filled = fill(&mut self.reader, buf).await;
         filled.map_err(|(got, message)| head.interrupted(got, message))?;
         let got = buf.len() as u64;
-        (piece.from, piece.len) = (piece.from + got, piece.len - got);
+        piece.from += got;
+        piece.len -= got;
         head.received += got;
         let mut times = None;
         if piece.len > 0 {
@@ -414,7 +417,8 @@ impl PendingRange {
         response: &Response,
         is_below_hwm: bool,
     ) -> Result<Piece, BulkError> {
-        let (from, len) = (response.from, response.len);
+        let from = response.from;
+        let len = response.len;
         if self.kind == RequestKind::Range {
             let segment = self.request.segment;
             return Ok(Piece {

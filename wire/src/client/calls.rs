@@ -59,7 +59,8 @@ fn read_produced(
     use produce_result::Which as W;
     let (place, is_duplicate) = match reader.which()? {
         W::Committed(at) => {
-            let (partition, offset) = (PartitionIndex(at.get_partition()), Offset(at.get_offset()));
+            let partition = PartitionIndex(at.get_partition());
+            let offset = Offset(at.get_offset());
             (
                 Produced::Committed { partition, offset },
                 at.get_duplicate(),
@@ -158,7 +159,7 @@ pub async fn consume<R: Runtime>(
     topic: &str,
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
-    let leased = consume_with_acks(runtime, node, addr, deadline, topic, (ask, &[])).await?;
+    let leased = consume_with_acks(runtime, node, addr, deadline, topic, ask, &[]).await?;
     Ok(model::strip_record_metadata(leased.records))
 }
 
@@ -177,7 +178,7 @@ pub async fn ack_and_consume<R: Runtime>(
     acks: &[Lease],
     ask: ConsumeRequest,
 ) -> Result<(Vec<Result<(), WireFault>>, Vec<Delivery<FullRecord>>), WireError> {
-    let leased = consume_with_acks(runtime, node, addr, deadline, topic, (ask, acks)).await?;
+    let leased = consume_with_acks(runtime, node, addr, deadline, topic, ask, acks).await?;
     Ok((leased.acked, leased.records))
 }
 
@@ -198,17 +199,18 @@ pub(super) async fn consume_with_acks<R: Runtime>(
     addr: &Rc<str>,
     deadline: Duration,
     topic: &str,
-    asked: (ConsumeRequest, &[Lease]),
+    ask: ConsumeRequest,
+    acks: &[Lease],
 ) -> Result<ConsumeResponse, WireError> {
-    let purpose = Purpose::Work { ahead: 0 };
-    consume_for(runtime, node, addr, deadline, topic, asked, purpose).await
+    let purpose = Purpose::Work { ahead: 0, acks };
+    consume_for(runtime, node, addr, deadline, topic, ask, purpose).await
 }
 
 /// What a consume call's records are for.
 #[derive(Clone, Copy)]
-pub(super) enum Purpose {
-    /// Jobs, of which so many may come beyond `max_records`.
-    Work { ahead: u32 },
+pub(super) enum Purpose<'a> {
+    /// Jobs, of which so many may come beyond `max_records`. The node first applies the `acks`.
+    Work { ahead: u32, acks: &'a [Lease] },
     /// The caller only moves dead letters back.
     Redrive,
 }
@@ -220,15 +222,21 @@ pub(super) async fn consume_for<R: Runtime>(
     addr: &Rc<str>,
     deadline: Duration,
     topic: &str,
-    (ask, acks): (ConsumeRequest, &[Lease]),
-    purpose: Purpose,
+    ask: ConsumeRequest,
+    purpose: Purpose<'_>,
 ) -> Result<ConsumeResponse, WireError> {
     let mut request = node.consume_request();
     let mut params = request.get();
-    match purpose {
-        Purpose::Work { ahead } => params.set_ahead(ahead),
-        Purpose::Redrive => params.set_redrive(true),
-    }
+    let acks = match purpose {
+        Purpose::Work { ahead, acks } => {
+            params.set_ahead(ahead);
+            acks
+        }
+        Purpose::Redrive => {
+            params.set_redrive(true);
+            &[]
+        }
+    };
     params.set_topic(topic);
     params.set_max_records(ask.max_records);
     params.set_max_bytes(ask.max_bytes);

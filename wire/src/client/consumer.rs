@@ -291,7 +291,8 @@ impl<R: Runtime> Consumer<R> {
     /// asks for a batch, so a stalled application keeps no leases.
     async fn renew(&self) {
         let now = self.shared.now();
-        let (pace, most) = (self.shared.pace.get(), self.shared.visibility());
+        let pace = self.shared.pace.get();
+        let most = self.shared.visibility();
         let is_old = |batch: &Waiting| {
             let age = now.saturating_duration_since(batch.at);
             age + pace.estimated_processing_time(batch.records.len())
@@ -316,10 +317,16 @@ impl<R: Runtime> Consumer<R> {
         let asked: HashSet<Lease> = leases.iter().map(|(_, lease)| *lease).collect();
         let mut waiting = self.shared.waiting.borrow_mut();
         // Skip batches that arrived during the call that extended the prefetched leases.
-        let was_asked =
-            |batch: &Waiting| batch.records.iter().any(|one| asked.contains(&one.lease));
+        let was_asked = |batch: &Waiting| {
+            batch
+                .records
+                .iter()
+                .any(|delivery| asked.contains(&delivery.lease))
+        };
         for batch in waiting.iter_mut().filter(|batch| was_asked(batch)) {
-            batch.records.retain(|one| !lost.contains(&one.lease));
+            batch
+                .records
+                .retain(|delivery| !lost.contains(&delivery.lease));
             batch.at = now;
         }
         waiting.retain(|batch| !batch.records.is_empty());
@@ -380,9 +387,10 @@ impl<R: Runtime> Consumer<R> {
         deliveries: &[Delivery<T>],
         how: SettleAction,
     ) -> Result<Vec<Settled>, WireError> {
-        let (locator, mut all) = (&self.shared.locator, Vec::new());
+        let locator = &self.shared.locator;
+        let mut all = Vec::new();
         for part in deliveries.chunks(limits::BATCH_MAX_RECORDS) {
-            let leases = Vec::from_iter(part.iter().map(|one| one.lease));
+            let leases = Vec::from_iter(part.iter().map(|delivery| delivery.lease));
             let asked = locator.client().settle_with_background_retry(
                 locator.topic(),
                 &leases,
@@ -435,7 +443,9 @@ impl<R: Runtime> Consumer<R> {
 type NodeLease = (Rc<str>, Lease);
 
 fn held<T>(deliveries: &[Delivery<T>]) -> Vec<NodeLease> {
-    let held = deliveries.iter().map(|one| (one.node.clone(), one.lease));
+    let held = deliveries
+        .iter()
+        .map(|delivery| (delivery.node.clone(), delivery.lease));
     held.collect()
 }
 
@@ -462,8 +472,8 @@ async fn settle_all<R: Runtime>(
     });
     let mut out = vec![Settled::Unknown; held.len()];
     for (indexes, settled) in join_all(calls).await {
-        for (index, one) in indexes.into_iter().zip(settled) {
-            out[index] = one;
+        for (index, outcome) in indexes.into_iter().zip(settled) {
+            out[index] = outcome;
         }
     }
     out
@@ -475,11 +485,13 @@ async fn settle_at<R: Runtime>(
     leases: &[Lease],
     how: &SettleAction,
 ) -> Vec<Settled> {
-    let (client, topic) = (shared.locator.client(), shared.locator.topic());
+    let client = shared.locator.client();
+    let topic = shared.locator.topic();
     let direct = async {
         let node = client.pool().node(addr).await?;
-        let to = (&node, client.options().attempt);
-        how.send_to_node(client.runtime(), to, topic, leases).await
+        let time = client.options().attempt;
+        how.send_to_node(client.runtime(), &node, time, topic, leases)
+            .await
     };
     let (mut out, open): (_, Vec<usize>) = match direct.await {
         Ok(results) => {

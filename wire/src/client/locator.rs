@@ -136,7 +136,8 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             taken_bytes,
         } = &mut *self.state.borrow_mut();
         if *taken_bytes > 0 && *taken_bytes + bytes > turn_bytes {
-            (*turn, *taken_bytes) = (*turn + 1, 0);
+            *turn += 1;
+            *taken_bytes = 0;
             let max_age = Duration::from_millis(limits::KEYLESS_OWNER_REFRESH_MS);
             *stale |= asked.is_some_and(|asked| asked.elapsed() >= max_age);
         }

@@ -18,7 +18,8 @@ impl<R: Runtime> Client<R> {
         if self.inner.is_watching.replace(true) {
             return;
         }
-        let (weak, runtime) = (Rc::downgrade(&self.inner), self.runtime().clone());
+        let weak = Rc::downgrade(&self.inner);
+        let runtime = self.runtime().clone();
         let watching = async move {
             while let Some(client) = weak.upgrade().map(|inner| Self { inner }) {
                 let asked = client.learn_members().await;

@@ -44,7 +44,7 @@ pub(super) fn without_duplicate_flags(
 ) -> Vec<Result<Produced, WireFault>> {
     results
         .into_iter()
-        .map(|one| one.map(Produced::from))
+        .map(|outcome| outcome.map(Produced::from))
         .collect()
 }
 
@@ -121,9 +121,9 @@ impl<T> ReplayBatch<T> {
 impl ReplayBatch<FullRecord> {
     /// Strips headers, due times and dedup ids from the batch's records.
     pub(super) fn into_plain_records(self) -> ReplayBatch {
-        let plain = |one: Replayed<FullRecord>| Replayed {
-            offset: one.offset,
-            record: one.record.into(),
+        let plain = |replayed: Replayed<FullRecord>| Replayed {
+            offset: replayed.offset,
+            record: replayed.record.into(),
         };
         ReplayBatch {
             records: self.records.into_iter().map(plain).collect(),
@@ -137,12 +137,12 @@ impl ReplayBatch<FullRecord> {
 
 /// Strips headers, due times and dedup ids from delivered records.
 pub(super) fn strip_record_metadata(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
-    let plain = |one: Delivery<FullRecord>| Delivery {
-        lease: one.lease,
-        record: one.record.into(),
-        deliveries: one.deliveries,
-        topic: one.topic,
-        node: one.node,
+    let plain = |delivery: Delivery<FullRecord>| Delivery {
+        lease: delivery.lease,
+        record: delivery.record.into(),
+        deliveries: delivery.deliveries,
+        topic: delivery.topic,
+        node: delivery.node,
     };
     deliveries.into_iter().map(plain).collect()
 }

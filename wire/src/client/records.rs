@@ -138,7 +138,7 @@ impl<R: Runtime> Client<R> {
                     &addr,
                     time,
                     topic,
-                    (ask, &[]),
+                    ask,
                     calls::Purpose::Redrive,
                 )
                 .await
@@ -158,8 +158,7 @@ impl<R: Runtime> Client<R> {
             CallIdempotency::Query,
             deadline,
             async |node, addr, time| {
-                calls::consume_with_acks(self.runtime(), &node, &addr, time, topic, (ask, &[]))
-                    .await
+                calls::consume_with_acks(self.runtime(), &node, &addr, time, topic, ask, &[]).await
             },
         )
         .await

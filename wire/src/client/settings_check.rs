@@ -21,13 +21,13 @@ pub(super) fn check_settings_applied(
             "delete the topic, upgrade every member, and create it again",
         ));
     }
-    let later = |one: &Settings| {
+    let later = |settings: &Settings| {
         (
-            one.quota_bytes,
-            one.delete_acked,
-            one.feed_only,
-            one.paused,
-            one.dedup_until_done,
+            settings.quota_bytes,
+            settings.delete_acked,
+            settings.feed_only,
+            settings.paused,
+            settings.dedup_until_done,
         )
     };
     if (has_backoff(wanted) && !has_backoff(got)) || later(wanted) != later(got) {
@@ -59,8 +59,10 @@ mod tests {
     #[test]
     fn a_rate_that_the_node_has_left_out_is_an_error() {
         let check = |wanted: &str, got: &str| {
-            let (mut settings, mut created) = (Settings::default(), TopicView::default());
-            (settings.max_rate, created.all_settings.max_rate) = (wanted.into(), got.into());
+            let mut settings = Settings::default();
+            let mut created = TopicView::default();
+            settings.max_rate = wanted.into();
+            created.all_settings.max_rate = got.into();
             check_settings_applied(&settings, &created).err()?.code()
         };
         assert_eq!(check("5/s", ""), Some(ErrorCode::Unsupported));

@@ -37,7 +37,8 @@ impl SettleAction {
     pub(super) async fn send_to_node<R: Runtime>(
         &self,
         runtime: &R,
-        (node, time): (&node::Client, Duration),
+        node: &node::Client,
+        time: Duration,
         topic: &str,
         leases: &[Lease],
     ) -> Result<Results, WireError> {
@@ -189,7 +190,8 @@ impl<R: Runtime> Client<R> {
         let is_extend = matches!(verdict, SettleAction::Settle(Settle::Extend { .. }));
         if !open.is_empty() && !is_extend && repeating.get() < limits::BACKGROUND_SETTLE_CALLS_MAX {
             repeating.update(|count| count + 1);
-            let (client, topic) = (self.clone(), topic.to_owned());
+            let client = self.clone();
+            let topic = topic.to_owned();
             let repeat = async move {
                 let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
                 // If the background retries fail too, the records are redelivered.
@@ -219,7 +221,7 @@ impl<R: Runtime> Client<R> {
             let deadline = left.max(options.attempt.min(options.deadline));
             self.call_with_failover(CallIdempotency::Query, deadline, async |node, _, time| {
                 verdict
-                    .send_to_node(self.runtime(), (&node, time), topic, leases)
+                    .send_to_node(self.runtime(), &node, time, topic, leases)
                     .await
             })
             .await

@@ -43,18 +43,19 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// # Errors
     /// As [`Client::produce_once`].
     pub async fn produce_once(&self, records: &[FullRecord]) -> ProduceResults<Stored> {
-        let (client, topic) = (self.locator.client(), self.locator.topic());
+        let client = self.locator.client();
+        let topic = self.locator.topic();
         if let Some(addr) = self.owner_for(records).await
             && let Some(node) = self.reach(&addr).await
         {
-            let (time, all) = (
-                client.options().deadline,
-                records.iter().map(FullRecord::as_ref),
-            );
+            let time = client.options().deadline;
+            let all = records.iter().map(FullRecord::as_ref);
             let sent =
                 calls::produce_with_hops(client.runtime(), &node, time, topic, all, None, 0).await;
             let is_troubled = |outcomes: &Vec<_>| {
-                let mut faults = outcomes.iter().filter_map(|one| Result::as_ref(one).err());
+                let mut faults = outcomes
+                    .iter()
+                    .filter_map(|outcome| Result::as_ref(outcome).err());
                 faults.any(|fault: &crate::error::WireFault| code_is_transient(fault.code))
             };
             if sent.as_ref().map_or(true, is_troubled) {
@@ -73,7 +74,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
     async fn owner_for(&self, records: &[FullRecord]) -> Option<Rc<str>> {
         if records
             .iter()
-            .any(|one| one.as_ref().routing_key().is_some())
+            .any(|record| record.as_ref().routing_key().is_some())
         {
             return None;
         }
@@ -96,10 +97,8 @@ impl<R: Runtime> RoundRobinProducer<R> {
         if self.resting.borrow().contains_key(addr) {
             return None;
         }
-        let (client, time) = (
-            self.locator.client(),
-            Duration::from_millis(OWNER_CONNECT_TIMEOUT_MS),
-        );
+        let client = self.locator.client();
+        let time = Duration::from_millis(OWNER_CONNECT_TIMEOUT_MS);
         let node = client.connect(addr, time).await;
         node.inspect_err(|_| self.rest(addr)).ok()
     }

@@ -139,7 +139,8 @@ impl<R: Runtime> Client<R> {
             params.set_add(grants.is_some());
             params.set_grants(grants.unwrap_or_default())?;
             answer!(self, time, request, |r| {
-                let (id, secret) = (text(r.get_id()?)?, Secret(text(r.get_secret()?)?));
+                let id = text(r.get_id()?)?;
+                let secret = Secret(text(r.get_secret()?)?);
                 Ok((read_user(r.get_user()?)?, AccessKey { id, secret }))
             })
         })

@@ -80,7 +80,8 @@ pub fn full_record_refs<'a>(
     list: capnp::struct_list::Reader<'a, record::Owned>,
     buffer: &'a mut Vec<u8>,
 ) -> Result<Vec<FullRecordRef<'a>>, WireError> {
-    let (mut records, mut places) = (Vec::with_capacity(list.len() as usize), Vec::new());
+    let mut records = Vec::with_capacity(list.len() as usize);
+    let mut places = Vec::new();
     for reader in list {
         let start = buffer.len();
         read_extras(reader, buffer)?;
@@ -107,7 +108,8 @@ pub fn write_record<'a>(mut builder: record::Builder<'_>, record: impl Into<Full
 }
 
 fn write_extras(mut builder: record::Builder<'_>, extras: ExtrasRef<'_>) {
-    let (fields, headers) = (extras.fields(), extras.raw_headers());
+    let fields = extras.fields();
+    let headers = extras.raw_headers();
     // On the wire 0 means "no due time", so the Unix epoch is sent as 1 ms to let the node reject
     // it.
     builder.set_at_ms(fields.at.map_or(0, |at| at.0.max(1)));

@@ -266,12 +266,12 @@ pub fn write_plan_steps(
 }
 
 pub(crate) fn read_lost_partition(
-    one: lost_partition::Reader<'_>,
+    reader: lost_partition::Reader<'_>,
 ) -> Result<LostPartitionView, WireError> {
     Ok(LostPartitionView {
         // Older nodes do not set the `bytesTold` flag; from them, a size of 0 means unknown.
-        bytes: (one.get_bytes_told() || one.get_bytes() > 0).then(|| one.get_bytes()),
-        ..read_fields!(one, LostPartitionView; topic, partition, epoch, target)
+        bytes: (reader.get_bytes_told() || reader.get_bytes() > 0).then(|| reader.get_bytes()),
+        ..read_fields!(reader, LostPartitionView; topic, partition, epoch, target)
     })
 }
 

@@ -60,7 +60,7 @@ impl KnownNodes {
     }
 
     pub(crate) fn is_bootstrap_address(&self, addr: &str) -> bool {
-        self.given.iter().any(|one| *one.addr == *addr)
+        self.given.iter().any(|given| *given.addr == *addr)
     }
 
     pub(crate) fn has_dead_members(&self) -> bool {
@@ -73,9 +73,9 @@ impl KnownNodes {
         let mut there = self
             .members
             .iter()
-            .filter(|one| *one.addr == *addr)
+            .filter(|member| *member.addr == *addr)
             .peekable();
-        there.peek().is_some() && there.all(|one| one.is_dead)
+        there.peek().is_some() && there.all(|member| member.is_dead)
     }
 
     /// The server `places` positions after the preferred one, wrapping around.
@@ -86,7 +86,7 @@ impl KnownNodes {
 
     /// Makes this server the one that calls try first.
     pub(crate) fn set_preferred_address(&mut self, addr: &str) {
-        let at = self.servers.iter().position(|one| **one == *addr);
+        let at = self.servers.iter().position(|server| **server == *addr);
         self.current = at.unwrap_or(0);
     }
 
@@ -104,7 +104,7 @@ impl KnownNodes {
                 incarnation: told.incarnation,
                 is_dead: told.status == "dead",
             };
-            match self.members.iter().position(|one| one.id == told.id) {
+            match self.members.iter().position(|member| member.id == told.id) {
                 Some(at) => self.members[at] = member,
                 None if self.members.len() < CLIENT_MAX_SERVERS => self.members.push(member),
                 None => {}
@@ -117,12 +117,13 @@ impl KnownNodes {
     /// that it reported, or 0.
     pub(crate) fn verify_membership(&mut self, addr: &str, node: &NodeView, cluster: u64) -> bool {
         let is_ours = self.is_ours(addr, node, cluster);
-        let Some(at) = self.given.iter().position(|one| *one.addr == *addr) else {
+        let Some(at) = self.given.iter().position(|given| *given.addr == *addr) else {
             return is_ours;
         };
         // A bootstrap address defines which cluster the client uses, unless its node has left that
         // cluster.
-        let has_left = |id: &String| self.is_whole && self.members.iter().all(|one| one.id != *id);
+        let has_left =
+            |id: &String| self.is_whole && self.members.iter().all(|member| member.id != *id);
         if !is_ours && self.cluster != 0 && self.given[at].node.as_ref().is_some_and(has_left) {
             return false;
         }
@@ -140,15 +141,15 @@ impl KnownNodes {
             return cluster == self.cluster;
         }
         let members = || self.members.iter();
-        members().any(|one| one.incarnation == node.incarnation)
-            || !members().any(|one| *one.addr == *addr && one.incarnation != 0)
+        members().any(|member| member.incarnation == node.incarnation)
+            || !members().any(|member| *member.addr == *addr && member.incarnation != 0)
     }
 
     fn list_servers(&mut self) {
-        self.has_dead_members = self.members.iter().any(|one| one.is_dead);
+        self.has_dead_members = self.members.iter().any(|member| member.is_dead);
 
         let current = self.nth_failover_address(0);
-        self.servers = self.given.iter().map(|one| one.addr.clone()).collect();
+        self.servers = self.given.iter().map(|given| given.addr.clone()).collect();
         for Member { addr, .. } in &self.members {
             if !addr.is_empty() && !self.servers.contains(addr) {
                 self.servers.push(addr.clone());

@@ -370,7 +370,9 @@ fn make_room(slots: &mut HashMap<String, Slot>) {
             })
             .min();
         match oldest {
-            Some((_, addr)) => drop(slots.remove(&addr)),
+            Some((_, addr)) => {
+                slots.remove(&addr);
+            }
             None => return,
         }
     }

@@ -70,7 +70,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        (self.questions.borrow_mut()).poll_flush(cx, self.incoming.stream())
+        self.questions
+            .borrow_mut()
+            .poll_flush(cx, self.incoming.stream())
     }
 
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {

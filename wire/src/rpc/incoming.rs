@@ -183,7 +183,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub(super) fn put_back(&mut self, unread: &[u8]) {
         self.words = buffer_pool::take_or_allocate(unread.len());
         Word::words_to_bytes_mut(&mut self.words)[..unread.len()].copy_from_slice(unread);
-        (self.at, self.filled) = (0, unread.len());
+        self.at = 0;
+        self.filled = unread.len();
     }
 
     /// The next message; `None` if the peer closed the stream between two messages.
@@ -208,14 +209,19 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Reader<ReceivedSegments>>>> {
-        if self.unfinished.take().is_some_and(|one| one.is_evicted()) {
+        if self
+            .unfinished
+            .take()
+            .is_some_and(|message| message.is_evicted())
+        {
             let why = "too many large messages are unfinished, and this one has stalled for longest; send it again";
             return Poll::Ready(Err(Error::disconnected(why.into())));
         }
         loop {
             let read = self.unread();
             let allowance = self.line.unauthenticated_bytes_left();
-            let (head, read_len) = (head(read, &self.options)?, read.len());
+            let head = head(read, &self.options)?;
+            let read_len = read.len();
             let needed = match head {
                 Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
                     // A running login may lift the limit. The message loop reads again after every
@@ -287,7 +293,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     fn rest(&mut self) {
         if self.filled == self.at {
             buffer_pool::recycle(std::mem::take(&mut self.words));
-            (self.at, self.filled) = (0, 0);
+            self.at = 0;
+            self.filled = 0;
         }
     }
 
@@ -322,7 +329,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         Word::words_to_bytes_mut(&mut words)[..left.len()].copy_from_slice(left);
         let len = left.len();
         buffer_pool::recycle(std::mem::replace(&mut self.words, words));
-        (self.at, self.filled) = (0, len);
+        self.at = 0;
+        self.filled = len;
     }
 
     /// Takes a fully received message of `len` bytes out of the read buffer.
@@ -356,7 +364,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             Word::words_to_bytes_mut(&mut self.words)[..left.len()].copy_from_slice(left);
         }
         let left = left.len();
-        (self.at, self.filled) = (0, left);
+        self.at = 0;
+        self.filled = left;
         ReceivedSegments {
             words,
             segments,
@@ -442,7 +451,8 @@ mod tests {
             0, 1, 700, 8_000, 17_000, 104_000, 104_000, 30, 104_000, 300_000, 600_000, 5,
         ];
         for piece in [7, 8, 4_096, 16_384, 100_000, usize::MAX] {
-            let (mut bytes, mut wanted) = (Vec::new(), Vec::new());
+            let mut bytes = Vec::new();
+            let mut wanted = Vec::new();
             for (number, len) in sizes.into_iter().enumerate() {
                 let (encoded, content) = message(len, if number % 2 == 0 { 1 } else { 1 << 14 });
                 bytes.extend(encoded);

@@ -107,7 +107,7 @@ impl Link {
     {
         let line = ConnectionState::default();
         let (caller, node) = ClientMessageLoop::new(ReaderReports(stream), line.clone());
-        Self::driven(runtime, (node, line), caller, ClientMessageLoop::close)
+        Self::driven(runtime, node, line, caller, ClientMessageLoop::close)
     }
 
     /// As [`Self::over`], with capnp-rpc's message loop. Nodes call each other this way.
@@ -131,7 +131,8 @@ impl Link {
         });
         Self::driven(
             runtime,
-            (node, ConnectionState::default()),
+            node,
+            ConnectionState::default(),
             system,
             |system| select(Box::pin(disconnector), system),
         )
@@ -141,7 +142,8 @@ impl Link {
     /// the link is dropped.
     fn driven<L: Future<Output: Debug> + Unpin + 'static, F: Future + 'static>(
         runtime: impl Runtime,
-        (node, line): (node::Client, ConnectionState),
+        node: node::Client,
+        line: ConnectionState,
         message_loop: L,
         end: impl FnOnce(L) -> F + 'static,
     ) -> (Self, impl Future<Output = ()> + 'static) {
@@ -152,7 +154,9 @@ impl Link {
             let _flag = flag;
             match select(message_loop, closing).await {
                 Either::Left((reason, _)) => tracing::debug!(?reason, "connection ended"),
-                Either::Right((Ok(Closing::Detached), message_loop)) => drop(message_loop.await),
+                Either::Right((Ok(Closing::Detached), message_loop)) => {
+                    message_loop.await;
+                }
                 Either::Right((Err(oneshot::Canceled), message_loop)) => {
                     // A peer that has stopped reading must not keep this task alive for ever.
                     let grace = runtime.sleep(Duration::from_millis(limits::CLOSE_GRACE_MS));

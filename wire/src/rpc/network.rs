@@ -33,11 +33,10 @@ pub(super) struct CapnpRpcTransport<R> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static> CapnpRpcTransport<ReadHalf<S>> {
     pub(super) fn new(stream: S, side: Side, line: ConnectionState) -> Self {
-        let ((read, write), options) = (stream.split(), reader_options(side));
-        let (mut incoming, write) = (
-            MessageReader::new(read, options),
-            CoalescingWriter::new(write),
-        );
+        let (read, write) = stream.split();
+        let options = reader_options(side);
+        let mut incoming = MessageReader::new(read, options);
+        let write = CoalescingWriter::new(write);
         incoming.line = line;
         Self {
             library: twoparty::VatNetwork::new(futures::io::empty(), write, side, options),

@@ -76,7 +76,8 @@ fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
     // SAFETY: the struct holds only integers, and the kernel writes at most `len` bytes to it.
     unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
-        let (fd, into) = (socket.as_raw_fd(), (&raw mut info).cast());
+        let fd = socket.as_raw_fd();
+        let into = (&raw mut info).cast();
         let code = libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, into, &raw mut len);
         (code == 0).then_some(info)
     }
@@ -85,8 +86,10 @@ fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
 /// An older kernel refuses the option, and probes a full window at intervals that grow to two
 /// minutes.
 fn cap_backoff(socket: BorrowedFd<'_>) {
-    let (fd, ms) = (socket.as_raw_fd(), TCP_BACKOFF_MAX_MS);
-    let (from, len) = ((&raw const ms).cast(), size_of_val(&ms) as libc::socklen_t);
+    let fd = socket.as_raw_fd();
+    let ms = TCP_BACKOFF_MAX_MS;
+    let from = (&raw const ms).cast();
+    let len = size_of_val(&ms) as libc::socklen_t;
     // SAFETY: the kernel reads `len` bytes of a live integer.
     unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, from, len) };
 }

@@ -201,8 +201,10 @@ fn identity(
 }
 
 fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificates, TlsError> {
-    let (provider, versions) = (Arc::new(provider()), [&rustls::version::TLS13]);
-    let (ca, mut roots) = (&files[0], RootCertStore::empty());
+    let provider = Arc::new(provider());
+    let versions = [&rustls::version::TLS13];
+    let ca = &files[0];
+    let mut roots = RootCertStore::empty();
     let authorities = ca.certificates()?;
     for (number, authority) in (1..).zip(&authorities) {
         roots
@@ -214,7 +216,8 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
         .with_protocol_versions(&versions)
         .expect("ring has TLS 1.3")
         .with_root_certificates(roots.clone());
-    let (mut server, mut chain) = (None, Vec::new());
+    let mut server = None;
+    let mut chain = Vec::new();
     let mut client = if let [_, crt, key] = &files[..] {
         let identity = identity(who, mode, [crt, key], &authorities)?;
         chain.clone_from(&identity.cert);

@@ -115,10 +115,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// # Errors
     /// The stream's error.
     pub async fn resume(tls: &Tls, stream: S, session: rustls::Connection) -> io::Result<Self> {
-        let (Some(config), rustls::Connection::Server(session)) =
-            (tls.current().server.clone(), session)
-        else {
-            return Err(io::Error::other("no session of a node"));
+        let no_session = || io::Error::other("no session of a node");
+        let config = tls.current().server.clone().ok_or_else(no_session)?;
+        let rustls::Connection::Server(session) = session else {
+            return Err(no_session());
         };
         // An acceptor whose session has completed its handshake has nothing left to do.
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);

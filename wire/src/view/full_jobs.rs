@@ -65,7 +65,7 @@ impl<R> FullJobsView<R> {
 impl<R> From<FullJobsView<R>> for JobsView<R> {
     fn from(full: FullJobsView<R>) -> Self {
         Self {
-            jobs: full.jobs.into_iter().map(|one| one.job).collect(),
+            jobs: full.jobs.into_iter().map(|view| view.job).collect(),
             next: full.next,
             unreached: full.unreached,
         }

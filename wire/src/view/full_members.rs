@@ -89,4 +89,4 @@ macro_rules! convert_members {
     };
 }
 convert_members!(MembersView => FullMembersView, FullMemberView::from);
-convert_members!(FullMembersView => MembersView, |one| one.member);
+convert_members!(FullMembersView => MembersView, |full| full.member);

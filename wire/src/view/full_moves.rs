@@ -127,7 +127,8 @@ impl FullMovesView {
 
 impl From<FullMovesView> for MovesView {
     fn from(full: FullMovesView) -> Self {
-        let plain = |moves: Vec<FullMoveView>| moves.into_iter().map(|one| one.progress).collect();
+        let plain =
+            |moves: Vec<FullMoveView>| moves.into_iter().map(|view| view.progress).collect();
         Self {
             moves: plain(full.moves),
             finished: plain(full.finished),

@@ -34,7 +34,7 @@ impl PurgeView {
     pub fn failure(&self) -> String {
         let nodes = self.unreached.iter();
         let nodes: Vec<_> = nodes
-            .map(|one| format!("{} ({})", one.node, one.reason))
+            .map(|unreached| format!("{} ({})", unreached.node, unreached.reason))
             .collect();
         format!(
             "{} purged for certain, but these nodes may keep theirs: {}",

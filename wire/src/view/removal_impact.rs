@@ -65,7 +65,7 @@ impl Count {
         let records = topic.partitions.iter().map(figure);
         Self::told(
             records.fold(0, u64::saturating_add),
-            topic.partitions.iter().all(|one| one.known),
+            topic.partitions.iter().all(|partition| partition.known),
         )
     }
 
@@ -180,8 +180,9 @@ fn pending(child: &ChildView) -> (Count, String) {
 
 /// Describes the effect on a topic whose dead-letter topic is deleted.
 fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
-    let (name, settings) = (&source.name, &source.settings);
-    let spent = Count::sum(source, |one| one.backlog.spent);
+    let name = &source.name;
+    let settings = &source.settings;
+    let spent = Count::sum(source, |partition| partition.backlog.spent);
     let limited = settings.retention_ms > 0 || settings.retention_bytes > 0;
     let note = format!(
         "{name} loses its dead-letter topic. Its spent records ({spent} now) wait there{} until {dead_letter} is created \
@@ -199,7 +200,7 @@ fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
 fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
     let name = &topic.settings.dead_letter;
     let count = Count::sum(
-        topics.iter().find(|one| one.name == *name)?,
+        topics.iter().find(|topic| topic.name == *name)?,
         PartitionView::unfinished,
     );
     let others: Vec<&TopicView> = topics

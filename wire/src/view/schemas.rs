@@ -10,7 +10,7 @@ use std::borrow::Borrow;
 #[schemars(rename = "Member")]
 pub(super) struct Member<'a, M> {
     #[serde(flatten)]
-    one: &'a M,
+    view: &'a M,
     /// Features that wait for this member's upgrade.
     holds_back: Vec<&'static str>,
     /// Whether the node refuses records because its disk is full.
@@ -23,10 +23,10 @@ pub(super) fn serialize_members<S: Serializer, M: Borrow<MemberView> + Serialize
     members: &[M],
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    to.collect_seq(members.iter().map(|one| {
-        let member: &MemberView = one.borrow();
+    to.collect_seq(members.iter().map(|view| {
+        let member: &MemberView = view.borrow();
         Member {
-            one,
+            view,
             holds_back: member.features_awaiting_upgrade(),
             disk_full: member.is_disk_full(),
             owned_partitions: member.owned,
@@ -39,7 +39,7 @@ pub(super) fn serialize_members<S: Serializer, M: Borrow<MemberView> + Serialize
 #[schemars(rename = "RunningMove")]
 pub(super) struct RunningMove<'a, M> {
     #[serde(flatten)]
-    one: &'a M,
+    view: &'a M,
     percent: Option<u8>,
     eta_ms: Option<u64>,
     from: &'a str,
@@ -50,10 +50,10 @@ pub(super) fn serialize_running_moves<S: Serializer, M: Borrow<MoveView> + Seria
     moves: &[M],
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    to.collect_seq(moves.iter().map(|one| {
-        let progress: &MoveView = one.borrow();
+    to.collect_seq(moves.iter().map(|view| {
+        let progress: &MoveView = view.borrow();
         RunningMove {
-            one,
+            view,
             percent: progress.percent(),
             eta_ms: progress.eta_ms(),
             from: &progress.source,

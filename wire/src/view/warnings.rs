@@ -113,7 +113,8 @@ impl TopicView {
     }
 
     fn dead_letter_loop(&self) -> Option<String> {
-        let (name, target) = (&self.name, &self.all_settings.dead_letter);
+        let name = &self.name;
+        let target = &self.all_settings.dead_letter;
         let way_back = if target == HIDDEN_TOPIC {
             return None;
         } else if self.attached && self.parent == *target {

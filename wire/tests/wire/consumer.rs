@@ -151,7 +151,7 @@ fn most_deliveries(cluster: &Cluster) -> u32 {
 }
 
 /// Works `records` off, one after the other; each takes `each` of the cluster's time.
-async fn work(nodes: usize, records: usize, each: Duration) -> Rc<Cluster> {
+async fn work(nodes: usize, records: usize, job_time: Duration) -> Rc<Cluster> {
     let cluster = Cluster::start(nodes, 2 * nodes);
     for n in 0..records {
         cluster.put(n % (2 * nodes), Record::new(value(n)));
@@ -162,7 +162,7 @@ async fn work(nodes: usize, records: usize, each: Duration) -> Rc<Cluster> {
     while cluster.unacked() > 0 {
         let batch = consumer.next().await.unwrap();
         for delivery in &batch {
-            clock.pass(each);
+            clock.pass(job_time);
             let settled = consumer.ack(std::slice::from_ref(delivery)).await;
             assert_eq!(settled, [Settled::Done], "of {} records", batch.len());
         }

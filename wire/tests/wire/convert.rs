@@ -88,9 +88,9 @@ fn manifests_survive_with_and_without_a_fence() {
 
 #[test]
 fn a_manifest_whose_lengths_cannot_be_added_up_is_refused() {
-    let mut one = manifest();
-    one.segments[0].durable_len = u64::MAX;
-    let read = through!(manifest, |b| convert::write_manifest(b, &one), |r| {
+    let mut written = manifest();
+    written.segments[0].durable_len = u64::MAX;
+    let read = through!(manifest, |b| convert::write_manifest(b, &written), |r| {
         convert::read_manifest(r)
     });
     assert!(matches!(read, Err(WireError::Protocol { .. })), "{read:?}");
@@ -381,7 +381,8 @@ fn a_bottleneck_comes_back_and_older_and_newer_nodes_show_none() {
     };
     let unmeasured = FullMoveView::from(plain.clone());
     let mut full = unmeasured.clone();
-    (full.bottleneck, full.copy_times) = (Some(Bottleneck::SourceDisk), Some(times.into()));
+    full.bottleneck = Some(Bottleneck::SourceDisk);
+    full.copy_times = Some(times.into());
     let back = through!(move_, |b| convert::write_full_move(b, &full), |r| {
         convert::read_full_move(r).unwrap()
     });
@@ -397,7 +398,7 @@ fn a_bottleneck_comes_back_and_older_and_newer_nodes_show_none() {
     assert_eq!(of_newer.bottleneck, None);
 
     // Nodes send each other their moves as JSON.
-    let both = |one: &FullMoveView| FullMovesView::new(vec![one.clone()], vec![one.clone()]);
+    let both = |view: &FullMoveView| FullMovesView::new(vec![view.clone()], vec![view.clone()]);
     let read = |json| serde_json::from_value::<FullMovesView>(json).unwrap();
     let mut json = serde_json::to_value(both(&full)).unwrap();
     assert_eq!(json["moves"][0]["percent"], 100);

@@ -231,9 +231,11 @@ fn an_unknown_message_is_echoed_and_a_forbidden_one_loses_the_receipts() {
 #[test]
 fn our_client_pipelines_cancels_and_releases_at_either_server() {
     for is_library in [false, true] {
-        let (mut rig, end) = (Rig::silent(is_library), End::default());
+        let mut rig = Rig::silent(is_library);
+        let end = End::default();
         let (link, driver) = Link::over(Tokio, end.clone());
-        let (mut driver, world) = (Task::new(driver), rig.world.clone());
+        let mut driver = Task::new(driver);
+        let world = rig.world.clone();
         // Returns the client's writes.
         let mut exchange = || {
             driver.run();

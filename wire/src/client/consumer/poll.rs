@@ -118,7 +118,11 @@ async fn leave<'a, R: Runtime>(
         if end.get() || shared.closing.get() {
             return None;
         }
-        let has_one = shared.waiting.borrow().iter().any(|one| one.from == *node);
+        let has_one = shared
+            .waiting
+            .borrow()
+            .iter()
+            .any(|batch| batch.from == *node);
         let short = shared.is_short();
         // After an empty round over all nodes, every poller long-polls, so the first record on any
         // node arrives at once.
@@ -256,7 +260,7 @@ async fn fetch<R: Runtime>(
     let result = async {
         let to = client.pool().node(node).await?;
         let deadline = client.options().attempt;
-        calls::consume_with_acks(client.runtime(), &to, node, deadline, topic, (ask, &[])).await
+        calls::consume_with_acks(client.runtime(), &to, node, deadline, topic, ask, &[]).await
     };
     let result = result.await;
     if result.as_ref().is_err_and(WireError::connection_lost) {

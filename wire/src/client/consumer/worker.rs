@@ -378,7 +378,7 @@ impl<R: Runtime> Worker<R> {
         if parks && self.options.until_empty {
             // Jobs whose ack is on its way are about to end, and must not count as running.
             self.acks.disable();
-            self.when_held(|held| !held.values().any(|one| one.is_acking))
+            self.when_held(|held| !held.values().any(|job| job.is_acking))
                 .await;
         }
         parks
@@ -398,13 +398,13 @@ impl<R: Runtime> Worker<R> {
 
     /// The number of free concurrency slots.
     fn free_slots(&self, held: &BTreeMap<u64, Held>) -> u64 {
-        if held.values().any(|one| one.alone && !one.is_slow) {
+        if held.values().any(|job| job.alone && !job.is_slow) {
             return 0;
         }
-        let acking = held.values().filter(|one| one.is_acking).count();
+        let acking = held.values().filter(|job| job.is_acking).count();
         let slow = held
             .values()
-            .filter(|one| one.is_slow && !one.is_acking)
+            .filter(|job| job.is_slow && !job.is_acking)
             .count();
         let busy = held.len() - acking - slow.min(limits::BACKGROUND_SETTLE_CALLS_MAX);
         u64::from(self.options.concurrency).saturating_sub((busy + self.overrunning.get()) as u64)
@@ -412,7 +412,8 @@ impl<R: Runtime> Worker<R> {
 
     fn warn_about_job(&self, id: JobId, what: &str) {
         let topic = &self.sources[id.source].topic;
-        let (partition, offset) = (id.lease.partition.0, id.lease.offset.0);
+        let partition = id.lease.partition.0;
+        let offset = id.lease.offset.0;
         (self.warn)(&format!("{topic}/{partition}@{offset} {what}"));
     }
 

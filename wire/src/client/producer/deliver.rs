@@ -49,7 +49,9 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
     } = batch;
     let client = locator.client();
     let until = Instant::now() + options.give_up;
-    let (mut attempt, mut turns, mut failed) = (0usize, 0.., None);
+    let mut attempt = 0usize;
+    let mut turns = 0..;
+    let mut failed = None;
     let mut doubt = None;
     loop {
         let addr = owner
@@ -105,7 +107,8 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         }
         tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
         locator.mark_stale();
-        (attempt, failed) = (attempt + 1, addr);
+        attempt += 1;
+        failed = addr;
         pause(client, &error, attempt).await;
         if attempt == 1 {
             owner = relocate(locator, &left, partition).await;

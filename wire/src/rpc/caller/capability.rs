@@ -265,7 +265,10 @@ impl Response {
             ));
         }
         let hook = |id| Capability::hook(&question, Address::Export(id));
-        let caps = table.iter().map(|one| export_of(one).map(hook)).collect();
+        let caps = table
+            .iter()
+            .map(|descriptor| export_of(descriptor).map(hook))
+            .collect();
         Ok(Self { message, caps })
     }
 

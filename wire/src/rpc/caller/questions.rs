@@ -121,7 +121,8 @@ impl OutstandingCalls {
             }
             _ => return messages::build_unimplemented_reply(root).map(|echo| self.send(echo)),
         };
-        let (id, needs_finish) = (answer.get_answer_id(), !answer.get_no_finish_needed());
+        let id = answer.get_answer_id();
+        let needs_finish = !answer.get_no_finish_needed();
         match self.slots.get_mut(id as usize) {
             Some(Slot::Asked(caller)) => {
                 caller.take().into_iter().for_each(Waker::wake);
@@ -163,7 +164,8 @@ impl OutstandingCalls {
     }
 
     pub(super) fn discard_unsent(&mut self) {
-        (self.outbox, self.writer) = (OutgoingMessageQueue::default(), None);
+        self.outbox = OutgoingMessageQueue::default();
+        self.writer = None;
     }
 }
 

@@ -93,7 +93,8 @@ impl ConnectionState {
     pub(in crate::rpc) fn exceeds_response_memory(&self) -> bool {
         let account = self.memory_meter().account.borrow();
         account.as_ref().is_some_and(|account| {
-            let (pool, share) = (account.pool(), MemoryShare::Answers);
+            let pool = account.pool();
+            let share = MemoryShare::Answers;
             // Calls wait for response memory at a lower threshold than reading does, so that a peer
             // can still free memory with a `Finish` message.
             let is_beyond =

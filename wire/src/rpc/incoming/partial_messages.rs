@@ -32,7 +32,7 @@ impl PartialMessage {
     /// if this one is evicted.
     pub(super) fn new(bytes: usize, waker: &Waker) -> Self {
         let mut evicted = Vec::new();
-        let this = ALL.with_borrow_mut(|all| {
+        let message = ALL.with_borrow_mut(|all| {
             all.bytes += bytes;
             while all.bytes > PARTIAL_MESSAGES_MAX_BYTES
                 && let Some((_, (bytes, waker))) = all.by_age.pop_first()
@@ -45,7 +45,7 @@ impl PartialMessage {
             Self(all.next)
         });
         evicted.into_iter().for_each(Waker::wake);
-        this
+        message
     }
 
     pub(super) fn is_evicted(&self) -> bool {

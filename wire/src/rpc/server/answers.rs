@@ -119,7 +119,7 @@ impl ServerCallTable {
         std::mem::swap(&mut questions, &mut self.woken.call_ids());
         for question in questions.drain(..) {
             let pending = self.pending.get_mut(&question);
-            let handler = pending.and_then(|one| one.handler.as_mut());
+            let handler = pending.and_then(|call| call.handler.as_mut());
             if let Some(Poll::Ready(outcome)) = handler.map(RunningRpcCall::poll) {
                 let pending = self.pending.remove(&question).unwrap_or_default();
                 self.complete(question, pending, outcome);
@@ -146,7 +146,8 @@ impl ServerCallTable {
         match root.which() {
             Ok(message::Call(call)) => {
                 let call = call?;
-                let (address, question) = (read_address(call)?, self.open(call.get_question_id())?);
+                let address = read_address(call)?;
+                let question = self.open(call.get_question_id())?;
                 let method = (call.get_interface_id(), call.get_method_id());
                 self.call(
                     address,
@@ -193,7 +194,9 @@ impl ServerCallTable {
             Ok(message::Unimplemented(_)) => {
                 return Err(protocol_violation_error("a refusal of a Return"));
             }
-            _ => drop(self.send(messages::build_unimplemented_reply(root)?, 0)),
+            _ => {
+                self.send(messages::build_unimplemented_reply(root)?, 0);
+            }
         }
         Ok(())
     }
@@ -254,7 +257,9 @@ impl ServerCallTable {
         };
         match polled {
             Poll::Ready(outcome) => self.complete(question, pending, outcome),
-            Poll::Pending => drop(self.pending.insert(question, pending)),
+            Poll::Pending => {
+                self.pending.insert(question, pending);
+            }
         }
     }
 
@@ -308,7 +313,8 @@ impl ServerCallTable {
     }
 
     fn send_results(&mut self, question: u32, mut reply: RpcResponseBuilder) {
-        let (mut answer, caps) = (return_message_builder(&mut reply.built), reply.caps);
+        let mut answer = return_message_builder(&mut reply.built);
+        let caps = reply.caps;
         answer.set_answer_id(question);
         answer.set_no_finish_needed(caps.is_empty());
         let mut exports = Vec::new();
@@ -376,7 +382,8 @@ fn read_address(call: call::Reader<'_>) -> Result<Address> {
         message_target::ImportedCap(id) => return Ok(Address::Export(id)),
         message_target::PromisedAnswer(promised) => promised?,
     };
-    let (steps, mut path) = (promised.get_transform()?, Vec::new());
+    let steps = promised.get_transform()?;
+    let mut path = Vec::new();
     if steps.len() > NESTING_LIMIT.unsigned_abs() {
         return Err(protocol_violation_error(
             "a path that is deeper than any answer",

@@ -42,8 +42,14 @@ impl ExportTable {
     }
 
     pub(super) fn suspend(&self) -> SuspendedExports {
-        let entries = (self.by_id.iter())
-            .map(|(id, one)| (*id, one.cap.get_ptr(), one.references, one.question));
+        let entries = self.by_id.iter().map(|(id, export)| {
+            (
+                *id,
+                export.cap.get_ptr(),
+                export.references,
+                export.question,
+            )
+        });
         SuspendedExports {
             entries: entries.collect(),
             issued: self.issued,
@@ -94,7 +100,8 @@ impl ExportTable {
             question,
             _kept: line.hold_response_memory(CAPABILITY_MEMORY_BYTES),
         });
-        (export.references, export.question) = (export.references + 1, question);
+        export.references += 1;
+        export.question = question;
         id
     }
 

@@ -24,7 +24,9 @@ pub(super) struct WokenCalls {
 
 impl WokenCalls {
     pub(super) fn call_ids(&self) -> MutexGuard<'_, Vec<u32>> {
-        (self.questions.lock()).unwrap_or_else(PoisonError::into_inner)
+        self.questions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -166,7 +168,8 @@ impl RunningRpcCall {
         request: ReceivedRpcCall,
         woken: &Arc<WokenCalls>,
     ) -> Self {
-        let ((interface, method), message) = (request.method, request.message);
+        let (interface, method) = request.method;
+        let message = request.message;
         let waker = Arc::new(CallWaker {
             question: request.question,
             is_listed: AtomicBool::new(false),

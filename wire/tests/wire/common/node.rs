@@ -335,10 +335,10 @@ impl node::Server for TestNode {
         let count = u32::try_from(range.end - range.start).unwrap();
         let mut list = out.init_records(count);
         for (index, offset) in (0u32..).zip(range) {
-            let mut one = list.reborrow().get(index);
-            one.set_offset(offset);
+            let mut entry = list.reborrow().get(index);
+            entry.set_offset(offset);
             let record = &partition.log[usize::try_from(offset).unwrap()];
-            convert::write_record(one.init_record(), record.as_ref());
+            convert::write_record(entry.init_record(), record.as_ref());
         }
         Ok(())
     }

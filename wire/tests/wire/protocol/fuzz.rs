@@ -40,10 +40,12 @@ struct Client {
 
 impl Client {
     /// Sends at most one message, and only a correct one.
-    fn act(&mut self, rig: &mut Rig, [what, one, other]: [u8; 3]) {
+    fn act(&mut self, rig: &mut Rig, [choice, first, second]: [u8; 3]) {
         let Self { questions, ids } = self;
-        let [at, base] = [one, other].map(|byte| usize::from(byte) % QUESTIONS + 1);
-        let (question, id, action) = (questions[at], ids[at], what % 8);
+        let [at, base] = [first, second].map(|byte| usize::from(byte) % QUESTIONS + 1);
+        let question = questions[at];
+        let id = ids[at];
+        let action = choice % 8;
         match action {
             0..4 if !question.is_unfinished => {
                 let target = match questions[base].export {
@@ -62,13 +64,14 @@ impl Client {
                     is_in_chain,
                     export: None,
                 };
-                rig.call(id, target, METHODS[usize::from(what / 8) % METHODS.len()]);
+                rig.call(id, target, METHODS[usize::from(choice / 8) % METHODS.len()]);
             }
             // The protocol leaves open whether a cancelled call of a chain runs.
             4 | 5 if question.is_unanswered && question.is_in_chain => {}
             // capnp-rpc never returns a cancelled call, so its id stays taken.
             4 | 5 if question.is_unanswered => {
-                (questions[at], ids[at]) = (Question::default(), id + PLACES as u32);
+                questions[at] = Question::default();
+                ids[at] = id + PLACES as u32;
                 let heard = rig.finish(id, true).hear();
                 assert!(heard.is_empty() || heard == [Said::Canceled(id)]);
             }
@@ -76,13 +79,14 @@ impl Client {
                 questions[at].is_unfinished = false;
                 rig.finish(id, questions[at].export.take_if(|_| action == 4).is_some());
             }
-            6 => drop(
-                questions[at]
-                    .export
-                    .take()
-                    .map(|export| rig.release(export)),
-            ),
-            7 => drop(rig.open_gate()),
+            6 => {
+                if let Some(export) = questions[at].export.take() {
+                    rig.release(export);
+                }
+            }
+            7 => {
+                rig.open_gate();
+            }
             _ => {}
         }
     }

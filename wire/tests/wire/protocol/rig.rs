@@ -95,7 +95,8 @@ impl Task {
     pub(crate) fn run(&mut self) {
         let waker = Waker::from(self.1.clone());
         while self.1.0.swap(false, Ordering::Relaxed) {
-            (self.0).take_if(|work| work.poll_unpin(&mut Context::from_waker(&waker)).is_ready());
+            self.0
+                .take_if(|work| work.poll_unpin(&mut Context::from_waker(&waker)).is_ready());
         }
     }
 }
@@ -206,11 +207,10 @@ pub(crate) struct Rig {
 
 impl Rig {
     pub(crate) fn silent(is_library: bool) -> Self {
-        let (world, end) = (Rc::<World>::default(), End::default());
-        let (node, line) = (
-            new_client(Session(world.clone(), String::new())),
-            world.line.clone(),
-        );
+        let world = Rc::<World>::default();
+        let end = End::default();
+        let node = new_client(Session(world.clone(), String::new()));
+        let line = world.line.clone();
         let server = match is_library {
             true => Task::new(serve_over_library(end.clone(), node, line)),
             false => Task::new(serve_over(end.clone(), node, line)),
@@ -310,7 +310,7 @@ impl Rig {
             capnp::serialize::try_read_message(&mut rest, ReaderOptions::new()).unwrap()
         });
         messages
-            .map(|one| read(one.get_root().unwrap()).unwrap())
+            .map(|message| read(message.get_root().unwrap()).unwrap())
             .collect()
     }
 }

@@ -50,7 +50,9 @@ fn answer(acks: Vec<QueuedAck>, results: Vec<Acked>) -> Vec<QueuedAck> {
     let mut open = Vec::new();
     for ack in acks {
         match results.next().filter(is_final) {
-            Some(acked) => drop(ack.answer.send(acked)),
+            Some(acked) => {
+                let _ = ack.answer.send(acked);
+            }
             None => open.push(ack),
         }
     }
@@ -161,7 +163,7 @@ impl<R: Runtime> Worker<R> {
         self.acks.queue.borrow_mut().as_mut()?.push(ack);
         self.acks.was_queued.notify_one();
 
-        let mark = |is_acking| self.change_held(id.number, |one| one.is_acking = is_acking);
+        let mark = |is_acking| self.change_held(id.number, |job| job.is_acking = is_acking);
         mark(true);
         let acked = answered.await.ok();
         if acked.is_none() {
@@ -217,10 +219,11 @@ impl<R: Runtime> Worker<R> {
             let runtime = self.client.runtime();
             let time = Duration::from_millis(WORKER_OWNER_CALL_MS);
             let sent = calls::settle(runtime, &owner.node, time, &source.topic, &leases, how);
-            (sent.await).inspect_err(|error| self.leave_owner(&owner.addr, error))
+            sent.await
+                .inspect_err(|error| self.leave_owner(&owner.addr, error))
         } else {
             let verdict = SettleAction::Settle(how);
-            (self.client)
+            self.client
                 .settle_with_timeout(&source.topic, &leases, &verdict, Duration::ZERO)
                 .await
         };

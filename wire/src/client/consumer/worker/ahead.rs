@@ -69,7 +69,7 @@ impl<R: Runtime> Worker<R> {
 
     /// If their owner is unavailable, the client goes on trying in the background.
     pub(super) async fn give_back(&self, source: &Source<R>, records: &[Delivery<FullRecord>]) {
-        let leases = Vec::from_iter(records.iter().map(|one| one.lease));
+        let leases = Vec::from_iter(records.iter().map(|delivery| delivery.lease));
         let returning = self.client.settle_with_background_retry(
             &source.topic,
             &leases,
@@ -95,14 +95,16 @@ impl<R: Runtime> Worker<R> {
             arrivals.count += 1;
 
             let key = delivery.record.key.as_ref().filter(|_| table.is_ordered);
-            let one = Held {
+            let entry = Held {
                 key: key.map(|key| (source, key.clone())),
                 alone: batch.leased.alone,
                 is_slow: false,
                 is_acking: false,
                 is_on_trial: false,
             };
-            self.held.send_modify(|held| drop(held.insert(number, one)));
+            self.held.send_modify(|held| {
+                held.insert(number, entry);
+            });
 
             // The send cannot fail, because the receiver outlives the fetch loop.
             let _ = arrivals.sender.unbounded_send(LeasedJob {

@@ -21,19 +21,25 @@ enum Passes {
 }
 
 /// What keeps a partition's due records from a consumer whose poll was empty.
-fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(Passes, String)> {
-    let (index, owner, backlog) = (one.index, &one.owner, one.backlog);
+fn obstacle(
+    topic: &TopicView,
+    partition: &PartitionView,
+    is_alive: bool,
+) -> Option<(Passes, String)> {
+    let index = partition.index;
+    let owner = &partition.owner;
+    let backlog = partition.backlog;
     let place = format!("partition {index} on {owner}");
-    if !one.failure.is_empty() {
+    if !partition.failure.is_empty() {
         return Some((
             Passes::Perhaps,
-            format!("{place} has failed: {}", one.failure),
+            format!("{place} has failed: {}", partition.failure),
         ));
     }
-    if !one.known || !is_alive {
+    if !partition.known || !is_alive {
         return Some((Passes::Perhaps, format!("{place} cannot be reached")));
     }
-    let due = one.ready().saturating_add(backlog.blocked);
+    let due = partition.ready().saturating_add(backlog.blocked);
     let named = backlog.blocked_by.map_or_else(
         || "their owner does not deliver them".to_owned(),
         |cause| format!("they are {cause}"),
@@ -122,10 +128,12 @@ impl<R: Runtime> Worker<R> {
             return;
         }
         let mut seen = self.postponements.borrow_mut();
-        let (place, offset) = ((id.source, id.lease.partition), id.lease.offset);
+        let place = (id.source, id.lease.partition);
+        let offset = id.lease.offset;
         if !is_postponed || seen.highest.get(&place) < Some(&offset) {
             seen.highest.extend(is_postponed.then_some((place, offset)));
-            (seen.since, seen.awaited) = (None, None);
+            seen.since = None;
+            seen.awaited = None;
             return;
         }
         if seen.since.get_or_insert_with(Instant::now).elapsed() < self.client.options().deadline {
@@ -165,18 +173,20 @@ impl<R: Runtime> Worker<R> {
         source: &Source<R>,
         stall: &mut BlockedRecordsTimer,
     ) -> Result<bool, WireError> {
-        let (locator, name) = (source.locator(), &source.topic);
+        let locator = source.locator();
+        let name = &source.topic;
         locator.mark_stale();
         let (topic, placement) =
             futures::try_join!(self.client.describe_topic(name), locator.get_or_refresh())?;
         // Records for a dead owner wait on other nodes, even if its partition has no log yet.
-        let is_alive = |one: &PartitionView| {
+        let is_alive = |partition: &PartitionView| {
             placement
-                .owner_of_partition(PartitionIndex(one.index))
+                .owner_of_partition(PartitionIndex(partition.index))
                 .is_some()
         };
         let partitions = topic.partitions.iter();
-        let obstacles = partitions.filter_map(|one| obstacle(&topic, one, is_alive(one)));
+        let obstacles =
+            partitions.filter_map(|partition| obstacle(&topic, partition, is_alive(partition)));
         let Some((passes, why)) = obstacles.min() else {
             return Ok(true);
         };
@@ -184,7 +194,7 @@ impl<R: Runtime> Worker<R> {
         let blocked = topic
             .partitions
             .iter()
-            .map(|one| one.backlog.blocked)
+            .map(|partition| partition.backlog.blocked)
             .fold(0, u64::saturating_add);
         // The first check does not warn, because it may have seen a record that arrived just after
         // the poll.

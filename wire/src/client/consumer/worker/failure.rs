@@ -31,21 +31,22 @@ impl<E: Display> From<E> for Failure {
 /// Drops a terminal's escape sequences, turns other control characters into spaces, and keeps what
 /// a node would.
 fn plain_line(text: &str) -> String {
-    let (mut chars, mut line) = (text.chars().peekable(), String::new());
-    while let Some(one) = chars.next() {
-        if one != '\x1b' {
-            line.push(if one.is_control() { ' ' } else { one });
+    let mut chars = text.chars().peekable();
+    let mut line = String::new();
+    while let Some(c) = chars.next() {
+        if c != '\x1b' {
+            line.push(if c.is_control() { ' ' } else { c });
             continue;
         }
         // Colours and the like, strings such as links, and the rest. Each may be cut short.
         let (is_inner, last): (fn(&char) -> bool, _) =
             match chars.next_if(|kind| "[]PX^_".contains(*kind)) {
-                Some('[') => (|one| matches!(one, ' '..='?'), '@'..='~'),
-                Some(_) => (|one| !matches!(one, '\x07' | '\x1b'), '\x07'..='\x07'),
-                None => (|one| matches!(one, ' '..='/'), '0'..='~'),
+                Some('[') => (|c| matches!(c, ' '..='?'), '@'..='~'),
+                Some(_) => (|c| !matches!(c, '\x07' | '\x1b'), '\x07'..='\x07'),
+                None => (|c| matches!(c, ' '..='/'), '0'..='~'),
             };
         while chars.next_if(is_inner).is_some() {}
-        chars.next_if(|one| last.contains(one));
+        chars.next_if(|c| last.contains(c));
     }
     let line = line.trim();
     line[..line.floor_char_boundary(NACK_REASON_MAX_BYTES)].into()

@@ -35,7 +35,8 @@ impl<R: Runtime> Worker<R> {
         mut job: LeasedJob,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) {
-        let (id, deliveries) = (job.id, job.delivery.deliveries);
+        let id = job.id;
+        let deliveries = job.delivery.deliveries;
         let state = Arc::new(SharedJobState::new(self.sources[id.source].topic.clone()));
         let task = Task {
             record: std::mem::take(&mut job.delivery.record),
@@ -69,7 +70,9 @@ impl<R: Runtime> Worker<R> {
                 Some(SettleAction::Settle(_)) => worked.acknowledged += 1,
             }
         }
-        self.held.send_modify(|held| drop(held.remove(&id.number)));
+        self.held.send_modify(|held| {
+            held.remove(&id.number);
+        });
         if state.is_timed_out.load(Ordering::Relaxed) {
             self.free_slot(id, &state).await;
         }
@@ -82,7 +85,9 @@ impl<R: Runtime> Worker<R> {
         task: Task,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) -> Option<SettleAction> {
-        let (number, deliveries, state) = (id.number, task.deliveries, task.state.clone());
+        let number = id.number;
+        let deliveries = task.deliveries;
+        let state = task.state.clone();
         until(self.turn(number), self.reached(Phase::Stopping)).await;
         if self.is_stopping() || task.lease_lost() {
             return None;
@@ -182,7 +187,7 @@ impl<R: Runtime> Worker<R> {
             (None, 0) => limits::WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS,
             (None, _) => limits::WORKER_STOP_SIGNAL_WAIT_MS,
         };
-        self.change_held(id.number, |one| one.is_slow = !one.alone);
+        self.change_held(id.number, |held| held.is_slow = !held.alone);
         let stopped = until(self.reached(Phase::Stopping), self.sleep(doubt_ms.into()));
         let left_ms = delay_ms.saturating_sub(doubt_ms).max(delay_ms.min(1));
         stopped.await.is_none().then_some(left_ms)
@@ -198,8 +203,8 @@ impl<R: Runtime> Worker<R> {
                 return true;
             }
 
-            let mut earlier = held.range(..number).filter(|(_, one)| !one.is_on_trial);
-            !earlier.any(|(_, one)| own.alone || (own.key.is_some() && own.key == one.key))
+            let mut earlier = held.range(..number).filter(|(_, other)| !other.is_on_trial);
+            !earlier.any(|(_, other)| own.alone || (own.key.is_some() && own.key == other.key))
         })
         .await;
         if self.held.borrow()[&number].alone {
@@ -238,7 +243,8 @@ impl<R: Runtime> Worker<R> {
     async fn keep_lease_alive(&self, job: &LeasedJob, lost: &AtomicBool) {
         let every_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
             .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
-        let (id, one) = (job.id, std::slice::from_ref(&job.delivery));
+        let id = job.id;
+        let delivery = std::slice::from_ref(&job.delivery);
         let mut is_away = false;
         loop {
             // Retry sooner while the owner is unavailable, because after a restart it keeps leases
@@ -247,7 +253,7 @@ impl<R: Runtime> Worker<R> {
             self.sleep(if is_away { soon_ms } else { every_ms }).await;
             match self.sources[id.source]
                 .consumer
-                .extend(one, job.visibility_ms)
+                .extend(delivery, job.visibility_ms)
                 .await[0]
             {
                 Settled::Done => is_away = false,
@@ -262,7 +268,7 @@ impl<R: Runtime> Worker<R> {
         lost.store(true, Ordering::Relaxed);
         // An operator may have revoked the lease because the handler hangs, so stop blocking later
         // records with its key.
-        self.change_held(id.number, |one| one.key = None);
+        self.change_held(id.number, |held| held.key = None);
         self.warn_about_job(
             id,
             "has lost its lease: it ran out, or an operator or a cancel has ended it",
@@ -278,7 +284,7 @@ impl<R: Runtime> Worker<R> {
                 "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: {refusal}"
             ));
         }
-        self.change_held(job.id.number, |one| one.is_slow = false);
+        self.change_held(job.id.number, |held| held.is_slow = false);
         let waiting = until(self.sleep(delay_ms.into()), self.reached(Phase::Stopping));
         let is_lost = AtomicBool::new(false);
         until(waiting, self.keep_lease_alive(job, &is_lost))
@@ -288,7 +294,8 @@ impl<R: Runtime> Worker<R> {
 
     /// Settles a job's lease, and returns the job's outcome. A refused reject becomes a nack.
     async fn settle(&self, job: &LeasedJob, mut verdict: SettleAction) -> Option<SettleAction> {
-        let (id, deliveries) = (job.id, job.delivery.deliveries);
+        let id = job.id;
+        let deliveries = job.delivery.deliveries;
         let mut postponed = None;
         let why = loop {
             let error = match self.send(id, &verdict).await {
@@ -369,7 +376,7 @@ impl<R: Runtime> Worker<R> {
         let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
             Some(answer) => answer,
             None => {
-                self.change_held(number, |one| one.is_slow = true);
+                self.change_held(number, |held| held.is_slow = true);
                 asking.await
             }
         };

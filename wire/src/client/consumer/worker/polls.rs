@@ -160,7 +160,8 @@ impl<R: Runtime> Worker<R> {
         records: u64,
         ahead: u32,
     ) -> Result<Option<LeasedBatch>, WireError> {
-        let (began, ms) = (Instant::now(), Duration::from_millis);
+        let began = Instant::now();
+        let ms = Duration::from_millis;
         // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask
         // for a 1 ms long poll.
         let is_hurried = source.hurry_until.get().is_some_and(|end| began < end);
@@ -202,11 +203,14 @@ impl<R: Runtime> Worker<R> {
 
         let poll = async |node: node::Client, addr: Rc<str>, time| {
             let acks = acks.take();
-            let asked = (ask, &leases_of(&acks)[..]);
+            let leases = leases_of(&acks);
             let runtime = self.client.runtime();
-            let purpose = Purpose::Work { ahead };
+            let purpose = Purpose::Work {
+                ahead,
+                acks: &leases,
+            };
             let polled =
-                calls::consume_for(runtime, &node, &addr, time, &source.topic, asked, purpose);
+                calls::consume_for(runtime, &node, &addr, time, &source.topic, ask, purpose);
 
             let mut leased = polled.await.inspect_err(|_| self.acks.disable())?;
             self.answer_acks(source, acks, std::mem::take(&mut leased.acked));
@@ -226,7 +230,7 @@ impl<R: Runtime> Worker<R> {
             answer => Ok(answer),
         };
         let deadline = self.client.options().deadline + Duration::from_millis(ask.wait_ms.into());
-        (self.client)
+        self.client
             .call_with_failover(CallIdempotency::Query, deadline, attempt)
             .await?
     }
@@ -254,7 +258,7 @@ impl<R: Runtime> Worker<R> {
     /// Keeps a long poll open on each topic whenever the worker is idle, until the worker stops
     /// leasing.
     pub(super) async fn run_long_polls(&self) {
-        let each = self.sources.iter().map(async |source| {
+        let loops = self.sources.iter().map(async |source| {
             loop {
                 self.when_long_polls(|polls| polls.wake.is_some() || polls.are_over)
                     .await;
@@ -266,7 +270,7 @@ impl<R: Runtime> Worker<R> {
                 self.long_polls.send_modify(|polls| polls.open -= 1);
             }
         });
-        join_all(each).await;
+        join_all(loops).await;
     }
 
     async fn long_poll(&self, source: &Source<R>) {

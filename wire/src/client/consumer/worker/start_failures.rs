@@ -36,7 +36,7 @@ impl JobStartFailures {
 }
 
 fn on_trial(held: &BTreeMap<u64, Held>) -> usize {
-    held.values().filter(|one| one.is_on_trial).count()
+    held.values().filter(|job| job.is_on_trial).count()
 }
 
 impl<R: Runtime> Worker<R> {
@@ -51,8 +51,9 @@ impl<R: Runtime> Worker<R> {
             );
         }
         let has_room = on_trial(&self.held.borrow()) < WORKER_START_FAILURES_HELD_MAX;
-        self.change_held(id.number, |one| {
-            (one.is_on_trial, one.is_slow) = (true, has_room);
+        self.change_held(id.number, |held| {
+            held.is_on_trial = true;
+            held.is_slow = has_room;
         });
         let mut latest = self.starts.latest.subscribe();
         let later_began = async { drop(latest.wait_for(|latest| *latest > id.number).await) };

@@ -29,7 +29,8 @@ impl<R: Runtime> Worker<R> {
         let Some(limit) = self.options.time_limit.filter(|limit| *limit <= most) else {
             return handler(task).await;
         };
-        let (state, timer) = (task.state.clone(), self.client.runtime().sleep(limit));
+        let state = task.state.clone();
+        let timer = self.client.runtime().sleep(limit);
         until(handler(task), timer).await.unwrap_or_else(|| {
             state.is_timed_out.store(true, Ordering::Relaxed);
             self.overrunning.update(|count| count + 1);

@@ -40,8 +40,12 @@ impl ServerCallTable {
     pub(in crate::rpc::server) fn suspend(&mut self) -> SuspendedCallTable {
         let suspend = |(question, answer): (u32, Returned)| SuspendedAnswer {
             question,
-            built: (Rc::into_inner(answer.sent).expect("every answer is written")).built,
-            addresses: (answer.caps.iter())
+            built: Rc::into_inner(answer.sent)
+                .expect("every answer is written")
+                .built,
+            addresses: answer
+                .caps
+                .iter()
                 .map(|cap| Some(cap.as_ref()?.get_ptr()))
                 .collect(),
             exports: answer.exports,
