@@ -1,9 +1,8 @@
 //! `narad backup`: has the nodes of a running cluster back up their data.
 
 use crate::connect::CliSession;
-use crate::error::{CliError, CliResult};
-use crate::output::{ProgressDisplay, print_result, render_table, table_with_headers};
-use crate::upkeep::prefix_error_with_node;
+use crate::error::{CliError, CliResult, prefix_error_with_node};
+use crate::terminal::output::{ProgressDisplay, print_result, render_table, table_with_headers};
 use futures::future::join_all;
 use narad_text::units;
 use narad_text::user_input::tilde_path_parser;

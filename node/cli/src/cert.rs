@@ -6,7 +6,7 @@ mod issuer;
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::files::{cannot_write_error, replace_atomically};
-use crate::output::{ProgressDisplay, render_table, table_with_headers};
+use crate::terminal::output::{ProgressDisplay, render_table, table_with_headers};
 use issuer::CertificateIssuer;
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -270,7 +270,7 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
             rows.add_row([file, holder, expires]);
         }
     }
-    crate::output::print_result(
+    crate::terminal::output::print_result(
         as_json,
         &serde_json::json!({ "certificates": all }),
         render_table(&rows),

@@ -3,19 +3,27 @@
 //!
 //! Invariants: a command that changes something prints what it has started and how to watch it.
 
-use crate::args::{ClusterCommand, PartitionName, ThrottleRate};
+mod args;
+mod clock;
+mod decommission;
+mod forget;
+mod moves;
+mod plan;
+
+pub(crate) use args::ClusterCommand;
+
 use crate::connect::CliSession;
-use crate::decommission;
 use crate::error::CliResult;
-use crate::forget;
-use crate::interrupt::Interrupt;
-use crate::moves;
-use crate::output::{BufferedStdout, escape_bytes, render_table, table_with_headers, wrap_text};
-use crate::plan::format_move_plan;
-use crate::screen;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{
+    BufferedStdout, escape_bytes, render_table, table_with_headers, wrap_text,
+};
+use crate::terminal::screen;
+use args::{PartitionName, ThrottleRate};
 use narad_core::ids::PartitionIndex;
 use narad_text::units;
 use narad_wire::client::{FullMemberView, FullMembersView, MemberView};
+use plan::format_move_plan;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -23,7 +31,7 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// [`crate::error::CliError`] of the call or of the output.
-pub async fn run_cluster_command(
+pub(crate) async fn run_cluster_command(
     session: &CliSession,
     command: ClusterCommand,
     interrupt: &mut Interrupt,
@@ -84,7 +92,7 @@ pub async fn run_cluster_command(
             }
         }
         ClusterCommand::ConfirmClock { node } => {
-            crate::retention::run_confirm_clock_command(session, &node, &mut out).await?
+            clock::run_confirm_clock_command(session, &node, &mut out).await?
         }
         ClusterCommand::Pause | ClusterCommand::Resume => {
             let wanted = matches!(command, ClusterCommand::Pause);

@@ -5,7 +5,7 @@
 
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
-use crate::output::ProgressDisplay;
+use crate::terminal::output::ProgressDisplay;
 use narad_text::user_input;
 use narad_wire::client::{Client, ClientOptions, MemberView};
 use narad_wire::error::WireError;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a client command works with: the client, and how to print.
-pub struct CliSession {
+pub(crate) struct CliSession {
     client: Client<Tokio>,
     /// Machine-readable output is wanted.
     pub json: bool,
@@ -39,7 +39,7 @@ impl CliSession {
     ///
     /// # Errors
     /// [`CliError`] when none can be, or an address makes no sense.
-    pub async fn open(global: &GlobalArgs) -> CliResult<Self> {
+    pub(crate) async fn open(global: &GlobalArgs) -> CliResult<Self> {
         let (servers, credentials) = crate::contexts::resolve_servers_and_credentials(global)?;
         let deadline = global.timeout.unwrap_or(TIMEOUT);
         let options = ClientOptions {

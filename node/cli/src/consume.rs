@@ -4,15 +4,16 @@
 //! exits or the user interrupts, the remaining leases are released. Records left in the topic are
 //! reported. An interrupt counts as success only with --follow.
 
-use crate::args::ConsumeArgs;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, ProgressDisplay};
-use crate::pipe::{LineByLinePipe, reader_is_gone};
+use crate::number::whole;
 use crate::remaining::{self, RemainingRecordCounts};
 use crate::replay::record_json;
-use crate::totals::ThroughputTotals;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{BufferedStdout, ProgressDisplay};
+use crate::terminal::pipe::{LineByLinePipe, reader_is_gone};
+use crate::terminal::totals::ThroughputTotals;
+use clap::Args;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
@@ -44,7 +45,8 @@ const PIPE_TURN: Duration = Duration::from_millis(100);
 const LAST_TURN: Duration = Duration::from_millis(500);
 
 const _: () = assert!(
-    PARK_MS as u128 + LAST_TURN.as_millis() < crate::interrupt::GRACE_AFTER_SIGNAL.as_millis()
+    PARK_MS as u128 + LAST_TURN.as_millis()
+        < crate::terminal::interrupt::GRACE_AFTER_SIGNAL.as_millis()
 );
 
 #[derive(Default)]
@@ -71,11 +73,37 @@ struct Run<'a> {
     unread: Vec<Lease>,
 }
 
+/// `narad consume`.
+#[derive(Debug, Args)]
+pub struct ConsumeArgs {
+    /// The topic
+    pub topic: String,
+    /// Stop after this many records
+    #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
+    pub count: Option<u64>,
+    /// Do not acknowledge: the records are given back at the end, so a partition yields
+    /// --max-leases at most. The deliveries count, and a backoff applies
+    #[arg(long)]
+    pub no_ack: bool,
+    /// Exit with 1 if there was no record
+    #[arg(long)]
+    pub fail_empty: bool,
+    /// Go on waiting for new records
+    #[arg(long)]
+    pub follow: bool,
+    /// Fill a pipe as a file: faster, but what its reader leaves unread is acknowledged too
+    #[arg(long)]
+    pub buffered: bool,
+    /// How long the leases last: ms, or as in 5m (default: the topic's)
+    #[arg(long, value_name = "MS", value_parser = units::parse_ms::<u32>)]
+    pub visibility_ms: Option<u32>,
+}
+
 /// Runs `narad consume`.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output.
-pub async fn run_consume_command(
+pub(crate) async fn run_consume_command(
     session: &CliSession,
     args: ConsumeArgs,
     interrupt: &mut Interrupt,

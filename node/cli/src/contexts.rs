@@ -5,7 +5,7 @@
 //! error, since the default address may be another cluster.
 
 use crate::error::{CliError, CliResult};
-use crate::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
+use crate::terminal::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
 use clap::Args;
 use narad_core::ids::NodeId;
 use narad_text::units::parse_seconds;

@@ -209,6 +209,15 @@ fn default_hint(code: ErrorCode) -> &'static str {
     }
 }
 
+/// The error of a call to one node, with that node's id before its message.
+pub(crate) fn prefix_error_with_node(id: &str, error: WireError) -> CliError {
+    let error = CliError::from(error);
+    CliError {
+        message: format!("{id}: {}", error.message),
+        ..error
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,7 @@ mod target;
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::ProgressDisplay;
+use crate::terminal::output::ProgressDisplay;
 use copy::PartitionImport;
 use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;

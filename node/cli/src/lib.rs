@@ -17,57 +17,46 @@ macro_rules! eprintln {
     }};
 }
 
-pub mod args;
-pub mod backup;
-pub mod cert;
-pub mod children;
-pub mod cluster;
-pub mod connect;
-pub mod consume;
-pub mod contexts;
-pub mod decommission;
-mod departure;
-mod draining;
-pub mod error;
-pub mod files;
-mod forget;
-pub mod import;
-mod input;
-pub mod interrupt;
-pub mod lines;
-pub mod moves;
-mod number;
-pub mod output;
+// One module for each command of `narad --help`.
+mod backup;
+mod cert;
+mod cluster;
+mod consume;
+mod contexts;
+mod import;
 mod peek;
-mod pipe;
-mod plan;
-mod precheck;
-pub mod produce;
-pub mod queues;
-pub mod redrive;
-mod refused;
-mod remaining;
-pub mod removal;
-pub mod replay;
-mod retention;
-pub mod screen;
-mod settings;
-mod time_left;
-pub mod topic;
-mod topic_tables;
-pub mod totals;
-mod upkeep;
-pub mod user;
-pub mod work;
+mod ping;
+mod produce;
+mod replay;
+mod report;
+mod topic;
+mod user;
+mod work;
 
-use args::ClientCommand;
+// What the commands share.
+mod args;
+mod connect;
+mod error;
+mod files;
+mod number;
+mod records;
+mod remaining;
+mod terminal;
+
+pub use args::ClientCommand;
+pub use backup::BackupArgs;
+pub use contexts::{DEFAULT_SERVER, GlobalArgs, narad_xdg_dir, resolve_servers_and_credentials};
+pub use error::{CliError, CliResult};
+pub use files::cannot_write_error;
+pub use terminal::output::{
+    BufferedStdout, print_result, render_table, table_with_headers, wrap_text,
+};
+
 use connect::CliSession;
-use contexts::GlobalArgs;
-use error::{CliError, CliResult};
-use interrupt::Interrupt;
 use narad_text::json::options::AcceptedFieldNames;
 use std::path::Path;
 use std::sync::LazyLock;
+use terminal::interrupt::Interrupt;
 
 /// The names that a JSON line may carry. They depend on the options of all HTTP routes, which only
 /// the program knows.
@@ -122,7 +111,7 @@ pub fn run(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -
 }
 
 /// Runs `narad backup`.
-pub fn run_backup(global: &GlobalArgs, args: backup::BackupArgs) -> CliResult {
+pub fn run_backup(global: &GlobalArgs, args: BackupArgs) -> CliResult {
     in_session(global, async |session, interrupt| {
         interrupt
             .run_abortable_command(backup::run_backup_command(session, args))
@@ -134,7 +123,7 @@ pub fn run_backup(global: &GlobalArgs, args: backup::BackupArgs) -> CliResult {
 pub fn run_report(global: &GlobalArgs, file: &Path) -> CliResult {
     in_session(global, async |session, interrupt| {
         interrupt
-            .run_abortable_query(upkeep::run_bug_report_command(session, file))
+            .run_abortable_query(report::run_bug_report_command(session, file))
             .await
     })
 }
@@ -143,7 +132,7 @@ pub fn run_report(global: &GlobalArgs, file: &Path) -> CliResult {
 pub fn run_ping(global: &GlobalArgs) -> CliResult {
     in_session(global, async |session, interrupt| {
         interrupt
-            .run_abortable_query(upkeep::run_ping_command(session))
+            .run_abortable_query(ping::run_ping_command(session))
             .await
     })
 }

@@ -3,15 +3,16 @@
 //! Invariants: nothing is leased and no delivery is counted; records produced after the command
 //! started are not shown.
 
-use crate::args::PeekArgs;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::{BufferedStdout, escape_bytes, render_rows};
-use crate::queues::{lease_holder_table_cells, unreached_node_messages};
+use crate::number::whole;
 use crate::remaining::{self, RemainingRecordCounts};
 use crate::replay::{fail_if_records_skipped, record_json};
+use crate::terminal::output::{BufferedStdout, escape_bytes, render_rows};
+use crate::terminal::totals::ThroughputTotals;
 use crate::topic::check_partition_exists;
-use crate::totals::ThroughputTotals;
+use crate::topic::queues::{lease_holder_table_cells, unreached_node_messages};
+use clap::Args;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::plural::count_with_noun;
 use narad_core::record::header;
@@ -28,6 +29,30 @@ const BATCH: (u64, u32) = (1_000, 1 << 20);
 const VALUE_CHARS: usize = 30;
 /// Characters of a reason that a table shows, in a few lines.
 const REASON_CHARS: usize = 160;
+
+/// `narad peek`.
+#[derive(Debug, Args)]
+pub struct PeekArgs {
+    /// The topic
+    pub topic: String,
+    /// Stop after this many records
+    #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
+    pub count: Option<u64>,
+    /// Only this partition
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
+    pub partition: Option<u32>,
+    /// Show the records that consumers hold instead, with their counts, holders and times
+    #[arg(long, conflicts_with = "delayed")]
+    pub in_flight: bool,
+    /// Show only the delayed records (retries and scheduled ones), with their counts, times and why
+    /// they failed
+    #[arg(long)]
+    pub delayed: bool,
+    /// Show only the ready records, and the blocked and spent ones, with their counts and why they
+    /// failed
+    #[arg(long, conflicts_with_all = ["in_flight", "delayed"])]
+    pub ready: bool,
+}
 
 /// Runs `narad peek`.
 pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> CliResult {

@@ -3,18 +3,22 @@
 //! Invariants: every record that was read is acknowledged, or the command fails and names those
 //! that are not. A batch whose answer was lost is sent again (at least once), and that is reported.
 
+mod input;
+mod lines;
+mod refused;
+
+pub(crate) use input::ProduceArgs;
+
 use crate::LineNames;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::input::ProduceArgs;
-use crate::interrupt::Interrupt;
-use crate::lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput};
-use crate::output::{BufferedStdout, ProgressDisplay};
-use crate::refused::RefusedRecords;
-use crate::totals::ThroughputTotals;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{BufferedStdout, ProgressDisplay};
+use crate::terminal::totals::ThroughputTotals;
 use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
+use lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput};
 use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
@@ -22,6 +26,7 @@ use narad_text::units;
 use narad_wire::client::{Produced, RoundRobinProducer, Stored};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Tokio;
+use refused::RefusedRecords;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -58,7 +63,7 @@ struct Tally {
 ///
 /// # Errors
 /// [`CliError`] naming the first record that was not acknowledged.
-pub async fn run_produce_command(
+pub(crate) async fn run_produce_command(
     session: &CliSession,
     args: ProduceArgs,
     line_names: LineNames,

@@ -4,15 +4,17 @@
 //! counted and reported, never silently skipped; output that ends early is a failure, and its
 //! totals say how far it goes.
 
-use crate::args::ReplayArgs;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, ProgressDisplay, bytes_as_text_or_hex};
-use crate::totals::ThroughputTotals;
+use crate::number::whole;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{BufferedStdout, ProgressDisplay, bytes_as_text_or_hex};
+use crate::terminal::totals::ThroughputTotals;
+use clap::Args;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
+use narad_text::time_parsing::parse_timestamp_or_age;
 use narad_text::units;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::limits::READ_MAX_BYTES;
@@ -22,11 +24,31 @@ use std::time::{Duration, Instant};
 /// Most records per replay request.
 const BATCH_RECORDS: u32 = 10_000;
 
+/// `narad replay`.
+#[derive(Debug, Args)]
+pub struct ReplayArgs {
+    /// The topic
+    pub topic: String,
+    /// The partition (default: one after the other)
+    #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
+    pub partition: Option<u32>,
+    /// First offset, in the partition that --partition names
+    #[arg(long, value_name = "N", requires = "partition", value_parser = whole::<u64>(..))]
+    pub from: Option<u64>,
+    /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like
+    /// 15m or 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age)]
+    pub from_time: Option<u64>,
+    /// Offset before which to stop (default: the end as it is when reached)
+    #[arg(long, value_name = "M", requires = "partition", value_parser = whole::<u64>(..))]
+    pub to: Option<u64>,
+}
+
 /// Validates the replay's range arguments before any request is sent.
 ///
 /// # Errors
 /// [`CliError`] of wrong usage.
-pub fn validate_range_args(args: &ReplayArgs) -> CliResult {
+pub(crate) fn validate_range_args(args: &ReplayArgs) -> CliResult {
     if args.to.is_some_and(|to| Some(to) < args.from) {
         return Err(CliError::usage(
             "--to lies before --from",
@@ -49,7 +71,7 @@ struct Tally {
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; also when records could not be read.
-pub async fn run_replay_command(
+pub(crate) async fn run_replay_command(
     session: &CliSession,
     args: ReplayArgs,
     interrupt: &mut Interrupt,
@@ -212,7 +234,11 @@ pub(super) fn record_json(offset: u64, record: &Record) -> Value {
 }
 
 /// Key and value as text, or as `key_hex` / `value_hex` when they are not UTF-8.
-pub fn insert_json_key_and_value(line: &mut Map<String, Value>, key: Option<&[u8]>, value: &[u8]) {
+pub(crate) fn insert_json_key_and_value(
+    line: &mut Map<String, Value>,
+    key: Option<&[u8]>,
+    value: &[u8],
+) {
     if let Some(key) = key {
         let (suffix, text) = bytes_as_text_or_hex(key);
         line.insert(format!("key{suffix}"), text.into());

@@ -2,14 +2,24 @@
 //!
 //! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
-use crate::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
+mod args;
+mod children;
+pub(crate) mod queues;
+mod redrive;
+mod removal;
+mod retention;
+mod settings;
+mod tables;
+mod trim;
+
+pub(crate) use args::TopicCommand;
+
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, ProgressDisplay, wrap_text};
 use crate::remaining::RemainingRecordCounts;
-use crate::topic_tables::{partitions_table, spread, topics_table};
-use crate::{children, queues, removal};
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{BufferedStdout, ProgressDisplay, wrap_text};
+use args::{TopicAlterArgs, TopicCreateArgs};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::meta::Setting;
 use narad_core::plural::count_with_noun;
@@ -18,6 +28,7 @@ use narad_text::units;
 use narad_wire::client::{FullTopicView, JobAction, PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
+use tables::{partitions_table, spread, topics_table};
 
 const ORDER_COST: &str =
     "by key: produce waits out a move's freeze, and fails while the key's owner is dead";
@@ -26,7 +37,7 @@ const ORDER_COST: &str =
 ///
 /// # Errors
 /// [`CliError`] of the call or of the output.
-pub async fn run_topic_command(
+pub(crate) async fn run_topic_command(
     session: &CliSession,
     command: TopicCommand,
     interrupt: &mut Interrupt,
@@ -48,9 +59,7 @@ pub async fn run_topic_command(
         TopicCommand::Children { name, watch } => {
             children::run_topic_children_command(session, &name, watch, interrupt, &mut out).await?
         }
-        TopicCommand::Trim { name } => {
-            crate::upkeep::run_topic_trim_command(session, &name).await?
-        }
+        TopicCommand::Trim { name } => trim::run_topic_trim_command(session, &name).await?,
         TopicCommand::Consumers { name, watch } => {
             queues::run_consumers_command(session, &name, watch, interrupt, &mut out).await?
         }
@@ -71,7 +80,7 @@ pub async fn run_topic_command(
         TopicCommand::Discard(args) => {
             queues::run_settle_record_command(session, &args, JobAction::Discard).await?
         }
-        TopicCommand::Redrive(args) => crate::redrive::run_redrive_command(session, args).await?,
+        TopicCommand::Redrive(args) => redrive::run_redrive_command(session, args).await?,
         TopicCommand::RedriveOne(args) => queues::run_redrive_one_command(session, &args).await?,
         TopicCommand::Delete(args) => removal::run_topic_delete_command(session, &args).await?,
     }
@@ -172,8 +181,7 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
 
 async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
     let (wanted, change) = args.settings.named();
-    crate::retention::refuse_unaccepted_data_loss(session, &args.name, &wanted, args.accept_loss)
-        .await?;
+    retention::refuse_unaccepted_data_loss(session, &args.name, &wanted, args.accept_loss).await?;
     if change.contains(&Setting::DedupWindowMs) && wanted.dedup_window_ms == 0 {
         ProgressDisplay::new(session.json).print_notice(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",

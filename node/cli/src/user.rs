@@ -3,7 +3,7 @@
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
-use crate::output::{render_table, table_with_headers};
+use crate::terminal::output::{render_table, table_with_headers};
 use narad_core::access::{Grant, Secret};
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{AccessKey, NewSecret};
@@ -193,5 +193,5 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
         value["token"] = json!(token.0);
         text = token.0;
     }
-    crate::output::print_result(session.json, &value, text)
+    crate::terminal::output::print_result(session.json, &value, text)
 }

@@ -15,11 +15,11 @@ mod supervisor;
 use crate::connect::CliSession;
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::run_until_cancelled;
 use crate::number::whole;
-use crate::pipe::reader_is_gone;
 use crate::remaining::{self, RemainingRecordCounts};
-use crate::totals::ThroughputTotals;
+use crate::terminal::interrupt::run_until_cancelled;
+use crate::terminal::pipe::reader_is_gone;
+use crate::terminal::totals::ThroughputTotals;
 use command::{ChildProcessExit, SpawnError};
 use futures::future::{join_all, pending};
 use narad_core::defaults::VISIBILITY_MAX_MS;
@@ -163,7 +163,7 @@ struct Run<'a> {
 /// # Errors
 /// [`CliError`] when the command cannot be started, the topic cannot be consumed, or a stop has cut
 /// work short.
-pub fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
+pub(crate) fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
     let grace = args.grace.unwrap_or(Duration::from_millis(WORKER_GRACE_MS));
     let run = Run {
         args,

@@ -12,19 +12,11 @@ pub mod offline;
 pub mod rescue;
 mod restore;
 
-// These modules keep the paths under which earlier releases exported them.
-pub use narad_cli::{
-    backup, cert, children, cluster, connect, consume, contexts, decommission, error, import,
-    interrupt, lines, moves, output, produce, queues, redrive, removal, replay, screen, topic,
-    totals, user, work,
-};
-
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
-pub use error::{CliError, CliResult};
 use narad_api::http::LINE_NAMES;
 use narad_base::process::memlock::MemlockBudget;
-use narad_cli::no_executor;
+use narad_cli::{BufferedStdout, CliError, CliResult, no_executor};
 use std::process::ExitCode;
 
 /// Runs the program with the arguments of the process.
@@ -134,7 +126,7 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
     let told = checked.and_then(|config| {
         let (node, dir) = (&config.node_id, config.data_dir.display().to_string());
         let (addr, bulk, shards) = (&config.addr, &config.bulk_addr, config.shards);
-        let mut out = output::BufferedStdout::new();
+        let mut out = BufferedStdout::new();
         if as_json {
             out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;
         } else {

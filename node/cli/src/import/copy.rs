@@ -11,7 +11,7 @@ use super::source::{
 use super::state::ImportSkipReason;
 use super::target::{ImportPartitionWriter, RecordToImport};
 use crate::error::{CliError, CliResult};
-use crate::output::ProgressDisplay;
+use crate::terminal::output::ProgressDisplay;
 use futures::StreamExt;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::ids::WallMs;

@@ -2,7 +2,7 @@
 
 use super::state::{AbandonedPartitionImport, ImportSkipReason, PartitionImportCheckpoint};
 use crate::error::{CliError, CliResult};
-use crate::output::{BufferedStdout, ProgressDisplay};
+use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use narad_core::plural::count_with_noun;
 use serde::Serialize;
 

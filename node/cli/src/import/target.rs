@@ -7,7 +7,7 @@
 use super::state::{ImportCheckpointFile, ImportSkipReason, PartitionImportCheckpoint};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::input::clamp_time_to_retention;
+use crate::records::clamp_time_to_retention;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::{Produced, ProducerOptions, Record};

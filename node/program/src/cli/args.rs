@@ -8,11 +8,9 @@ use super::offline::{DumpArgs, VerifyArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
 use clap::{Parser, Subcommand};
 use narad_base::config::ServeArgs;
-use narad_cli::contexts::GlobalArgs;
+use narad_cli::{ClientCommand, GlobalArgs};
 use narad_text::user_input::tilde_path_parser;
 use std::path::PathBuf;
-
-pub use narad_cli::args::*;
 
 /// Narad: a durable work queue whose partitions move between machines while it runs.
 #[derive(Debug, Parser)]
@@ -68,7 +66,7 @@ pub enum Command {
     /// Recover records from the disk of a forgotten node into the cluster
     Salvage(SalvageArgs),
     /// Copy the data of the running cluster: each node writes DIR/ID on its own machine
-    Backup(narad_cli::backup::BackupArgs),
+    Backup(narad_cli::BackupArgs),
     /// Make a node's data directory from its backup
     Restore(super::restore::RestoreArgs),
     /// Write one file for a bug report; it holds no record and no secret

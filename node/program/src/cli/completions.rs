@@ -3,9 +3,7 @@
 use super::args::Cli;
 use clap::{CommandFactory, FromArgMatches};
 use clap_complete::Shell;
-use narad_cli::contexts::GlobalArgs;
-use narad_cli::error::CliResult;
-use narad_cli::output::BufferedStdout;
+use narad_cli::{BufferedStdout, CliResult, GlobalArgs};
 use narad_core::ids::TopicName;
 use std::path::Path;
 use std::time::Duration;
@@ -99,5 +97,5 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
 pub(super) fn write_man_pages(dir: &Path) -> CliResult {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
-        .map_err(|error| narad_cli::files::cannot_write_error(dir, &error))
+        .map_err(|error| narad_cli::cannot_write_error(dir, &error))
 }

@@ -2,8 +2,7 @@
 
 use narad_base::config::{Config, ServeArgs};
 use narad_base::data_dir;
-use narad_cli::contexts::{DEFAULT_SERVER, narad_xdg_dir};
-use narad_cli::output::wrap_text;
+use narad_cli::{DEFAULT_SERVER, narad_xdg_dir, wrap_text};
 use narad_wire::tls::TlsMode;
 use std::path::Path;
 

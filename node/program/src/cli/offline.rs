@@ -4,8 +4,7 @@
 //! not: recovery removes it and no acknowledged record is in it.
 
 use clap::Args;
-use narad_cli::error::{CliError, CliResult};
-use narad_cli::output::{BufferedStdout, render_table, table_with_headers};
+use narad_cli::{BufferedStdout, CliError, CliResult, render_table, table_with_headers};
 use narad_core::plural::count_with_noun;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};

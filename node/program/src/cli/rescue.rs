@@ -7,9 +7,7 @@
 use crate::salvage::{self, SalvageError, SalvageScope};
 use clap::Args;
 use narad_base::data_dir::{self, DataDir, DataDirError, restored};
-use narad_cli::contexts::GlobalArgs;
-use narad_cli::error::{CliError, CliResult};
-use narad_cli::output::BufferedStdout;
+use narad_cli::{BufferedStdout, CliError, CliResult, GlobalArgs};
 use narad_control as control;
 use narad_core::ids::NodeIncarnation;
 use narad_core::plural::count_with_noun;
@@ -68,7 +66,7 @@ async fn refuse_beside_leader(
         return Ok(());
     }
     // The command needs no login, so invalid credentials must not stop it.
-    let tls = narad_cli::contexts::resolve_servers_and_credentials(global)
+    let tls = narad_cli::resolve_servers_and_credentials(global)
         .ok()
         .and_then(|(_, credentials)| credentials.tls);
     let cluster = dir.cluster_id();
@@ -194,7 +192,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     let (as_json, (servers, credentials)) = (
         global.json,
-        narad_cli::contexts::resolve_servers_and_credentials(global)?,
+        narad_cli::resolve_servers_and_credentials(global)?,
     );
     super::uring()?;
     let dir = hold(&args.dir)?;

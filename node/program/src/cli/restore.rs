@@ -4,8 +4,7 @@
 
 use narad_base::data_dir::copying::{DirectoryCopy, list_recursively};
 use narad_base::data_dir::{self, DataDirError, VolatileStorageKind, claim, private, restored};
-use narad_cli::error::{CliError, CliResult};
-use narad_cli::output::print_result;
+use narad_cli::{CliError, CliResult, print_result};
 use narad_core::ids::NodeId;
 use narad_text::user_input::tilde_path_parser;
 use serde_json::json;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 /// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its
 /// ack.
-pub(super) const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
+pub(crate) const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does
 /// not read.
 const LAST: Duration = GRACE_AFTER_SIGNAL.saturating_add(Duration::from_secs(1));
@@ -25,7 +25,7 @@ const EXIT_AT_ONCE: i32 = 1;
 
 /// Tracks whether SIGINT or SIGTERM has asked the command to stop.
 #[derive(Clone)]
-pub struct Interrupt {
+pub(crate) struct Interrupt {
     /// When the first signal arrived.
     wanted: watch::Receiver<Option<Instant>>,
 }
@@ -35,7 +35,7 @@ impl Interrupt {
     ///
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
-    pub fn install_signal_handler(as_json: bool) -> Self {
+    pub(crate) fn install_signal_handler(as_json: bool) -> Self {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGINT);
         signals.add(Signal::SIGTERM);
@@ -59,12 +59,12 @@ impl Interrupt {
     }
 
     /// Whether a stop signal has arrived.
-    pub fn is_requested(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         self.wanted.borrow().is_some()
     }
 
     /// Waits for SIGINT or SIGTERM.
-    pub async fn wait_for_signal(&mut self) {
+    pub(crate) async fn wait_for_signal(&mut self) {
         // Waiters are woken one at a time, so each also checks the value: once one has seen the
         // signal, all see it.
         let seen = self.clone();
@@ -81,20 +81,26 @@ impl Interrupt {
     }
 
     /// Sleeps; true when it was cut short by a signal.
-    pub async fn interruptible_sleep(&mut self, time: Duration) -> bool {
+    pub(crate) async fn interruptible_sleep(&mut self, time: Duration) -> bool {
         self.unless_interrupted(tokio::time::sleep(time))
             .await
             .is_none()
     }
 
     /// Runs a future to completion, or drops it and returns `None` if a stop signal arrives first.
-    pub async fn unless_interrupted<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn unless_interrupted<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         run_until_cancelled(work, self.wait_for_signal()).await
     }
 
     /// As [`Self::unless_interrupted`], for a call whose outcome matters: after a signal it has a
     /// moment to end.
-    pub async fn run_with_grace_period<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_with_grace_period<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut interrupt = self.clone();
         let over = async {
             interrupt.wait_for_signal().await;
@@ -108,7 +114,7 @@ impl Interrupt {
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.
-    pub async fn run_abortable_query<T, E: Into<CliError>>(
+    pub(crate) async fn run_abortable_query<T, E: Into<CliError>>(
         &mut self,
         work: impl Future<Output = Result<T, E>>,
     ) -> CliResult<T> {
@@ -124,7 +130,10 @@ impl Interrupt {
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.
-    pub async fn run_abortable_command(&self, work: impl Future<Output = CliResult>) -> CliResult {
+    pub(crate) async fn run_abortable_command(
+        &self,
+        work: impl Future<Output = CliResult>,
+    ) -> CliResult {
         let mut work = pin!(work);
         let ended = self.clone().unless_interrupted(&mut work).await;
         // The signal may have come just after the command looked for it.
@@ -133,7 +142,7 @@ impl Interrupt {
     }
 }
 
-pub(super) async fn run_until_cancelled<T>(
+pub(crate) async fn run_until_cancelled<T>(
     work: impl Future<Output = T>,
     end: impl Future<Output = ()>,
 ) -> Option<T> {

@@ -4,14 +4,14 @@
 //! Invariants: the cluster is at rest only if no move is running or planned in two consecutive
 //! polls, so that a pause between two waves of moves does not count.
 
-use crate::args::MovesArgs;
+use super::args::MovesArgs;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::{
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{
     BufferedStdout, ProgressDisplay, render_rows, render_table, table_with_headers,
 };
-use crate::screen::{self, REFRESH_INTERVAL};
+use crate::terminal::screen::{self, REFRESH_INTERVAL};
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
 use narad_text::units;
 use narad_wire::client::{FullMoveView, FullMovesView, MoveView};
@@ -26,7 +26,7 @@ const FINISHED_SHOWN: usize = 20;
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; with `--wait`, when the time is over.
-pub async fn run_moves_command(
+pub(super) async fn run_moves_command(
     session: &CliSession,
     args: MovesArgs,
     interrupt: &mut Interrupt,
@@ -175,7 +175,7 @@ async fn wait(
 }
 
 /// The failure of a command whose work goes on in the cluster after ctrl-c.
-pub fn wait_interrupted_error() -> CliError {
+pub(super) fn wait_interrupted_error() -> CliError {
     CliError::new(
         "interrupted",
         "interrupted; the cluster goes on by itself",
@@ -195,7 +195,7 @@ pub(super) fn format_bytes_left<'a>(
 }
 
 /// Summarizes the running partition moves in one line.
-pub fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
+pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
     let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
     let mut text = format!("{} moving, {planned} more planned", view.moves.len());
     if !view.moves.is_empty() {

@@ -1,6 +1,6 @@
 //! Formats a plan of partition moves as a table with notes.
 
-use crate::output::{render_table, table_with_headers};
+use crate::terminal::output::{render_table, table_with_headers};
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::PlanView;

@@ -2,9 +2,9 @@
 
 use crate::connect::CliSession;
 use crate::error::CliResult;
-use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
-use crate::screen;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
+use crate::terminal::screen;
 use clap::{Args, ValueEnum};
 use narad_text::units;
 use narad_wire::view::{Attach, AttachedView, ChildView};

@@ -4,13 +4,13 @@
 //! from a member list may be unknown there, or forgotten. The wait fails only on a blocker that
 //! needs an operator, and names it. State that no leader has confirmed is ignored.
 
+use super::departure::{DamageFoundByMoves, confirm_node_removed};
+use super::time_left::{DrainForecast, DrainPace};
+use crate::cluster::moves::{format_bytes_left, wait_interrupted_error};
 use crate::connect::CliSession;
-use crate::departure::{DamageFoundByMoves, confirm_node_removed};
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::moves::{format_bytes_left, wait_interrupted_error};
-use crate::output::ProgressDisplay;
-use crate::time_left::{DrainForecast, DrainPace};
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::ProgressDisplay;
 use narad_wire::client::{FullMovesView, MemberView};
 use narad_wire::view::{DrainBlockerView, HoldKind};
 use serde_json::json;

@@ -1,17 +1,14 @@
-//! Operator confirmations before retention deletes records: when retention is lowered, and after a
-//! clock jump.
+//! Asks for `--accept-loss` before a change of settings deletes records.
 //!
 //! Invariants: the records that a lower retention would delete are reported first; an unknown
 //! amount counts as a loss.
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::{BufferedStdout, ProgressDisplay};
+use crate::terminal::output::ProgressDisplay;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::view::{Count, Expiring, Retention, Settings};
-use serde_json::json;
-use std::time::{Duration, UNIX_EPOCH};
 
 async fn refuse_to_end_backlog(session: &CliSession, name: &str) -> CliResult {
     let topic = session.describe_topic(name).await?;
@@ -106,38 +103,4 @@ pub(super) async fn refuse_unaccepted_data_loss(
     }
     ProgressDisplay::new(session.json).print_notice(&loss);
     Ok(())
-}
-
-/// Runs `narad cluster confirm-clock`, by which an operator confirms that the wall clock is right
-/// after a jump.
-pub(super) async fn run_confirm_clock_command(
-    session: &CliSession,
-    node: &str,
-    out: &mut BufferedStdout,
-) -> CliResult {
-    /// The last second of the year 9999, beyond which no date is written.
-    const LAST_MS: u64 = 253_402_300_799_000;
-    let members = session.members().await?.members;
-    let unknown = || {
-        CliError::new(
-            "notMember",
-            format!("there is no member {node}"),
-            "see narad cluster members for the ids",
-        )
-    };
-    let member = members
-        .iter()
-        .find(|member| member.id == node)
-        .ok_or_else(unknown)?;
-    let time_ms = session
-        .confirm_clock(session.address_of(member).await?)
-        .await?;
-    if session.json {
-        return out.write_json_line(&json!({"node": node, "time_ms": time_ms}));
-    }
-    let time =
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time_ms.min(LAST_MS)));
-    out.write_line(format_args!(
-        "{node} believes its clock, which says {time}; retention goes by it"
-    ))
 }

@@ -3,12 +3,12 @@
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
 use crate::number::whole;
-use crate::output::{
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{
     BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
 };
-use crate::screen;
+use crate::terminal::screen;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
@@ -61,7 +61,7 @@ pub struct RecordLocationArgs {
 }
 
 /// A message for each node that did not execute the command.
-pub(super) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<Item = String> {
+pub(crate) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<Item = String> {
     let sentence = |one: &Unreached| format!("{} is left out: {}", one.node, one.reason);
     unreached.iter().map(sentence)
 }
@@ -260,7 +260,7 @@ pub(super) async fn run_redrive_one_command(
 }
 
 /// Table cells with the name, user and address of a consumer that holds leases.
-pub(super) fn lease_holder_table_cells([name, user, address]: [&str; 3]) -> [String; 3] {
+pub(crate) fn lease_holder_table_cells([name, user, address]: [&str; 3]) -> [String; 3] {
     let name = match (name, address) {
         ("", "") => "(not seen)",
         ("", _) => "(no name)",

@@ -14,7 +14,7 @@ use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 use std::time::{Duration, Instant};
 
 /// Widest table, in columns.
-pub const TABLE_WIDTH_MAX: u16 = 100;
+pub(crate) const TABLE_WIDTH_MAX: u16 = 100;
 /// Narrowest table, in columns: below it, cells of a table with many columns would be broken into
 /// single letters.
 const MIN_WIDTH: u16 = 60;
@@ -96,7 +96,7 @@ impl BufferedStdout {
 }
 
 /// Bytes with control characters and what is not UTF-8 written as `\x1b`.
-pub(super) fn escape_bytes(bytes: &[u8]) -> String {
+pub(crate) fn escape_bytes(bytes: &[u8]) -> String {
     let escape = |c: char| c.to_string().as_bytes().escape_ascii().to_string();
     let parts = bytes
         .utf8_chunks()
@@ -124,7 +124,7 @@ impl Default for BufferedStdout {
 
 /// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider
 /// table would lose its last columns, which hold the error details.
-pub fn usable_terminal_width() -> u16 {
+pub(crate) fn usable_terminal_width() -> u16 {
     let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(TABLE_WIDTH_MAX);
     columns.clamp(MIN_WIDTH, TABLE_WIDTH_MAX)
 }
@@ -149,7 +149,7 @@ pub fn table_with_headers(heads: &[&str]) -> Table {
 
 /// Renders rows under these heads. A column whose head ends in `?` is left out if no row has
 /// anything to say in it.
-pub(super) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
     let is_idle = |cell: &str| ["", "-", "0", "?", "0+?"].contains(&cell);
     let is_shown =
         |at: &usize| !heads[*at].ends_with('?') || !rows.iter().all(|row| is_idle(&row[*at]));
@@ -207,7 +207,7 @@ const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere,
 /// nothing with `--json`.
-pub struct ProgressDisplay {
+pub(crate) struct ProgressDisplay {
     bar: ProgressBar,
     /// When the last progress line was written, if progress is printed as separate lines.
     lines: Option<Cell<Instant>>,
@@ -219,7 +219,7 @@ impl ProgressDisplay {
     ///
     /// # Panics
     /// Never: the template is a constant.
-    pub fn new(as_json: bool) -> Self {
+    pub(crate) fn new(as_json: bool) -> Self {
         let terminal = io::stderr().is_terminal();
         let bar = if as_json || !terminal {
             ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden())
@@ -239,7 +239,7 @@ impl ProgressDisplay {
     }
 
     /// Progress output for a command that streams results. It is hidden if those go to a terminal.
-    pub fn for_streaming_output(as_json: bool) -> Self {
+    pub(crate) fn for_streaming_output(as_json: bool) -> Self {
         let progress = Self::new(as_json);
         if io::stdout().is_terminal() {
             progress.bar.set_draw_target(ProgressDrawTarget::hidden());
@@ -248,13 +248,13 @@ impl ProgressDisplay {
     }
 
     /// Prints an important message at once on a permanent line; with `--json` as one JSON document.
-    pub fn print_notice(&self, message: &str) {
+    pub(crate) fn print_notice(&self, message: &str) {
         self.print_notice_with_fields(message, serde_json::json!({}));
     }
 
     /// As [`Self::print_notice`]; with `--json` the document also has the fields of the object
     /// `fields`.
-    pub(super) fn print_notice_with_fields(&self, message: &str, mut fields: serde_json::Value) {
+    pub(crate) fn print_notice_with_fields(&self, message: &str, mut fields: serde_json::Value) {
         self.bar.suspend(|| {
             if self.as_json {
                 fields["progress"] = message.into();
@@ -269,7 +269,7 @@ impl ProgressDisplay {
     }
 
     /// Updates the progress message.
-    pub fn set_message(&self, message: impl Into<String>) {
+    pub(crate) fn set_message(&self, message: impl Into<String>) {
         let message = message.into();
         if let Some(last) = &self.lines
             && last.get().elapsed() >= LOG_EVERY
@@ -281,7 +281,7 @@ impl ProgressDisplay {
     }
 
     /// Updates the progress message only on a terminal.
-    pub fn set_message_if_terminal(&self, message: String) {
+    pub(crate) fn set_message_if_terminal(&self, message: String) {
         self.bar.set_message(message);
     }
 }
@@ -308,7 +308,7 @@ pub fn print_result(
 }
 
 /// Bytes as text for JSON, or as hexadecimal when they are no text: (field name suffix, text).
-pub fn bytes_as_text_or_hex(bytes: &[u8]) -> (&'static str, String) {
+pub(crate) fn bytes_as_text_or_hex(bytes: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("", text.to_owned()),
         Err(_) => {
@@ -324,7 +324,7 @@ pub fn bytes_as_text_or_hex(bytes: &[u8]) -> (&'static str, String) {
 
 /// The dimensions of a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TerminalSize {
+pub(crate) struct TerminalSize {
     /// The terminal's width, in characters.
     pub columns: usize,
     /// The terminal's height, in lines.
@@ -333,7 +333,7 @@ pub struct TerminalSize {
 
 impl TerminalSize {
     /// The current size of the terminal on standard output. It changes when the window is resized.
-    pub fn of_stdout() -> Self {
+    pub(crate) fn of_stdout() -> Self {
         let mut told = nix::libc::winsize {
             ws_row: 0,
             ws_col: 0,
@@ -353,13 +353,13 @@ impl TerminalSize {
         Self {
             columns: known(told.ws_col)
                 .or_else(columns)
-                .unwrap_or(usize::from(crate::output::TABLE_WIDTH_MAX)),
+                .unwrap_or(usize::from(super::output::TABLE_WIDTH_MAX)),
             rows: known(told.ws_row).unwrap_or(usize::MAX),
         }
     }
 
     /// Clips the lines of `text` to the terminal's size, leaving the last row for the cursor.
-    pub(super) fn clip_lines(self, text: &str) -> Vec<String> {
+    pub(crate) fn clip_lines(self, text: &str) -> Vec<String> {
         let all = text.lines().count();
         let room = self.rows.saturating_sub(1).max(1);
         let shown = if all > room { room - 1 } else { all };

@@ -23,7 +23,7 @@ const FIRST_READ: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
 /// Writes lines to a pipe on standard output, each only after the previous one was read.
-pub(super) struct LineByLinePipe {
+pub(crate) struct LineByLinePipe {
     usual_bytes: i32,
     /// The line that is being written to the pipe, and how many of its bytes are written.
     line: Vec<u8>,
@@ -35,7 +35,7 @@ pub(super) struct LineByLinePipe {
 
 impl LineByLinePipe {
     /// Wraps standard output, or returns `None` if it is not a pipe.
-    pub(super) fn of_stdout() -> Option<Self> {
+    pub(crate) fn of_stdout() -> Option<Self> {
         let usual_bytes = fcntl(stdout(), FcntlArg::F_GETPIPE_SZ).ok()?;
         resize(1);
         Some(Self {
@@ -49,7 +49,7 @@ impl LineByLinePipe {
 
     /// Writes a line, and returns whether it was read before `until`. If not, the next call goes on
     /// with the same line.
-    pub(super) fn write_and_await_read(
+    pub(crate) fn write_and_await_read(
         &mut self,
         line: impl FnOnce() -> Vec<u8>,
         until: Instant,
@@ -77,13 +77,13 @@ impl LineByLinePipe {
     }
 
     /// Whether a line was written, at least in part, that is not known to be read.
-    pub(super) fn has_unread_line(&self) -> bool {
+    pub(crate) fn has_unread_line(&self) -> bool {
         self.written > 0
     }
 
     /// Whether the parent process holds the pipe's read end without reading. Some programs wait for
     /// their child's exit before they read, which would deadlock.
-    pub(super) fn is_parent_not_reading(&self) -> bool {
+    pub(crate) fn is_parent_not_reading(&self) -> bool {
         !self.was_read
             && self.written > 0
             && self
@@ -93,7 +93,7 @@ impl LineByLinePipe {
     }
 
     /// Writes the rest of a line that was begun, without waiting until it is read.
-    pub(super) fn write_rest_of_line(&mut self) -> io::Result<()> {
+    pub(crate) fn write_rest_of_line(&mut self) -> io::Result<()> {
         if self.written == 0 {
             return Ok(());
         }
@@ -136,7 +136,7 @@ fn emptied(until: Instant) -> io::Result<bool> {
 }
 
 /// Whether nobody can read standard output any more.
-pub(super) fn reader_is_gone() -> bool {
+pub(crate) fn reader_is_gone() -> bool {
     events(Duration::ZERO).is_ok_and(|events| events.contains(PollFlags::POLLERR))
 }
 

@@ -4,7 +4,7 @@
 
 use crate::connect::CliSession;
 use crate::error::CliResult;
-use crate::output::{ProgressDisplay, print_result};
+use crate::terminal::output::{ProgressDisplay, print_result};
 use narad_core::plural::count_with_noun;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::TouchView;

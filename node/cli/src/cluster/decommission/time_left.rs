@@ -4,7 +4,7 @@
 //! how fast that sum has been falling, so it includes concurrency, writes and other drains. It is
 //! never faster than a fixed throttle allows, and a drain that is blocked or stands still has none.
 
-use crate::plan::totals;
+use crate::cluster::plan::totals;
 use narad_text::units;
 use narad_wire::client::{FullMovesView, MemberView, PlanView};
 use std::collections::{BTreeMap, VecDeque};

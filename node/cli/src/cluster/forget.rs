@@ -6,7 +6,7 @@
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::BufferedStdout;
+use crate::terminal::output::BufferedStdout;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use std::time::Duration;
 
 /// The records and bytes that a CLI command has processed, and the time that it took.
-pub struct ThroughputTotals {
+pub(crate) struct ThroughputTotals {
     /// The number of records processed.
     pub records: u64,
     /// The total size of the processed records, in bytes.
@@ -18,7 +18,7 @@ pub struct ThroughputTotals {
 
 impl ThroughputTotals {
     /// The totals as JSON, with the command-specific counts in `more`.
-    pub fn to_json(&self, more: &[(&str, u64)]) -> Value {
+    pub(crate) fn to_json(&self, more: &[(&str, u64)]) -> Value {
         let common = [
             ("records", self.records),
             ("bytes", self.bytes),
@@ -36,7 +36,7 @@ impl ThroughputTotals {
     }
 
     /// The totals as text: the bytes, the time and the speed.
-    pub fn format_throughput(&self) -> String {
+    pub(crate) fn format_throughput(&self) -> String {
         format!(
             "{} in {}, {}",
             units::format_size(self.bytes),

@@ -5,18 +5,18 @@
 //! in full. A poll without a response does not end the watch, since nodes restart and leaders
 //! change.
 
+use super::interrupt::Interrupt;
+use super::output::{BufferedStdout, TerminalSize};
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, TerminalSize};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 /// Refresh interval of `--watch`.
-pub const REFRESH_INTERVAL: Duration = Duration::from_millis(1_000);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// The lines currently on the terminal, kept so that only changed lines are redrawn.
 #[derive(Debug, Default)]
-pub struct TerminalScreen {
+pub(crate) struct TerminalScreen {
     lines: Vec<String>,
     size: TerminalSize,
 }
@@ -25,7 +25,7 @@ impl TerminalScreen {
     /// Returns the text and escape sequences that update the terminal to show `text`, clipped to
     /// its size.
     #[must_use]
-    pub fn redraw_sequence(&mut self, text: &str, size: TerminalSize) -> String {
+    pub(crate) fn redraw_sequence(&mut self, text: &str, size: TerminalSize) -> String {
         let lines = size.clip_lines(text);
         let mut sent = String::new();
         // Redraw everything after a resize, since the terminal has reflowed its lines.
@@ -70,7 +70,7 @@ impl Seen {
 ///
 /// # Errors
 /// If output fails, the first poll fails, or a later poll fails permanently.
-pub async fn poll_and_redraw(
+pub(crate) async fn poll_and_redraw(
     json: bool,
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,

@@ -2,7 +2,7 @@
 //!
 //! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
-use crate::output::render_rows;
+use crate::terminal::output::render_rows;
 use narad_text::units;
 use narad_wire::client::{FullTopicView, PartitionView, TopicView};
 use std::collections::BTreeMap;

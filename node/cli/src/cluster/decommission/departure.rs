@@ -6,7 +6,7 @@
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::BufferedStdout;
+use crate::terminal::output::BufferedStdout;
 use narad_text::units;
 use narad_wire::error::WireError;
 use narad_wire::error::refused;
@@ -40,7 +40,7 @@ impl DamageFoundByMoves {
     fn tell(&self, out: &mut BufferedStdout) -> CliResult {
         self.0
             .values()
-            .filter_map(crate::moves::describe_source_damage)
+            .filter_map(crate::cluster::moves::describe_source_damage)
             .try_for_each(|line| out.write_line(line))
     }
 }

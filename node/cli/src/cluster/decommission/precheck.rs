@@ -3,10 +3,10 @@
 //! Invariants: scripts are never prompted; any answer but yes changes nothing; all blockers are
 //! printed before the drain starts.
 
-use crate::args::DecommissionArgs;
+use crate::cluster::args::DecommissionArgs;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::ProgressDisplay;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::ProgressDisplay;
 use std::io::IsTerminal;
 
 /// How to proceed with the decommission.

@@ -1,8 +1,8 @@
 //! The options of `narad produce`, and the conversion of input lines to records.
 
+use super::lines::InputLineBatch;
 use crate::LineNames;
 use crate::error::{CliError, CliResult};
-use crate::lines::InputLineBatch;
 use crate::number::whole;
 use clap::Args;
 use narad_core::ids::WallMs;
@@ -13,41 +13,14 @@ use narad_text::json::input_error::InputError;
 use narad_text::json::line::NewRecord;
 use narad_text::units::{parse_byte_rate_limit, parse_size};
 use narad_text::user_input::tilde_path_parser;
-use narad_text::wall_clock::wall_ms;
 use narad_wire::text::WideEncoding;
-use narad_wire::view::TopicView;
 use std::path::PathBuf;
 
-/// A node refuses record times beyond the retention. This allows for transit time and clock skew.
-const MARGIN_MS: u64 = 60_000;
 /// JSON escapes a control character as six bytes, the most that one input byte can grow.
 const JSON_GROWTH: usize = 6;
 /// Bytes allowed for field names and numbers in a line of JSON input.
 const JSON_FIELDS_BYTES: usize = 1 << 10;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-
-/// Keeps a copied record's timestamp, or raises it to the oldest that the topic's retention
-/// accepts.
-pub(super) fn clamp_time_to_retention(mut record: Record, topic: &TopicView) -> Record {
-    if topic.settings.retention_ms > 0 && record.time > WallMs(0) {
-        record.time = record.time.max(WallMs(
-            wall_ms()
-                .0
-                .saturating_sub(topic.settings.retention_ms.saturating_sub(MARGIN_MS)),
-        ));
-    }
-    record
-}
-
-/// Parses `NAME=VALUE`.
-pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
-    let (name, value) =
-        narad_text::user_input::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
-    Ok((
-        String::from_utf8_lossy(name).into(),
-        String::from_utf8_lossy(value).into(),
-    ))
-}
 
 /// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too
 /// early.
@@ -79,10 +52,10 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
     /// A header of every record, also as 'Name: value'; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = crate::input::parse_header)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = crate::records::parse_header)]
     pub header: Vec<(String, String)>,
     /// Deliver each record only so long after it is stored, as in 10m; at most 365d
-    #[arg(long, value_name = "TIME", value_parser = crate::input::parse_delay, conflicts_with = "at")]
+    #[arg(long, value_name = "TIME", value_parser = parse_delay, conflicts_with = "at")]
     pub delay: Option<u64>,
     /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
     #[arg(long, value_name = "TIME", value_parser = narad_text::time_parsing::parse_due_time)]

@@ -4,15 +4,18 @@
 //! Invariants: the planned moves, their estimated duration and any blockers are printed before the
 //! drain starts.
 
-use crate::args::DecommissionArgs;
+mod departure;
+mod draining;
+mod precheck;
+mod time_left;
+
+use super::args::DecommissionArgs;
+use super::plan::{format_totals, totals};
 use crate::connect::CliSession;
-use crate::departure::{check_decommissioned, print_already_removed, print_node_removed};
-use crate::draining;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::Interrupt;
-use crate::output::{BufferedStdout, ProgressDisplay};
-use crate::plan::{format_totals, totals};
-use crate::precheck;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::{BufferedStdout, ProgressDisplay};
+use departure::{check_decommissioned, print_already_removed, print_node_removed};
 use narad_text::units;
 use narad_wire::client::{FullMovesView, MembersView, PlanView};
 use narad_wire::error::WireError;
@@ -22,7 +25,7 @@ use std::time::Instant;
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; with `--wait`, what blocks the removal.
-pub async fn run_decommission_command(
+pub(super) async fn run_decommission_command(
     session: &CliSession,
     args: DecommissionArgs,
     interrupt: &mut Interrupt,
@@ -47,7 +50,7 @@ pub async fn run_decommission_command(
                 plan["estimated_ms"] = estimated_ms.into();
                 return out.write_json_line(&plan);
             }
-            out.write_line(crate::plan::format_move_plan(&checked))?;
+            out.write_line(super::plan::format_move_plan(&checked))?;
             out.write_line(estimate)?;
             for why in &checked.blocked {
                 out.write_line(format_args!("will not end as things are: {why}"))?;
@@ -82,7 +85,7 @@ pub async fn run_decommission_command(
     out.write_line(format_args!(
         "{node} is draining; narad cluster decommission {node} --wait shows how far it is"
     ))?;
-    out.write_line(crate::plan::format_move_plan(&plan))
+    out.write_line(super::plan::format_move_plan(&plan))
 }
 
 /// After a lost response, checks the cluster's state to see whether the command took effect. The

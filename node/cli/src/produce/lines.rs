@@ -13,9 +13,9 @@ use std::path::Path;
 use tokio::sync::mpsc;
 
 /// Most records per batch. A batch is one produce request, and stays well within the node's limit.
-pub const BATCH_RECORDS_MAX: usize = 2_000;
+pub(super) const BATCH_RECORDS_MAX: usize = 2_000;
 /// Bytes of one batch, after which it is closed: small enough to share group commits with others.
-pub const BATCH_TARGET_BYTES: usize = 1 << 20;
+pub(super) const BATCH_TARGET_BYTES: usize = 1 << 20;
 /// Batches read ahead of the ones that are being sent.
 const BATCHES_AHEAD: usize = 2;
 /// Size of the read buffer for the input.
@@ -23,7 +23,7 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// Input lines that are sent to the cluster in one produce request.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct InputLineBatch {
+pub(super) struct InputLineBatch {
     /// The line number of the batch's first record, counted from 1.
     pub first: u64,
     /// The contents of the batch's input lines.
@@ -32,7 +32,7 @@ pub struct InputLineBatch {
 
 impl InputLineBatch {
     /// Bytes of all records, each with a key of `key_bytes`.
-    pub fn size_bytes(&self, key_bytes: usize) -> usize {
+    pub(super) fn size_bytes(&self, key_bytes: usize) -> usize {
         self.values
             .iter()
             .map(|value| value.len() + key_bytes)
@@ -42,7 +42,7 @@ impl InputLineBatch {
 
 /// Where `narad produce` gets its records.
 #[derive(Debug)]
-pub enum ProduceInput {
+pub(super) enum ProduceInput {
     /// Records are read from standard input.
     Stdin,
     /// Records are read from a file.
@@ -58,7 +58,7 @@ pub enum ProduceInput {
 
 /// Size limits for input records and batches.
 #[derive(Clone, Copy, Debug)]
-pub struct BatchLimits {
+pub(super) struct BatchLimits {
     /// The largest allowed record value, in bytes.
     pub record_max: usize,
     /// A batch is closed when its records have so many bytes.
@@ -74,7 +74,7 @@ impl ProduceInput {
     ///
     /// # Errors
     /// When it cannot be opened.
-    pub fn open_file(path: &Path) -> CliResult<Self> {
+    pub(super) fn open_file(path: &Path) -> CliResult<Self> {
         if path.as_os_str() == "-" {
             return Ok(Self::Stdin);
         }
@@ -88,7 +88,7 @@ impl ProduceInput {
     /// # Panics
     /// When no thread can be made.
     #[must_use]
-    pub fn spawn_reader_thread(
+    pub(super) fn spawn_reader_thread(
         self,
         bounds: BatchLimits,
     ) -> mpsc::Receiver<CliResult<InputLineBatch>> {

@@ -11,7 +11,7 @@ mod withheld;
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::output::print_result;
+use crate::terminal::output::print_result;
 use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_core::record::{RESERVED_HEADER_PREFIX, Record, header};
@@ -58,7 +58,7 @@ pub struct RedriveArgs {
 
 /// Parses a header filter. Refuses a mistyped `narad.` header name, which would match nothing.
 fn parse_filter(text: &str) -> Result<(String, String), String> {
-    let (name, value) = crate::input::parse_header(text)?;
+    let (name, value) = crate::records::parse_header(text)?;
     if name.starts_with(RESERVED_HEADER_PREFIX)
         && !header::ALL_HEADER_NAMES.contains(&name.as_str())
     {
@@ -157,7 +157,7 @@ async fn store(
             (
                 &plan.from,
                 Some(lease.partition),
-                crate::input::clamp_time_to_retention(record, &plan.from),
+                crate::records::clamp_time_to_retention(record, &plan.from),
                 is_plain,
             )
         };
@@ -306,7 +306,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
         ));
     }
     let touches = plan.describe_side_effects();
-    crate::removal::print_side_effects(session, &touches);
+    super::removal::print_side_effects(session, &touches);
     let (moved, each, verb) = if args.dry_run {
         let each = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());
         (plan.expected, each.collect(), "would go")

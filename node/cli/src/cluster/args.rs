@@ -1,0 +1,167 @@
+//! The subcommands of `narad cluster` with their help texts.
+
+use crate::number::whole;
+use clap::{Args, Subcommand};
+use narad_text::units::{parse_byte_rate_limit, parse_seconds};
+use std::time::Duration;
+
+/// `narad cluster`.
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Members: status, drain flag, owned partitions and moves
+    Members(MembersArgs),
+    /// Running and latest finished moves
+    Moves(MovesArgs),
+    /// What the planner would move now, and what holds it back
+    Plan,
+    /// Move one partition to a node
+    Move {
+        /// Which, as TOPIC/P
+        partition: PartitionName,
+        /// The new owner's node id
+        #[arg(long, value_name = "ID")]
+        to: String,
+    },
+    /// Cancel the move of a partition; while rebalancing is not paused another one may begin at
+    /// once
+    CancelMove {
+        /// Which, as TOPIC/P
+        partition: PartitionName,
+    },
+    /// Drain a node and remove it from the cluster
+    Decommission(DecommissionArgs),
+    /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does
+    /// it
+    Forget {
+        /// The node's id
+        node: String,
+        /// Do it: its partitions begin anew, empty, on other nodes
+        #[arg(long)]
+        accept_loss: bool,
+        /// Only show what would be lost, and exit with 0
+        #[arg(long, conflicts_with = "accept_loss")]
+        dry_run: bool,
+        /// Only while it has been marked dead this many times, as --dry-run said
+        #[arg(long, requires = "accept_loss", value_name = "N", value_parser = whole::<u64>(..))]
+        deaths: Option<u64>,
+    },
+    /// Confirm a node's clock after a jump, so that retention resumes there
+    ConfirmClock {
+        /// The node's id
+        node: String,
+    },
+    /// Start no more moves; running ones go on
+    Pause,
+    /// Resume rebalancing
+    Resume,
+    /// Show or set the rate limit of partition moves
+    Throttle {
+        /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies
+        /// yield while produce suffers and take the rest); without it the limit is shown
+        #[arg(value_name = "RATE|unlimited|adaptive", value_parser = parse_limit)]
+        rate: Option<ThrottleRate>,
+    },
+}
+
+/// A rate limit on partition copies, as given on the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThrottleRate {
+    /// Each node adapts it to its own produce latency.
+    Adaptive,
+    /// So many bytes/s a node; 0: none.
+    Fixed(u64),
+}
+
+fn parse_limit(text: &str) -> Result<ThrottleRate, String> {
+    if text.trim().eq_ignore_ascii_case("adaptive") {
+        return Ok(ThrottleRate::Adaptive);
+    }
+    parse_byte_rate_limit(text).map(ThrottleRate::Fixed)
+}
+
+/// `narad cluster members`.
+#[derive(Debug, Args)]
+pub struct MembersArgs {
+    /// Refresh every second until interrupted
+    #[arg(long)]
+    pub watch: bool,
+}
+
+/// `narad cluster moves`.
+#[derive(Debug, Args)]
+pub struct MovesArgs {
+    /// Show the finished moves with the parts of their freezes and copies. Each target remembers
+    /// its last 64 until it restarts
+    #[arg(long, conflicts_with_all = ["watch", "wait"])]
+    pub history: bool,
+    /// Refresh every second until interrupted
+    #[arg(long, conflicts_with = "wait")]
+    pub watch: bool,
+    /// End when nothing moves and the planner wants to move nothing
+    #[arg(long)]
+    pub wait: bool,
+    /// With --wait: give up after so many seconds, or a time as in 10m
+    #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = parse_seconds)]
+    pub for_seconds: Option<Duration>,
+}
+
+/// `narad cluster decommission`.
+#[derive(Debug, Args)]
+pub struct DecommissionArgs {
+    /// The node's id
+    pub node: String,
+    /// Cancel the drain: the node stays
+    #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
+    pub cancel: bool,
+    /// Show progress and the time left until the node is removed, or say what blocks it
+    #[arg(long, conflicts_with = "dry_run")]
+    pub wait: bool,
+    /// Only show what would be moved where
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Start only if nothing is known to block the drain
+    #[arg(long, conflicts_with_all = ["cancel", "dry_run"])]
+    pub if_possible: bool,
+    /// Do not ask before starting a drain that is currently blocked
+    #[arg(long, conflicts_with_all = ["cancel", "dry_run", "if_possible"])]
+    pub yes: bool,
+}
+
+/// A partition as a person names it: `TOPIC/P`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionName {
+    /// Topic name.
+    pub topic: String,
+    /// Partition index.
+    pub index: u32,
+}
+
+impl std::str::FromStr for PartitionName {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let wrong = || format!("'{text}' is not TOPIC/P, as in orders/3");
+        let (topic, index) = text.rsplit_once('/').ok_or_else(wrong)?;
+        if topic.is_empty() {
+            return Err(wrong());
+        }
+        Ok(Self {
+            topic: topic.to_owned(),
+            index: index.parse().map_err(|_| wrong())?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partition_names() {
+        let name: PartitionName = "orders/3".parse().expect("a partition");
+        assert_eq!((name.topic.as_str(), name.index), ("orders", 3));
+        for wrong in ["orders", "orders/", "/3", "orders/x", "orders/-1", ""] {
+            assert!(wrong.parse::<PartitionName>().is_err(), "{wrong}");
+        }
+    }
+}

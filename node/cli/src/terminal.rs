@@ -1,0 +1,7 @@
+//! What a command prints, and the signals that it hears.
+
+pub(crate) mod interrupt;
+pub(crate) mod output;
+pub(crate) mod pipe;
+pub(crate) mod screen;
+pub(crate) mod totals;

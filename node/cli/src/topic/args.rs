@@ -1,0 +1,120 @@
+//! The subcommands of `narad topic` with their help texts.
+
+use super::children::FeedArgs;
+use super::queues::{CancelArgs, PurgeArgs, RecordLocationArgs};
+use super::settings::TopicSettingArgs;
+use crate::number::whole;
+use clap::{Args, Subcommand};
+
+/// `narad topic`.
+#[derive(Debug, Subcommand)]
+pub enum TopicCommand {
+    /// Create a topic
+    Create(TopicCreateArgs),
+    /// List the topics
+    List,
+    /// Show a topic's settings and where its partitions are
+    Describe {
+        /// The topic
+        name: String,
+    },
+    /// Change settings of a topic while it is used; what is not named stays
+    #[command(visible_alias = "set")]
+    Alter(TopicAlterArgs),
+    /// Have a topic receive every record of a parent
+    Attach {
+        /// The child
+        name: String,
+        /// The parent
+        #[arg(long = "to", value_name = "TOPIC")]
+        parent: String,
+        /// How it is fed
+        #[command(flatten)]
+        feed: FeedArgs,
+    },
+    /// Stop feeding a child; records that it has not received, delayed ones too, never come
+    Detach(super::removal::TopicRemovalArgs),
+    /// Show a topic's children and how far they are behind
+    Children {
+        /// The parent
+        name: String,
+        /// Refresh every second until interrupted
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Give back the space of acknowledged records; they can no longer be replayed
+    Trim {
+        /// The topic
+        name: String,
+    },
+    /// Show who consumes a topic, and what each one holds
+    Consumers {
+        /// The topic
+        name: String,
+        /// Refresh every second until interrupted
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Stop deliveries; produce and acks go on
+    Pause {
+        /// The topic
+        name: String,
+    },
+    /// Deliver again
+    #[command(alias = "unpause")]
+    Resume {
+        /// The topic
+        name: String,
+    },
+    /// Discard every unfinished record, also those in flight; children are left alone
+    Purge(PurgeArgs),
+    /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
+    Cancel(CancelArgs),
+    /// Make one record that is in flight, or delayed for a retry, ready now
+    GiveBack(RecordLocationArgs),
+    /// Move one record to the dead-letter topic
+    DeadLetter(RecordLocationArgs),
+    /// Ack one record, even if a consumer holds it
+    Discard(RecordLocationArgs),
+    /// Move the records of a dead-letter topic back
+    Redrive(super::redrive::RedriveArgs),
+    /// Move one record of a dead-letter topic back; narad peek --ready lists them
+    RedriveOne(RecordLocationArgs),
+    /// Delete a topic and all its records; says first which other topics are affected
+    Delete(super::removal::TopicRemovalArgs),
+}
+
+/// `narad topic create`.
+#[derive(Debug, Args)]
+pub struct TopicCreateArgs {
+    /// Name of the new topic
+    pub name: String,
+    /// Number of partitions (default: 3 or the parent's; 1 with a rate)
+    #[arg(long, value_name = "N", value_parser = whole::<u32>(1..))]
+    pub partitions: Option<u32>,
+    /// Topic that feeds this one
+    #[arg(long, value_name = "TOPIC")]
+    pub parent: Option<String>,
+    /// How it is fed
+    #[command(flatten)]
+    pub feed: FeedArgs,
+    /// Its settings
+    #[command(flatten)]
+    pub settings: TopicSettingArgs,
+}
+
+/// `narad topic alter`.
+#[derive(Debug, Args)]
+pub struct TopicAlterArgs {
+    /// The topic
+    pub name: String,
+    /// Grow to so many partitions; keys then hash over all of them
+    #[arg(long, value_name = "N", value_parser = whole::<u32>(..))]
+    pub partitions: Option<u32>,
+    /// Set a retention or --feed-only even if that discards records now
+    #[arg(long)]
+    pub accept_loss: bool,
+    /// Its settings
+    #[command(flatten)]
+    pub settings: TopicSettingArgs,
+}
