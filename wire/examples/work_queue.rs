@@ -28,6 +28,7 @@ fn main() {
         eprintln!("usage: work_queue HOST:PORT…");
         std::process::exit(2);
     }
+
     let executor = glommio::LocalExecutor::default();
     // TLS and a login, if NARAD_CERTS_DIR and NARAD_TOKEN or NARAD_USER are set.
     let credentials = narad_wire::client::Credentials::from_env().unwrap_or_else(|error| {
@@ -36,11 +37,13 @@ fn main() {
     });
     let options = narad_wire::client::ClientOptions::new(servers);
     let client = Client::secure(narad_wire::runtime::Glommio, options, credentials);
+
     let done = executor.run(async move {
         let done = run(&client, "example-jobs").await;
         client.close().await;
         done
     });
+
     match done {
         Ok(jobs) => println!("{jobs} jobs were done"),
         Err(error) => {
@@ -104,8 +107,10 @@ async fn work(
     let mut first = true;
     while !wanted.is_empty() {
         let batch = consumer.next().await?;
+
         // Work that takes long keeps its leases.
         consumer.extend(&batch, 60_000).await;
+
         // A job that fails is given back, and comes again after a while, maybe to another worker.
         let (failed, done) = batch.split_at(usize::from(first));
         consumer.nack(failed, 100).await;
@@ -117,6 +122,7 @@ async fn work(
         consumer.ack(done).await;
         first = false;
     }
+
     // What was fetched and not handed out goes to others at once.
     consumer.close().await;
     Ok(())

@@ -122,6 +122,7 @@ impl Sources {
         };
         let password = secret(&self.password_file, "NARAD_PASSWORD")?;
         let token = secret(&self.token_file, "NARAD_TOKEN")?;
+
         let (holder, login) = match (&self.as_node, self.user.clone(), password, token) {
             (Some(id), ..) => (Principal::Node(NodeId(id.clone())), None),
             (_, Some(user), Some(password), _) => (Principal::Nobody, Some((user, password))),
@@ -149,6 +150,7 @@ impl Sources {
             }
             _ => (Principal::Nobody, None),
         };
+
         let needs_tls = holder != Principal::Nobody
             || self
                 .tls
@@ -157,6 +159,7 @@ impl Sources {
             let why = "no certificate of the authority: name --certs-dir, or allow clear text with --tls off";
             return Err(CredentialsError::Settings(why));
         }
+
         let tls = dir
             .map(|dir| Tls::load(dir, holder, self.tls.unwrap_or(TlsMode::Required)))
             .transpose()?;

@@ -70,6 +70,7 @@ mod tests {
             assert_eq!(show_backoff(backoff), shown);
             assert_eq!(parse_backoff(shown), Ok(Some(backoff)));
         }
+
         assert_eq!(parse_backoff(""), Ok(None));
         for typo in [
             "1s-10m",

@@ -112,6 +112,7 @@ pub(crate) fn connect_and_identify_node<'a>(
             message,
             retry_after_ms: 0,
         };
+
         let attempt = within(runtime, deadline, async {
             let connected = async {
                 let mut stream = runtime.connect(addr, deadline).await?;
@@ -134,6 +135,7 @@ pub(crate) fn connect_and_identify_node<'a>(
             WireError::Timeout { after_ms } => failed(format!("no answer within {after_ms} ms")),
             other => other,
         })?;
+
         let peer = stream.peer();
         let (link, driver) = match message_loop {
             MessageLoopKind::Own => {
@@ -145,6 +147,7 @@ pub(crate) fn connect_and_identify_node<'a>(
                 (link, driver.boxed_local())
             }
         };
+
         runtime.spawn(driver);
         Ok((link, peer))
     })

@@ -73,6 +73,7 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     if let [MARK, rest @ ..] = chars {
         return Some(is_text && rest.iter().any(char::is_ascii));
     }
+
     let printed = || chars.iter().filter(|c| !matches!(c, '\r' | '\n'));
     let count = printed().count();
     if !is_text || count == 0 {
@@ -81,6 +82,7 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     if !chars.contains(&'\n') {
         return (count >= EVIDENCE_CHARS && chars.iter().all(char::is_ascii)).then_some(false);
     }
+
     // In UTF-16, the high byte of an alphabet's letter is an ASCII control code. 8-bit text has
     // none, except line ends.
     let alphabetic = printed().filter(|c| matches!(**c, ..'\u{a00}' | '\u{b00}'..'\u{2000}'));

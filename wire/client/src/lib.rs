@@ -93,6 +93,7 @@ impl Client {
             .enable_all()
             .build()?;
         let (calls, mut queue) = mpsc::unbounded_channel::<Call>();
+
         std::thread::Builder::new()
             .name("narad-client".into())
             .spawn(move || {
@@ -107,6 +108,7 @@ impl Client {
                     state.client.close().await;
                 })
             })?;
+
         Ok(Self {
             calls,
             room: Arc::new(Semaphore::new(CALLS_MAX)),

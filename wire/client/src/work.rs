@@ -31,6 +31,7 @@ impl Client {
         let topics = topics.to_owned();
         let handler = Arc::new(handler);
         let runtime = tokio::runtime::Handle::current();
+
         let spawn = async move |task: Task| {
             let handler = handler.clone();
             // A `JoinSet` aborts the handler's task when dropped, as at the end of the grace
@@ -42,6 +43,7 @@ impl Client {
                 let _slot = slot;
                 handler(task).await
             };
+
             tasks.spawn_on(handling, &runtime);
             let ended = tasks.join_next().await.expect("it has a task");
             ended.unwrap_or_else(|error| match error.try_into_panic() {
@@ -49,6 +51,7 @@ impl Client {
                 Err(_) => Err(Failure::stopped()),
             })
         };
+
         let (go_on, stopped) = oneshot::channel::<()>();
         let mut working = pin!(self.with(move |client| async move {
             let stopped = async {
@@ -57,6 +60,7 @@ impl Client {
             let (worked, result) = client.worker(&topics, options).run(spawn, stopped).await;
             result.map(|()| worked)
         }));
+
         let mut stop = pin!(stop);
         let mut go_on = Some(go_on);
         poll_fn(|cx| {

@@ -111,8 +111,10 @@ impl BulkServer {
         // Use the main thread's CPU affinity mask, which is the operator's choice; the calling
         // executor may be pinned.
         let cpus = sched_getaffinity(Pid::this())?;
+
         listener.set_nonblocking(false)?;
         let listener = Arc::new(listener);
+
         let shared = Arc::new(BulkServerState {
             sessions,
             path,
@@ -131,6 +133,7 @@ impl BulkServer {
             max_streams: options.max_streams.clamp(1, limits::BULK_MAX_STREAMS),
             cpus,
         });
+
         let accept = {
             let shared = shared.clone();
             let listener = listener.clone();
@@ -139,6 +142,7 @@ impl BulkServer {
                 .spawn(move || accept_loop(&shared, &listener, tls))?
         };
         tracing::info!(path = path.as_str(), "bulk channel ready");
+
         Ok(Self {
             shared,
             listener,
@@ -243,6 +247,7 @@ fn accept_loop(
     tls: Option<(BulkTls, OnUnauthenticated)>,
 ) {
     reset_affinity(&shared.cpus);
+
     if let Some((tls, on_unauthenticated)) = tls {
         let of = shared.clone();
         let start = move |channel| start_stream(&of, channel);
@@ -256,6 +261,7 @@ fn accept_loop(
         }
         return;
     }
+
     loop {
         let accepted = listener.accept();
         if shared.is_stopping() {
@@ -288,12 +294,14 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
         refuse_stream_as_busy(&stream);
         return;
     }
+
     let id = streams.next;
     streams.next += 1;
     let Ok(handle) = stream.socket.try_clone() else {
         return;
     };
     streams.open.insert(id, handle);
+
     let of = shared.clone();
     let thread = std::thread::Builder::new()
         .name(format!("bulk-{id}"))
@@ -305,6 +313,7 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
             // The peer sees the end of the stream only once both descriptors are closed.
             of.lock_open_streams().open.remove(&id);
         });
+
     match thread {
         Ok(thread) => {
             streams.threads.insert(id, thread);

@@ -68,6 +68,7 @@ impl LowWaterReader {
         if self.mark == bytes {
             return;
         }
+
         let mark = c_int::try_from(bytes).unwrap_or(c_int::MAX);
         let socket = stream.as_raw_fd();
         let len = size_of::<c_int>() as libc::socklen_t;
@@ -86,6 +87,7 @@ impl LowWaterReader {
             let error = io::Error::last_os_error();
             tracing::debug!(%error, "a bulk stream is read as its bytes come");
         }
+
         self.mark = bytes;
     }
 }

@@ -48,6 +48,7 @@ impl SendRateLimiter {
         if rate == 0 {
             return;
         }
+
         let mut paid_at = self
             .paid_at
             .lock()
@@ -61,6 +62,7 @@ impl SendRateLimiter {
         let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let mine = due(*paid_at, now, cost, Duration::from_micros(saved_us));
         *paid_at = Some(mine);
+
         loop {
             let left = mine.saturating_duration_since(Instant::now());
             let same_rate = self.bytes_per_s.load(Ordering::Relaxed) == rate;

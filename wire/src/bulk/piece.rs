@@ -126,10 +126,12 @@ mod tests {
             socket_us: 3,
             busy_us: 4,
         };
+
         let place: [u8; PLACE_BYTES] = piece.encode_place().try_into().unwrap();
         let trailer: [u8; TRAILER_BYTES] = encode_trailer(times).try_into().unwrap();
         assert_eq!(Piece::decode(512, 4_096, true, &place), Ok(piece));
         assert_eq!(decode_trailer(&trailer), Ok(times));
+
         for at in 0..PLACE_BYTES {
             let mut place = place;
             let mut trailer = trailer;

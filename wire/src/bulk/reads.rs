@@ -121,11 +121,13 @@ impl DiskReadLimiter {
             bytes,
             disk_guard: None,
         };
+
         let mut state = self.lock();
         if state.waiters.is_empty() && self.fits(state.in_flight_bytes, bytes) {
             state.in_flight_bytes += bytes;
             return permit;
         }
+
         let waiter = Arc::new(Waiter {
             bytes,
             granted: AtomicBool::new(false),
@@ -133,6 +135,7 @@ impl DiskReadLimiter {
         });
         state.waiters.push_back(waiter.clone());
         drop(state);
+
         while !waiter.granted.load(Ordering::Acquire) {
             if stopping.load(Ordering::SeqCst) {
                 let mut state = self.lock();
@@ -200,6 +203,7 @@ mod tests {
         let gate = Arc::new(DiskReadLimiter::new(Arc::default(), |read| read()));
         gate.set_limit(10, false);
         let first = gate.acquire(10, &AtomicBool::new(false));
+
         let (said, heard) = channel();
         for number in 0..4 {
             let entered = gate.clone();
@@ -215,6 +219,7 @@ mod tests {
                 std::thread::yield_now();
             }
         }
+
         drop(first);
         // Read until the channel closes, when every thread has released its permit.
         drop(said);
@@ -233,6 +238,7 @@ mod tests {
         let stopping = Arc::new(AtomicBool::new(false));
         gate.set_limit(10, false);
         let first = gate.acquire(100, &stopping);
+
         let (said, heard) = channel();
         for _ in 0..3 {
             let gate = gate.clone();
@@ -244,8 +250,10 @@ mod tests {
                 std::mem::forget(permit);
             });
         }
+
         let none = heard.recv_timeout(Duration::from_millis(20));
         assert_eq!(none, Err(RecvTimeoutError::Timeout), "one large read alone");
+
         drop(first);
         heard.recv().expect("one fits");
         let none = heard.recv_timeout(Duration::from_millis(20));
@@ -254,8 +262,10 @@ mod tests {
             Err(RecvTimeoutError::Timeout),
             "no more than the bound"
         );
+
         gate.set_limit(12, false);
         heard.recv().expect("a wider bound counts at once");
+
         stopping.store(true, Ordering::Relaxed);
         gate.wake_waiters();
         heard.recv().expect("a stop ends the wait");

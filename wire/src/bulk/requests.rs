@@ -126,6 +126,7 @@ pub(super) fn serve_range_requests(
     stream.socket.set_nodelay(true)?;
     stream.socket.set_read_timeout(Some(shared.idle))?;
     stream.socket.set_write_timeout(Some(shared.idle))?;
+
     let mut served = ServedStream {
         shared,
         stream,
@@ -145,6 +146,7 @@ pub(super) fn serve_range_requests(
             break Ok(());
         }
     };
+
     if let Some(sender) = served.sender {
         sender.return_pipe(&shared.pipes);
     }
@@ -185,6 +187,7 @@ impl ServedStream<'_> {
                 return Err(BulkStreamEndReason::Header(error));
             }
         };
+
         let answered = match kind {
             RequestKind::Range => self.send_whole(&request, crc),
             RequestKind::Pieces { names_hwm } => self.send_pieces(&request, crc, names_hwm),
@@ -238,6 +241,7 @@ impl ServedStream<'_> {
         let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
         let mut last_sent = Instant::now();
         let mut backlog = Backlog::default();
+
         loop {
             let patience = match backlog.is_caught_up {
                 true => keep_alive.saturating_sub(last_sent.elapsed()),
@@ -246,6 +250,7 @@ impl ServedStream<'_> {
             let found = shared
                 .sessions
                 .locate(request, request.len - rest, patience);
+
             let mut piece = Piece {
                 segment: request.segment,
                 from: 0,
@@ -282,10 +287,12 @@ impl ServedStream<'_> {
                     };
                 }
             }
+
             backlog.continues = self.is_behind;
             if let Err(refused) = self.send_piece(request, crc, &piece, backlog)? {
                 return Ok(Err(refused));
             }
+
             self.is_behind = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
             rest = piece.rest;
             last_sent = Instant::now();
@@ -321,6 +328,7 @@ impl ServedStream<'_> {
                 stream.write_all(&[piece_header(crc, piece, 0), trailer].concat())?
             ));
         }
+
         let range = RangeRequest {
             segment: piece.segment,
             from: piece.from,
@@ -331,11 +339,13 @@ impl ServedStream<'_> {
             Ok(grant) => grant,
             Err(refused) => return Ok(Err(refused)),
         };
+
         let began = Instant::now();
         let busy_before = thread_busy_time();
         let times = SendTimes::default();
         stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
         self.send(&range, &grant, backlog, &times)?;
+
         let throttle = times.throttle.get();
         let disk = times.disk.get();
         stream.write_all(&encode_trailer(SourceTimes {
@@ -411,6 +421,7 @@ impl ServedStream<'_> {
         let stream = self.stream;
         let file = &opened.file;
         let unreadable = grant.unreadable;
+
         let block = if unreadable {
             limits::BULK_BLOCK_MAX_BYTES
         } else {
@@ -418,6 +429,7 @@ impl ServedStream<'_> {
         };
         let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
         let is_urgent = || range.drain || grant.signals.is_frozen();
+
         let len = range.len;
         let mut sent = 0;
         while sent < len {
@@ -427,6 +439,7 @@ impl ServedStream<'_> {
                 0 if !unreadable => left.min(sender.max_chunk_bytes()),
                 inside => left.min(block - inside),
             };
+
             let mut read_bytes = chunk;
             if !is_urgent() {
                 read_bytes = shared.max_read_bytes(chunk);
@@ -440,10 +453,12 @@ impl ServedStream<'_> {
                     pacer.wait_for_rate_limit(chunk, backlog.continues || sent > 0, is_released)
                 });
             }
+
             if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(range).is_err())
             {
                 return Err(BulkStreamEndReason::Closed { sent, len });
             }
+
             let yields = !is_urgent() && !backlog.is_caught_up;
             let reads = DiskReadLimits {
                 piece: whole_blocks(read_bytes),
@@ -453,6 +468,7 @@ impl ServedStream<'_> {
             set_priority_reduction(
                 (yields && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
             );
+
             let outcome = if chunk < block || unreadable {
                 timed(&times.disk, || {
                     send_partial_block(file, block, from, chunk, unreadable, stream)
@@ -467,6 +483,7 @@ impl ServedStream<'_> {
                 }
                 BulkStreamEndReason::Interrupted { sent, len, error }
             })? as u64;
+
             sent += n;
             shared.sent_bytes.fetch_add(n, Ordering::Relaxed);
         }

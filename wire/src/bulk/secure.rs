@@ -113,6 +113,7 @@ impl BulkTls {
         let got = socket.peek(&mut first).await?;
         // A request never begins with the first byte of a handshake.
         let proves = is_hello(&first[..got]).unwrap_or(true);
+
         let (socket, session) = if proves {
             let mut stream = Stream::accept(&self.tls, socket.compat())
                 .await
@@ -121,6 +122,7 @@ impl BulkTls {
             if !matches!(stream.peer(), Some(Principal::Node(_))) {
                 return Err(io::Error::other("no certificate of a node"));
             }
+
             stream.read_exact(&mut theirs).await?;
             stream.write_all(&[self.encrypts.into()]).await?;
             stream.flush().await?;
@@ -134,6 +136,7 @@ impl BulkTls {
         } else {
             (socket, None)
         };
+
         let mut channel = BulkConnection::plaintext(socket.into_std()?);
         channel.socket.set_nonblocking(false)?;
         if let Some(rustls::Connection::Server(mut session)) = session {
@@ -164,12 +167,14 @@ impl BulkTls {
                             .await;
                         continue;
                     };
+
                     handshakes.retain(|task| !task.is_finished());
                     if handshakes.len() >= HANDSHAKES_MAX
                         && let Some(oldest) = handshakes.pop_front()
                     {
                         oldest.abort();
                     }
+
                     let security = self.clone();
                     let start = start.clone();
                     let on_unauthenticated = on_unauthenticated.clone();

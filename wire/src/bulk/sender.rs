@@ -66,6 +66,7 @@ impl SplicePipePool {
         if let Some(pipe) = self.lock().pop() {
             return Ok(pipe);
         }
+
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
         let mut want = limits::BULK_CHUNK_BYTES;
         let capacity = loop {
@@ -81,6 +82,7 @@ impl SplicePipePool {
                 }
             }
         };
+
         if capacity < limits::BULK_CHUNK_BYTES && !self.warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 capacity_bytes = capacity,
@@ -89,6 +91,7 @@ impl SplicePipePool {
                  fs.pipe-user-pages-soft or fs.pipe-max-size"
             );
         }
+
         Ok(SplicePipe {
             read,
             write,
@@ -201,6 +204,7 @@ impl DiskReadLimits<'_> {
         let first = self.piece.min(len);
         let acquire = || self.gate.map(|(gate, stop)| gate.acquire(first, stop));
         let permit = timed(&self.times.throttle, acquire);
+
         let mut all = 0;
         while all < len {
             let wanted = self.piece.min(len - all);
@@ -213,6 +217,7 @@ impl DiskReadLimits<'_> {
                 break;
             }
         }
+
         match all {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             all => Ok(all),
@@ -386,15 +391,18 @@ pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()>
     use std::io::Read;
     let path = dir.join(format!(".bulk-probe-{}", std::process::id()));
     let bytes: Vec<u8> = (0..8192u32).map(|i| (i % 251) as u8).collect();
+
     let result = (|| {
         let mut file = File::create(&path)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         let file = open_direct(&path)?;
+
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0))?;
         let out = TcpStream::connect(listener.local_addr()?)?;
         let (mut inward, _) = listener.accept()?;
         let pipe = pipes.take()?;
+
         let reads = DiskReadLimits {
             piece: 4096,
             gate: None,
@@ -405,6 +413,7 @@ pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()>
             empty(&pipe, got, more, &out)?;
         }
         drop(out);
+
         let mut arrived = Vec::new();
         inward.read_to_end(&mut arrived)?;
         if arrived != bytes {
@@ -413,6 +422,7 @@ pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()>
         pipes.put(pipe);
         Ok(())
     })();
+
     let removed = std::fs::remove_file(&path);
     result.and(removed)
 }
@@ -438,12 +448,14 @@ mod tests {
             gate: Some((&gate, &stop)),
             times: &Default::default(),
         };
+
         let mut pieces = Vec::new();
         let got = reads.each(10_000, |at, len| {
             assert!(disk_lock.try_lock().is_err(), "the disk lock is held");
             pieces.push((at, len, LET_FIRST.load(Ordering::Relaxed)));
             Ok(len)
         });
+
         assert_eq!(got.unwrap(), 10_000);
         assert_eq!(pieces, [(0, 4096, 1), (4096, 4096, 2), (8192, 1808, 3)]);
         assert!(disk_lock.try_lock().is_ok());

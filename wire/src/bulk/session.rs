@@ -62,6 +62,7 @@ impl Session {
         if !self.segments.contains_key(&first) {
             return Err(BulkStatus::NoSegment);
         }
+
         let mut files = self.segments.range(first..).peekable();
         while let Some((segment, file)) = files.next() {
             if position < file.durable_len {
@@ -72,6 +73,7 @@ impl Session {
                     is_below_hwm: Some((*segment, file.durable_len)) <= self.hwm_position,
                 });
             }
+
             let next_at = file
                 .durable_len
                 .next_multiple_of(limits::BULK_BLOCK_MAX_BYTES as u64);
@@ -205,6 +207,7 @@ impl SessionTable {
         let Some(session) = sessions.get_mut(&(key, move_id)) else {
             return false;
         };
+
         let before = std::mem::take(&mut session.segments);
         for (id, path, durable_len) in segments {
             let known = before.get(&id).map_or(0, |file| file.durable_len);
@@ -216,6 +219,7 @@ impl SessionTable {
                 },
             );
         }
+
         session.wake_senders();
         true
     }
@@ -387,6 +391,7 @@ mod tests {
         assert_eq!(status(&table, &ask(0, 512, 9)), BulkStatus::NoSession);
         table.open(key(), MoveId(5), 9).unwrap();
         assert_eq!(status(&table, &ask(0, 512, 9)), BulkStatus::NoSegment);
+
         assert!(table.publish(key(), MoveId(5), vec![(segment(0), "/a".into(), 1024)]));
         assert_eq!(status(&table, &ask(512, 512, 9)), BulkStatus::Ok);
         assert_eq!(status(&table, &ask(512, 512, 8)), BulkStatus::WrongToken);
@@ -394,6 +399,7 @@ mod tests {
             status(&table, &ask(512, 1024, 9)),
             BulkStatus::BeyondDurable
         );
+
         for (from, len) in [(1, 512), (0, 100), (0, 0), (u64::MAX - 511, 512)] {
             assert_eq!(
                 status(&table, &ask(from, len, 9)),
@@ -405,6 +411,7 @@ mod tests {
             status(&table, &ask(0, limits::RANGE_MAX_BYTES + 512, 9)),
             BulkStatus::BadRequest
         );
+
         table.close(key(), MoveId(5));
         assert_eq!(status(&table, &ask(0, 512, 9)), BulkStatus::NoSession);
         assert!(!table.publish(key(), MoveId(5), vec![]));
@@ -441,17 +448,20 @@ mod tests {
                 is_below_hwm: false,
             })
         };
+
         assert_eq!(at(0), Err(BulkStatus::NoSegment));
         extend(0, 1_024);
         assert_eq!(at(512), durable(0, 512, 512));
         // The segment may still grow, so its rest is no gap.
         assert_eq!([at(1_024), at(8_192)], [Ok(LogPosition::Unwritten); 2]);
+
         extend(0, 4_608);
         extend(7, 1_024);
         assert_eq!(at(1_024), durable(0, 1_024, 3_584));
         assert_eq!(at(4_608), Ok(LogPosition::Gap(3_584)));
         assert_eq!(at(8_704), durable(7, 512, 512));
         assert_eq!(at(9_216), Ok(LogPosition::Unwritten));
+
         table.open(key(), MoveId(5), 10).unwrap();
         assert_eq!(at(0), Err(BulkStatus::WrongToken));
     }

@@ -284,6 +284,7 @@ impl BulkStream {
         let Some(head) = self.pending.front_mut() else {
             return Ok(None);
         };
+
         if head.piece.is_none() {
             self.broken = true;
             let (response, is_below_hwm) = head.read_response(&mut self.reader).await?;
@@ -297,6 +298,7 @@ impl BulkStream {
                     durable_len: response.durable_len,
                 });
             }
+
             let piece = head
                 .read_place(&mut self.reader, &response, is_below_hwm)
                 .await?;
@@ -320,12 +322,14 @@ impl BulkStream {
         if self.broken {
             return Err(BulkError::Broken);
         }
+
         let head = self.pending.front_mut().expect("a piece was announced");
         let piece = head
             .piece
             .take()
             .filter(|piece| buf.len() as u64 <= piece.len);
         let mut piece = piece.expect("the announced piece holds these bytes");
+
         self.broken = true;
         let filled = fill(&mut self.reader, buf).await;
         filled.map_err(|(got, message)| head.interrupted(got, message))?;
@@ -333,6 +337,7 @@ impl BulkStream {
         piece.from += got;
         piece.len -= got;
         head.received += got;
+
         let mut times = None;
         if piece.len > 0 {
             head.piece = Some(piece);
@@ -345,6 +350,7 @@ impl BulkStream {
                 self.pending.pop_front();
             }
         }
+
         self.broken = false;
         Ok(times)
     }
@@ -429,6 +435,7 @@ impl PendingRange {
                 is_below_hwm: false,
             });
         }
+
         let place: [u8; PLACE_BYTES] = self.read_fixed(reader).await?;
         let piece = Piece::decode(from, len, is_below_hwm, &place)?;
         match piece.len.saturating_add(piece.rest) <= self.rest {

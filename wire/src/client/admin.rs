@@ -366,6 +366,7 @@ impl<R: Runtime> Client<R> {
                 )
             })
         };
+
         if dry_run {
             self.call_idempotent(op).await
         } else {

@@ -106,6 +106,7 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
     let has_extras = records.clone().any(|record| !record.extras.is_empty());
+
     let mut request =
         with_message_capacity(records_message_bytes(count, bytes), || match has_extras {
             // Both RPC methods for producing have the same parameters and results.
@@ -117,6 +118,7 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     params.set_hops(hops);
     params.set_partition(partition.map_or(-1, |p| i32::try_from(p.0).unwrap_or(i32::MAX)));
     write_records(params.init_records(list_len(count)), records);
+
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
         let results = r.get_results()?;
@@ -129,6 +131,7 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
                 ),
             });
         }
+
         // Preallocate, because `collect` into a `Result` has no size hint.
         let mut produced = Vec::with_capacity(count);
         for result in results {
@@ -247,10 +250,12 @@ pub(super) async fn consume_for<R: Runtime>(
     if !acks.is_empty() {
         write_leases(params.init_acks(list_len(acks.len())), acks);
     }
+
     let deadline = deadline + Duration::from_millis(ask.wait_ms.into());
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
         let mut alone = false;
+
         let records = r
             .get_records()?
             .iter()
@@ -270,6 +275,7 @@ pub(super) async fn consume_for<R: Runtime>(
                 })
             })
             .collect::<Result<_, WireError>>()?;
+
         let acked = match r.has_acked() {
             true => read_settled(r.get_acked()?, acks.len())?,
             false => Vec::new(),
@@ -462,6 +468,7 @@ pub(super) async fn replay_or_peek<R: Runtime>(
     params.set_from_time_ms(ask.from_time.0);
     params.set_max_records(ask.max_records);
     params.set_max_bytes(ask.max_bytes);
+
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
         let records = r.get_records()?.iter().map(|replayed| {

@@ -260,10 +260,12 @@ impl<R: Runtime> Consumer<R> {
             pace.record_processing_time(self.shared.now().saturating_duration_since(at), records);
             self.shared.pace.set(pace);
         }
+
         loop {
             if let Some(error) = self.shared.error.take() {
                 return Err(error);
             }
+
             self.renew().await;
             let next = self.shared.waiting.borrow_mut().pop_front();
             self.shared.changed.notify_waiters();
@@ -272,6 +274,7 @@ impl<R: Runtime> Consumer<R> {
                 self.handed = Some((self.shared.now(), batch.records.len()));
                 return Ok(batch.records);
             }
+
             self.shared.wanted.set(true);
             let _wanted = Wanted(&self.shared.wanted);
             self.shared.came.notified().await;
@@ -298,6 +301,7 @@ impl<R: Runtime> Consumer<R> {
             age + pace.estimated_processing_time(batch.records.len())
                 >= most / limits::CONSUMER_RENEW_PART
         };
+
         let leases: Vec<NodeLease> = {
             let waiting = self.shared.waiting.borrow();
             let old = waiting.iter().filter(|batch| is_old(batch));
@@ -306,6 +310,7 @@ impl<R: Runtime> Consumer<R> {
         if leases.is_empty() {
             return;
         }
+
         let visibility_ms = self.shared.visibility_ms();
         let extend = SettleAction::Settle(Settle::Extend { visibility_ms });
         let settled = settle_all(&self.shared, &leases, extend).await;
@@ -315,6 +320,7 @@ impl<R: Runtime> Consumer<R> {
             .filter_map(|((_, lease), settled)| (settled != Settled::Done).then_some(*lease))
             .collect();
         let asked: HashSet<Lease> = leases.iter().map(|(_, lease)| *lease).collect();
+
         let mut waiting = self.shared.waiting.borrow_mut();
         // Skip batches that arrived during the call that extended the prefetched leases.
         let was_asked = |batch: &Waiting| {
@@ -389,6 +395,7 @@ impl<R: Runtime> Consumer<R> {
     ) -> Result<Vec<Settled>, WireError> {
         let locator = &self.shared.locator;
         let mut all = Vec::new();
+
         for part in deliveries.chunks(limits::BATCH_MAX_RECORDS) {
             let leases = Vec::from_iter(part.iter().map(|delivery| delivery.lease));
             let asked = locator.client().settle_with_background_retry(
@@ -397,6 +404,7 @@ impl<R: Runtime> Consumer<R> {
                 how.clone(),
                 self.shared.patience(),
             );
+
             match asked.await {
                 Err(error) if error.is_transient() => {
                     all.extend(part.iter().map(|_| Settled::Unknown))
@@ -458,6 +466,7 @@ async fn settle_all<R: Runtime>(
     for (index, (node, _)) in held.iter().enumerate() {
         by_node.entry(node).or_default().push(index);
     }
+
     let calls = by_node.into_iter().flat_map(|(node, indexes)| {
         let parts: Vec<Vec<usize>> = indexes
             .chunks(limits::BATCH_MAX_RECORDS)
@@ -470,6 +479,7 @@ async fn settle_all<R: Runtime>(
         let leases: Vec<Lease> = indexes.iter().map(|i| held[*i].1).collect();
         (indexes, settle_at(shared, node, &leases, how).await)
     });
+
     let mut out = vec![Settled::Unknown; held.len()];
     for (indexes, settled) in join_all(calls).await {
         for (index, outcome) in indexes.into_iter().zip(settled) {
@@ -493,6 +503,7 @@ async fn settle_at<R: Runtime>(
         how.send_to_node(client.runtime(), &node, time, topic, leases)
             .await
     };
+
     let (mut out, open): (_, Vec<usize>) = match direct.await {
         Ok(results) => {
             let open = (0..leases.len())
@@ -510,6 +521,7 @@ async fn settle_at<R: Runtime>(
             )
         }
     };
+
     if !open.is_empty() {
         shared.locator.mark_stale();
         let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();

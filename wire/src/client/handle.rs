@@ -205,6 +205,7 @@ impl<R: Runtime> Client<R> {
             if left.is_zero() || (left < least && last.is_some()) {
                 return Err(last.unwrap_or_else(|| WireError::timeout(deadline)));
             }
+
             let (addr, is_in_turn) = match elsewhere.take() {
                 Some(addr) => (addr, false),
                 None => (self.nth(tried)?, true),
@@ -213,6 +214,7 @@ impl<R: Runtime> Client<R> {
                 CallIdempotency::Query => left.min(self.inner.options.attempt),
                 CallIdempotency::Command => left,
             };
+
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
                     // Switch the preferred node only after a failover, or a finished long poll
@@ -225,6 +227,7 @@ impl<R: Runtime> Client<R> {
                 }
                 Err(error) => error,
             };
+
             let again = error.is_transient()
                 && !self.pool().is_closed()
                 && (kind == CallIdempotency::Query || !error.outcome_unknown())
@@ -232,6 +235,7 @@ impl<R: Runtime> Client<R> {
             if !again {
                 return Err(whole(error, until, deadline));
             }
+
             if let Some(fault) = error.fault()
                 && !fault.node.is_empty()
                 && *fault.node != *addr
@@ -242,6 +246,7 @@ impl<R: Runtime> Client<R> {
                 tried += usize::from(is_in_turn);
                 self.pause(tried, &error, until).await;
             }
+
             last = Some(match (error, last) {
                 // Keep the earlier error, which is more informative than a timeout.
                 (WireError::Timeout { .. }, Some(told)) => told,

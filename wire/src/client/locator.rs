@@ -170,14 +170,18 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         if !self.due() {
             return Ok(self.cached_routing_table());
         }
+
+        // Check again under the lock: another task may have looked the owners up meanwhile.
         let _one = self.asking.lock().await;
         if !self.due() {
             return Ok(self.cached_routing_table());
         }
+
         let result = self.client.locate(&self.topic).await;
         let mut state = self.state.borrow_mut();
         state.asked = Some(Instant::now());
         let view = result?;
+
         let alive: HashMap<&str, &str> = view
             .nodes
             .iter()
@@ -196,6 +200,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             ),
             ..TopicRoutingTable::default()
         };
+
         for partition in &view.topic.partitions {
             let owner = alive.get(partition.owner.as_str()).map(|addr| {
                 let known = placement.distinct.iter().find(|known| ***known == **addr);
@@ -207,6 +212,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             });
             placement.owners.push(owner);
         }
+
         state.placement = Rc::new(placement);
         state.stale = false;
         Ok(state.placement.clone())

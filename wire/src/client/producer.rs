@@ -206,6 +206,7 @@ impl<R: Runtime> Producer<R> {
         if self.gives_ids && record.extras.dedup_id().is_none() {
             record = record.dedup_id(random_dedup_id());
         }
+
         let shared = &self.shared;
         let bytes = record.bytes();
         if bytes > limits::BATCH_MAX_BYTES {
@@ -215,11 +216,13 @@ impl<R: Runtime> Producer<R> {
             );
             return Err(WireFault::new(ErrorCode::TooLarge, message).into());
         }
+
         // An empty record costs memory too.
         let cost = (bytes + limits::RECORD_COST_BYTES).min(shared.options.pending_bytes);
         let cost = u32::try_from(cost).expect("clamped to what fits");
         let room = shared.room.clone().acquire_many_owned(cost).await;
         let room = room.expect("the semaphore is never closed");
+
         // Wait for a lookup while no owner is known, as for the first record, or a dead one is.
         let mut placement = shared.locator.cached_routing_table();
         if placement.distinct_owner_addresses().is_empty() {
@@ -227,6 +230,7 @@ impl<R: Runtime> Producer<R> {
         } else if shared.locator.has_dead_owner() {
             placement = shared.locator.get_or_refresh().await.unwrap_or(placement);
         }
+
         let key = record.as_ref().routing_key();
         let home = key.and_then(|key| placement.partition_of_key(key));
         let route = |owner: Option<Rc<str>>| Route {
@@ -248,6 +252,7 @@ impl<R: Runtime> Producer<R> {
             (None, Some(_)) => BLIND,
             (None, None) => route(self.unkeyed(bytes)),
         };
+
         let (done, receipt) = oneshot::channel();
         shared.pending.set(shared.pending.get() + 1);
         let pending = PendingRecord {
@@ -361,12 +366,14 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
                 || shared.flushing.get() > 0;
             (!is_full).then(|| queue.full.clone())
         };
+
         if full.is_some() && shared.options.linger.is_zero() {
             others_first().await;
         } else if let Some(full) = full {
             let linger = runtime.sleep(shared.options.linger);
             let _ = select(pin!(full.notified()), linger).await;
         }
+
         // The batch keeps growing while it waits for an in-flight permit.
         let flight = shared.flights.clone().acquire_owned().await;
         let flight = flight.expect("the semaphore is never closed");
@@ -374,6 +381,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
         if records.is_empty() {
             continue;
         }
+
         let owner = match route.partition {
             Some(index) if route.is_serial => shared
                 .locator
@@ -387,6 +395,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             owner,
             partition: route.partition,
         };
+
         let of = shared.clone();
         let task = async move {
             let report = |pending: PendingRecord, outcome| {

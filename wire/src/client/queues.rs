@@ -95,6 +95,7 @@ impl<R: Runtime> Client<R> {
             if let Some(key) = key {
                 params.set_key(key);
             }
+
             answer!(self, time, request, |r| Ok(match r.get_outcome()? {
                 WireOutcome::NotFound => CancelOutcome::NotFound,
                 WireOutcome::Waiting => CancelOutcome::Waiting,
@@ -156,6 +157,7 @@ impl<R: Runtime> Client<R> {
             params.set_state(job_state_to_wire(query.state));
             params.set_from(query.offset);
             crate::write_fields!(params, query; partition, one_partition, max_records);
+
             answer!(self, time, request, |r| {
                 Ok(FullJobsView {
                     jobs: r

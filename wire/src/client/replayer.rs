@@ -72,6 +72,7 @@ impl<R: Runtime> Replay<R> {
         if self.done {
             return Ok(None);
         }
+
         let batch = match self.at_owner().await {
             Some(batch) => batch,
             None => {
@@ -81,17 +82,20 @@ impl<R: Runtime> Replay<R> {
                     .await?
             }
         };
+
         if batch.next < self.ask.from {
             return Err(WireError::Protocol {
                 message: format!("a replay from {} goes on at {}", self.ask.from, batch.next),
             });
         }
+
         let stands_still = batch.next == self.ask.from && batch.records.is_empty();
         self.done = batch.is_done(self.ask.to) || stands_still;
         self.ask.from = batch.next;
         // The start time has been found; later batches are read by offset alone.
         self.ask.from_time = WallMs(0);
         self.skipped += batch.skipped;
+
         if self.done && batch.records.is_empty() && batch.skipped == 0 {
             return Ok(None);
         }

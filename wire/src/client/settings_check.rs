@@ -13,6 +13,7 @@ pub(super) fn check_settings_applied(
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
     let got = &created.all_settings;
+
     if (wanted.ordered && !got.ordered)
         || ![0, got.dedup_window_ms].contains(&wanted.dedup_window_ms)
     {
@@ -21,6 +22,7 @@ pub(super) fn check_settings_applied(
             "delete the topic, upgrade every member, and create it again",
         ));
     }
+
     let later = |settings: &Settings| {
         (
             settings.quota_bytes,
@@ -36,6 +38,7 @@ pub(super) fn check_settings_applied(
             "upgrade every member, then alter the topic",
         ));
     }
+
     if wanted.has_max_rate() && !got.has_max_rate() {
         return Err(left_out(
             "without its max_rate, so nothing limits its deliveries: the node's release does not know that",

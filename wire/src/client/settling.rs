@@ -173,9 +173,11 @@ impl<R: Runtime> Client<R> {
         } else {
             Duration::ZERO
         };
+
         let answer = self
             .settle_with_timeout(topic, leases, &verdict, patience)
             .await;
+
         let open: Vec<Lease> = match &answer {
             Ok(results) => leases
                 .iter()
@@ -186,6 +188,7 @@ impl<R: Runtime> Client<R> {
             Err(error) if error.is_transient() => leases.to_vec(),
             Err(_) => Vec::new(),
         };
+
         // A late extension would prolong a lease that its consumer has given up.
         let is_extend = matches!(verdict, SettleAction::Settle(Settle::Extend { .. }));
         if !open.is_empty() && !is_extend && repeating.get() < limits::BACKGROUND_SETTLE_CALLS_MAX {
@@ -226,6 +229,7 @@ impl<R: Runtime> Client<R> {
             })
             .await
         };
+
         let mut results = ask(leases).await?;
         let mut pause = Duration::from_millis(limits::CLIENT_PAUSE_MS);
         loop {
@@ -235,11 +239,13 @@ impl<R: Runtime> Client<R> {
             if open.is_empty() || Instant::now() + pause >= until {
                 return Ok(results);
             }
+
             self.runtime().sleep(pause).await;
             // Retry through another node, since only this node may be cut off from the partition's
             // owner.
             self.prefer_next_node();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
+
             let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
             for (at, result) in open.into_iter().zip(ask(&again).await.unwrap_or_default()) {
                 results[at] = result;

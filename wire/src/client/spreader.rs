@@ -52,6 +52,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
             let all = records.iter().map(FullRecord::as_ref);
             let sent =
                 calls::produce_with_hops(client.runtime(), &node, time, topic, all, None, 0).await;
+
             let is_troubled = |outcomes: &Vec<_>| {
                 let mut faults = outcomes
                     .iter()
@@ -64,10 +65,12 @@ impl<R: Runtime> RoundRobinProducer<R> {
             if sent.as_ref().is_err_and(WireError::connection_lost) {
                 client.pool().failed(&addr);
             }
+
             if sent.as_ref().err().is_none_or(WireError::outcome_unknown) {
                 return sent;
             }
         }
+
         client.produce_once_full(topic, records, None).await
     }
 

@@ -211,12 +211,14 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
             message: "a manifest whose segments are not in offset order".into(),
         });
     }
+
     let mut lens = segments.iter().map(|s| s.durable_len);
     if lens.try_fold(0, u64::checked_add).is_none() {
         return Err(WireError::Protocol {
             message: "a manifest of more bytes than a number holds".into(),
         });
     }
+
     let acked = read_ranges(reader.get_acked()?, defaults::ACKED_AHEAD_MAX);
     let stored = segments
         .iter()
@@ -228,6 +230,7 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
             message: "a manifest with impossible acked ranges".into(),
         });
     }
+
     let fence_end = reader.get_fence_end();
     Ok(Manifest {
         segments,
@@ -262,6 +265,7 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
     for (index, segment) in (0u32..).zip(&manifest.segments) {
         write_segment(segments.reborrow().get(index), segment);
     }
+
     let mut marks = builder
         .reborrow()
         .init_marks(list_len(manifest.marks.len()));
@@ -270,12 +274,14 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
         mark.set_wal(origin.wal.0);
         mark.set_seq(origin.seq.0);
     }
+
     write_ranges(
         builder
             .reborrow()
             .init_acked(list_len(manifest.acked.len())),
         &manifest.acked,
     );
+
     let stored = |segment: &SegmentState| {
         let at = manifest
             .stored
@@ -287,6 +293,7 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
     for (index, time) in (0u32..).zip(times) {
         list.set(index, time.0);
     }
+
     crate::write_fields!(builder.reborrow(), manifest; cursors[cursor]);
     builder.set_start(manifest.start.0);
     builder.set_hwm(manifest.hwm.0);

@@ -47,6 +47,7 @@ fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), Wire
     if !reader.has_headers() && fields == Fields::default() {
         return Ok(());
     }
+
     let mut result = Ok(());
     let headers = reader.get_headers()?.iter().map_while(|header| {
         let read = || Ok((header.get_name()?.as_bytes(), header.get_value()?));

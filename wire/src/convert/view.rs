@@ -139,6 +139,7 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     builder.set_bytes(view.bytes);
     builder.set_known(view.known);
     builder.set_segments(view.segments);
+
     if let Some(expiring) = view.expiring {
         super::write_expiring(builder.reborrow().init_expiring(), expiring);
     }
@@ -205,6 +206,7 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
     builder.set_held(&view.held);
     builder.set_failed_partitions(view.failed_partitions);
     builder.set_incarnation(view.incarnation);
+
     let holds = builder.init_holds(super::list_len(view.holds.len()));
     super::write_each(holds, &view.holds, |mut builder, hold| {
         builder.set_kind(hold.kind);

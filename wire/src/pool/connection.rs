@@ -117,6 +117,7 @@ pub(super) async fn establish(dialler: &Dialler, addr: &str) -> Outcome {
             outcome => return outcome,
         }
     }
+
     match establish_at(dialler, addr, endpoint, None).await {
         // A node of an older release treats the endpoint preamble as a malformed message, and
         // disconnects.
@@ -143,6 +144,7 @@ async fn login(
     let Some((user, secret)) = login else {
         return Ok(node.clone());
     };
+
     let mut request = node.login_request();
     request.get().set_user(user);
     request.get().set_secret(&secret.0);
@@ -173,6 +175,7 @@ async fn establish_at(
         dialler.message_loop.get(),
     )
     .await?;
+
     let asked = within(runtime, deadline, link.node().info_request().send().promise);
     let (info, cluster) = match asked.await {
         Ok(response) => {
@@ -182,6 +185,7 @@ async fn establish_at(
         Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
         Err(error) => return Err(error),
     };
+
     if let Some(holder) = certified
         && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)
     {
@@ -203,6 +207,7 @@ async fn establish_at(
             retry_after_ms: 0,
         });
     }
+
     Ok(Rc::new(PooledConnection {
         node: login(dialler, link.node(), tls.is_some()).await?,
         link,

@@ -152,6 +152,7 @@ impl<R: Runtime> NodePool<R> {
                 retry_after_ms: 0,
             });
         }
+
         let attempt = {
             let mut slots = self.inner.slots.borrow_mut();
             match slots.get(addr).map(|slot| &slot.state) {
@@ -180,6 +181,7 @@ impl<R: Runtime> NodePool<R> {
                 }
             }
         };
+
         match attempt.await {
             Ok(outcome) => self.check_open().and(outcome),
             Err(oneshot::Canceled) => Err(WireError::Connect {
@@ -322,6 +324,7 @@ impl Inner {
                     (Err(error), None) => Err(error),
                 }
             };
+
             let _ = done.send(outcome);
         };
         self.dialler.runtime.spawn(task.boxed_local());
@@ -356,11 +359,13 @@ fn make_room(slots: &mut HashMap<String, Slot>) {
     if slots.len() < limits::POOL_MAX_ADDRS {
         return;
     }
+
     slots.retain(|_, slot| match &slot.state {
         State::Live(conn) => !conn.link.is_closed(),
         State::Connecting(_) => true,
         State::Waiting { .. } | State::Idle => false,
     });
+
     while slots.len() >= limits::POOL_MAX_ADDRS {
         let oldest = slots
             .iter()

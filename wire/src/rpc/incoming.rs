@@ -88,6 +88,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
     if bytes.len() < 8 {
         return Ok(Head::Short(8));
     }
+
     let count = u32_at(bytes, 0).saturating_add(1);
     if count > limits::MESSAGE_MAX_SEGMENTS {
         if bytes.starts_with(b"HTTP/") {
@@ -104,12 +105,14 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
             limits::MESSAGE_MAX_SEGMENTS
         )));
     }
+
     // The segment table's first word holds the segment count and the first length; each further
     // word holds two lengths.
     let table = (count / 2 + 1) * 8;
     if bytes.len() < table {
         return Ok(Head::Short(table));
     }
+
     let mut segments = Vec::with_capacity(count);
     let mut end = table;
     for segment in 0..count {
@@ -118,6 +121,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
         end += u32_at(bytes, 4 + segment * 4) * 8;
         segments.push((begin, end));
     }
+
     if let Some(limit) = options.traversal_limit_in_words
         && (end - table) / 8 > limit
     {
@@ -217,11 +221,13 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             let why = "too many large messages are unfinished, and this one has stalled for longest; send it again";
             return Poll::Ready(Err(Error::disconnected(why.into())));
         }
+
         loop {
             let read = self.unread();
             let allowance = self.line.unauthenticated_bytes_left();
             let head = head(read, &self.options)?;
             let read_len = read.len();
+
             let needed = match head {
                 Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
                     // A running login may lift the limit. The message loop reads again after every
@@ -251,6 +257,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                     }
                 }
             };
+
             self.make_room(needed);
             let room = &mut Word::words_to_bytes_mut(&mut self.words)[self.filled..];
             match Pin::new(&mut self.read).poll_read(cx, room) {
@@ -338,6 +345,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         self.last = len;
         let begin = self.at;
         self.at += len;
+
         if 2 * len < self.words.len() * 8 {
             let message = &Word::words_to_bytes(&self.words)[begin..begin + len];
             let mut words = if len < limits::RPC_READ_BUFFER_BYTES / 2 {
@@ -353,10 +361,12 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 charge: MemoryReservation::NONE,
             };
         }
+
         for (from, to) in &mut segments {
             *from += begin;
             *to += begin;
         }
+
         let words = std::mem::take(&mut self.words);
         let left = &Word::words_to_bytes(&words)[self.at..self.filled];
         if !left.is_empty() {
@@ -366,6 +376,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         let left = left.len();
         self.at = 0;
         self.filled = left;
+
         ReceivedSegments {
             words,
             segments,
@@ -458,6 +469,7 @@ mod tests {
                 bytes.extend(encoded);
                 wanted.push(content);
             }
+
             let mut incoming = reader(bytes, piece);
             for content in wanted {
                 let got = next(&mut incoming).unwrap().expect("another message");
@@ -527,6 +539,7 @@ mod tests {
             }
             head(&bytes, &options)
         };
+
         assert!(matches!(
             announced(1, 1_000),
             Ok(Head::Whole { len: 8_008, .. })
@@ -534,6 +547,7 @@ mod tests {
         announced(1, 1_001).unwrap_err();
         announced(2, 501).unwrap_err();
         announced(511, u32::MAX).unwrap_err();
+
         let most = u32::try_from(limits::MESSAGE_MAX_SEGMENTS).unwrap();
         assert!(matches!(announced(most, 1), Ok(Head::Whole { .. })));
         announced(most + 1, 0).unwrap_err();

@@ -124,11 +124,13 @@ impl Link {
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
+
         let system = CatchCapnpRpcPanic::new(system).map(|ended| {
             ended.map_err(|_| {
                 tracing::error!("a connection was ended because its peer's answer panicked")
             })
         });
+
         Self::driven(
             runtime,
             node,
@@ -150,6 +152,7 @@ impl Link {
         let closed = Rc::new(Cell::new(false));
         let (close, closing) = oneshot::channel();
         let flag = ClosedFlag(closed.clone());
+
         let driver = async move {
             let _flag = flag;
             match select(message_loop, closing).await {
@@ -164,6 +167,7 @@ impl Link {
                 }
             }
         };
+
         let link = Self {
             node,
             line,

@@ -154,6 +154,7 @@ fn serve_network(
         let disconnector = system.get_disconnector();
         let mut system = CatchCapnpRpcPanic::new(system);
         let _disconnect = DisconnectGuard(CatchCapnpRpcPanic::new(disconnector));
+
         // The RPC library panics on some impossible messages, which would take the whole executor
         // down. `CatchCapnpRpcPanic` confines the damage to this peer's connection.
         match (&mut system).await {

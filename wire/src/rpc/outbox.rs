@@ -52,6 +52,7 @@ impl<M> OutgoingMessageQueue<M> {
         while let Some(first) = self.queue.front() {
             let segments = built(first).get_segments_for_output();
             write_table(&mut self.table, &segments);
+
             let mut skip = self.written_bytes;
             for piece in std::iter::once(&self.table[..]).chain(segments.iter().copied()) {
                 let mut rest = piece.get(skip..).unwrap_or_default();
@@ -65,9 +66,11 @@ impl<M> OutgoingMessageQueue<M> {
                     rest = &rest[taken..];
                 }
             }
+
             self.written_bytes = 0;
             self.queue.pop_front();
         }
+
         if self.needs_flush {
             ready!(Pin::new(stream).poll_flush(cx))?;
             self.needs_flush = false;

@@ -248,6 +248,7 @@ mod tests {
                     send(&mut out, &pieces);
                     wanted.extend(pieces.concat());
                 }
+
                 assert!(
                     out.write.taken == wanted,
                     "{most} at a time, several: {several}"

@@ -121,6 +121,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
         self.line.register_server_waker(cx.waker());
         // Resume woken calls before reading new ones, so that new calls cannot overtake them.
         self.answers.poll_woken_handlers(cx);
+
         loop {
             self.answers.drop_retired();
             if self.is_at_rest() {
@@ -129,12 +130,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
                     return Poll::Ready(Stop::Suspended(plan));
                 }
             }
+
             match self.poll_receive(cx) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(error)) => return Poll::Ready(Stop::Ended(error)),
                 Poll::Pending => break,
             }
         }
+
         match self.answers.poll_flush(cx, self.incoming.stream()) {
             Poll::Ready(Err(error)) => Poll::Ready(Stop::Ended(error.into())),
             _ => Poll::Pending,

@@ -50,9 +50,11 @@ async fn watch(socket: BorrowedFd<'_>) {
         // Look twice in each timeout, to cap the kernel's backoff before it outgrows the timeout.
         let pause_ms = left_ms.clamp(LOOK_MIN_MS, TCP_USER_TIMEOUT_MS / 2);
         glommio::timer::sleep(Duration::from_millis(pause_ms.into())).await;
+
         let Some(info) = tcp_info(socket) else { return };
         let silent_ms = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
         left_ms = TCP_USER_TIMEOUT_MS.saturating_sub(silent_ms);
+
         // Silence counts only if the peer was asked. A single probe may be lost or still under way.
         let is_data_unanswered = info.tcpi_unacked > 0
             && info.tcpi_last_data_sent.saturating_add(LOOK_MIN_MS) < silent_ms;
@@ -65,6 +67,7 @@ async fn watch(socket: BorrowedFd<'_>) {
             let _ = socket.shutdown(Shutdown::Both);
             return;
         }
+
         if info.tcpi_backoff > 0 {
             cap_backoff(socket);
         }

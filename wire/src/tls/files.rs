@@ -180,6 +180,7 @@ fn identity(
 ) -> Result<CertifiedKey, TlsError> {
     let mut chain = crt.certificates()?;
     move_leaf_to_front(&mut chain, who).map_err(|why| crt.error(why))?;
+
     let verified = |side| verify(&chain[0], &chain[1..], authorities, side, UnixTime::now());
     let unfit = match who {
         Principal::Node(_) => verified(Side::Server).err(),
@@ -193,6 +194,7 @@ fn identity(
     if let Some(unfit) = unfit {
         return Err(crt.error(unfit));
     }
+
     let identity = CertifiedKey::new(chain, signing_key(key)?);
     identity
         .keys_match()
@@ -203,6 +205,7 @@ fn identity(
 fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificates, TlsError> {
     let provider = Arc::new(provider());
     let versions = [&rustls::version::TLS13];
+
     let ca = &files[0];
     let mut roots = RootCertStore::empty();
     let authorities = ca.certificates()?;
@@ -212,16 +215,19 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
             .map_err(|error| ca.error(format!("certificate {number} is unusable: {error}")))?;
     }
     let roots = Arc::new(roots);
+
     let dialing = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
         .expect("ring has TLS 1.3")
         .with_root_certificates(roots.clone());
+
     let mut server = None;
     let mut chain = Vec::new();
     let mut client = if let [_, crt, key] = &files[..] {
         let identity = identity(who, mode, [crt, key], &authorities)?;
         chain.clone_from(&identity.cert);
         let identity = Arc::new(SingleCertAndKey::from(identity));
+
         if let Principal::Node(_) = who {
             let callers = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
                 .allow_unauthenticated()
@@ -242,6 +248,7 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
     } else {
         dialing.with_no_client_auth()
     };
+
     client.resumption = Resumption::disabled();
     Ok(Certificates {
         client: Arc::new(client),

@@ -66,12 +66,14 @@ impl File {
                 Err(_) => Err(self.error("no certificate in PEM or DER format")),
             };
         };
+
         let all: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|_| self.error("a PEM block is damaged or cut short"))?;
         if !all.is_empty() {
             return Ok(all);
         }
+
         let instead = [
             ("PKCS7", "; openssl pkcs7 -print_certs unpacks this bundle"),
             (

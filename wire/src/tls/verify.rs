@@ -78,6 +78,7 @@ impl std::fmt::Display for CertificateRejection {
             Side::Server => "serverAuth, which is needed to accept connections",
             Side::Client => "clientAuth, which is needed to call nodes",
         };
+
         match &self.error {
             _ if self.is_of_another_authority() => f.write_str(
                 "unknown authority: the certificate is not signed by ca.crt; \
@@ -158,6 +159,7 @@ pub fn verify(
             intermediates.iter().find_map(critical_extension)
         },
     };
+
     let leaf = EndEntityCert::try_from(leaf).map_err(|error| unfit(error, true))?;
     let anchors: Vec<_> = authorities
         .iter()
@@ -172,11 +174,13 @@ pub fn verify(
         leaf.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, None)
             .err()
     };
+
     if let Some(error) = refusal(&anchors, intermediates) {
         // The leaf is checked before its issuer is looked for.
         let in_leaf = refusal(&[], &[]) != Some(Error::UnknownIssuer);
         return Err(unfit(error, in_leaf));
     }
+
     if side == Side::Server {
         leaf.verify_is_valid_for_subject_name(&shared_tls_server_name())
             .map_err(|error| unfit(error, true))?;
@@ -194,6 +198,7 @@ pub(super) fn move_leaf_to_front(
         chain[..=at].rotate_right(1);
         return Ok(());
     }
+
     if let Err(error) = EndEntityCert::try_from(&chain[0]) {
         let unreadable = CertificateRejection {
             error,
@@ -203,6 +208,7 @@ pub(super) fn move_leaf_to_front(
         };
         return Err(unreadable.to_string());
     }
+
     Err(match holder(&chain[0]) {
         Principal::Nobody => format!(
             "wrong name: the subject alternative names lack URI:{}",

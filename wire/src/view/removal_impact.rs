@@ -116,15 +116,18 @@ impl TouchView {
     pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let name = &topic.name;
         let mut touches = Vec::new();
+
         let unacked = Count::sum(topic, PartitionView::unfinished);
         if unacked != Count::Exactly(0) {
             let note = format!("{name} loses {}", unacked.of("unacked record"));
             touches.push(Self::new(name, Relation::Itself, unacked, note));
         }
+
         let sources = topics
             .iter()
             .filter(|source| source.settings.dead_letter == *name);
         touches.extend(sources.map(|source| deprived(source, name)));
+
         touches.extend(topic.children.iter().map(|child| {
             let (count, records) = pending(child);
             let note = format!(
@@ -133,6 +136,7 @@ impl TouchView {
             );
             Self::new(&child.name, Relation::Child, count, note)
         }));
+
         touches.extend(link(topic, topics).map(|(parent, child)| {
             let (count, records) = pending(child);
             let note = format!(
@@ -140,6 +144,7 @@ impl TouchView {
             );
             Self::new(parent, Relation::Parent, count, note)
         }));
+
         touches.extend(left_behind(topic, topics));
         touches
     }

@@ -102,6 +102,7 @@ impl TopicView {
             (!settings.max_rate.is_empty(), "max_rate"),
             (settings.paused, "paused"),
         ];
+
         let chosen = chosen.into_iter().filter(|(is_set, _)| *is_set);
         let names: Vec<_> = chosen.map(|(_, name)| name).collect();
         (settings.feed_only && !names.is_empty()).then(|| {
@@ -144,6 +145,7 @@ mod tests {
         let child = || json!({"attached": true, "parent": "p"});
         let sources = || json!({"dead_letter_sources": ["p"]});
         let sends = || json!({"dead_letter": "p", "max_deliveries": 2});
+
         // Each half has settings, or other fields of the topic.
         let warnings = |halves: &[&serde_json::Value]| {
             let mut topic = json!(TopicView::default());
@@ -157,6 +159,7 @@ mod tests {
             let topic: TopicView = serde_json::from_value(topic).unwrap();
             topic.warnings()
         };
+
         for (one, other, words) in [
             (until_done(), feed_only(), "does not cover children"),
             (until_done(), child(), "copies from the parent"),

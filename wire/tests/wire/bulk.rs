@@ -133,12 +133,14 @@ fn refusals_are_typed_and_leave_the_stream_usable() {
     let mut longer = content.clone();
     longer.extend_from_slice(&bytes(8192, 4));
     segment_file(&file, &longer);
+
     run(async {
         let mut s = BulkStream::connect(&source.addr).await.unwrap();
         let beyond = refused(&mut s, range(0, 8192, 512)).await;
         assert_eq!(beyond, (BulkStatus::BeyondDurable, 8192));
         let across = refused(&mut s, range(0, 4096, 8192)).await;
         assert_eq!(across, (BulkStatus::BeyondDurable, 8192));
+
         let mut wrong = range(0, 0, 512);
         wrong.token ^= 1;
         assert_eq!(refused(&mut s, wrong).await.0, BulkStatus::WrongToken);
@@ -147,6 +149,7 @@ fn refusals_are_typed_and_leave_the_stream_usable() {
         assert_eq!(refused(&mut s, other).await.0, BulkStatus::NoSession);
         let nothing = refused(&mut s, range(77, 0, 512)).await;
         assert_eq!(nothing.0, BulkStatus::NoSegment);
+
         // Refused and granted ranges in one pipeline keep their order.
         s.request(range(0, 0, 4096)).await.unwrap();
         s.request(range(77, 0, 512)).await.unwrap();
@@ -162,13 +165,16 @@ fn refusals_are_typed_and_leave_the_stream_usable() {
         ));
         assert_eq!(s.read_into(&mut buf[4096..]).await.unwrap(), 4096);
         assert!(buf == content);
+
         source.sessions.close(key(), MOVE);
         let closed = refused(&mut s, range(0, 0, 512)).await;
         assert_eq!(closed.0, BulkStatus::NoSession);
+
         source.sessions.open(key(), MOVE, TOKEN).unwrap();
         let gone = source.dir.join("gone.seg");
         source.publish(0, &gone, 8192);
         assert_eq!(refused(&mut s, range(0, 0, 512)).await.0, BulkStatus::Io);
+
         // A malformed range ends the stream, with a typed answer first.
         assert_eq!(
             refused(&mut s, range(0, 1, 512)).await.0,
@@ -177,6 +183,7 @@ fn refusals_are_typed_and_leave_the_stream_usable() {
         let after = s.request(range(0, 0, 512)).await;
         assert!(matches!(after, Err(BulkError::Broken)));
     });
+
     assert_eq!(source.server.stats().refused, 9);
     source.end();
 }
@@ -186,6 +193,7 @@ fn a_file_that_grows_between_requests_is_followed() {
     let source = Source::start("grow", |_| {});
     let all = bytes(6 << 20, 5);
     let file = source.offer(0, &all[..1 << 20]);
+
     run(async {
         let mut s = BulkStream::connect(&source.addr).await.unwrap();
         let mut got = Vec::new();
@@ -200,6 +208,7 @@ fn a_file_that_grows_between_requests_is_followed() {
                 assert_eq!(early, (BulkStatus::BeyondDurable, step << 20));
                 source.publish(0, &file, (step + 1) << 20);
             }
+
             s.request(range(0, step << 20, 1 << 20)).await.unwrap();
             assert_eq!(s.read_into(&mut buf).await.unwrap(), 1 << 20);
             got.extend_from_slice(&buf);
@@ -216,6 +225,7 @@ fn a_broken_range_says_how_many_bytes_came() {
     let file = source.offer(0, &content);
     // Published, but not there: the source finds out in the middle of the range.
     source.publish(0, &file, 4 << 20);
+
     run(async {
         let mut s = BulkStream::connect(&source.addr).await.unwrap();
         s.request(range(0, 0, 4 << 20)).await.unwrap();
@@ -227,6 +237,7 @@ fn a_broken_range_says_how_many_bytes_came() {
                 Err(error) => break error,
             }
         };
+
         let BulkError::Interrupted {
             request, received, ..
         } = broken
@@ -236,11 +247,13 @@ fn a_broken_range_says_how_many_bytes_came() {
         assert_eq!(request, range(0, 0, 4 << 20));
         assert_eq!(received, 2 << 20);
         assert!(got == content);
+
         assert!(matches!(
             s.read_into(&mut buf).await,
             Err(BulkError::Broken)
         ));
     });
+
     assert_eq!(source.server.stats().interrupted, 1);
     source.end();
 }

@@ -16,11 +16,13 @@ fn closing_the_session_stops_a_range_under_way() {
     let source = Source::start("close", |_| {});
     let len = 32u64 << 20;
     source.offer(0, &bytes(usize::try_from(len).unwrap(), 7));
+
     run(async {
         let mut s = BulkStream::connect(&source.addr).await.unwrap();
         s.request(range(0, 0, len)).await.unwrap();
         let mut buf = vec![0; 64 << 10];
         s.read_into(&mut buf).await.unwrap();
+
         // The server is stuck on full socket buffers, which hold less than the range.
         source.sessions.close(key(), MOVE);
         let mut came = buf.len() as u64;
@@ -42,17 +44,20 @@ fn closing_the_session_stops_a_range_under_way() {
 fn idle_streams_end_at_both_sides() {
     let source = Source::start("idle", |o| o.idle = Duration::from_millis(100));
     source.offer(0, &bytes(4096, 8));
+
     run(async {
         let mut s = BulkStream::connect(&source.addr).await.unwrap();
         s.request(range(0, 0, 4096)).await.unwrap();
         let mut buf = vec![0; 4096];
         s.read_into(&mut buf).await.unwrap();
+
         until("the streams' end", || source.server.stats().streams == 0).await;
         let _ = s.request(range(0, 0, 4096)).await;
         assert!(matches!(
             s.read_into(&mut buf).await,
             Err(BulkError::Interrupted { received: 0, .. })
         ));
+
         // A source that says nothing: the listener's backlog takes the connection, nobody answers.
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = silent.local_addr().unwrap().to_string();
@@ -76,11 +81,13 @@ fn slow_source(
 ) -> (String, std::thread::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
+
     let source = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut asked = [0; REQUEST_BYTES];
         stream.read_exact(&mut asked).unwrap();
         let (request, crc) = RangeRequest::decode(&asked).unwrap();
+
         let response = Response {
             status: BulkStatus::Ok,
             request_crc: crc,
@@ -93,6 +100,7 @@ fn slow_source(
             stream.write_all(piece).unwrap();
             std::thread::sleep(pause);
         }
+
         // The stream stays open, so its end cannot be what wakes the reader.
         let _ = stream.read(&mut [0]);
     });
@@ -221,13 +229,16 @@ fn a_rate_limit_slows_and_lifting_it_speeds_up_again() {
         run(copy(&source.addr, 0, len, len));
         start.elapsed()
     };
+
     let free = time(&source);
+
     // Eight chunks of 1 MiB at eight times the free run's time for all of them: the first goes at
     // once, seven wait their turn.
     let rate = (len as f64 / (8.0 * free.as_secs_f64().max(0.005))) as u64;
     source.server.set_rate_bytes_per_s(rate);
     let limited = time(&source);
     assert!(limited > free * 4, "{limited:?} against {free:?}");
+
     let start = std::time::Instant::now();
     let addr = source.addr.clone();
     run(async move {
@@ -242,6 +253,7 @@ fn a_rate_limit_slows_and_lifting_it_speeds_up_again() {
     });
     let drain = start.elapsed();
     assert!(drain < limited / 2, "{drain:?} against {limited:?}");
+
     source.server.set_rate_bytes_per_s(0);
     let again = time(&source);
     assert!(again < limited / 2, "{again:?} against {limited:?}");

@@ -49,6 +49,7 @@ fn admin_calls_find_their_way_and_give_plain_data() {
             dead_letter: "dead".into(),
             ..TopicSettingsView::default()
         };
+
         let topic = client
             .create_topic("fresh", 3, Some("parent"), &settings)
             .await
@@ -59,17 +60,21 @@ fn admin_calls_find_their_way_and_give_plain_data() {
         );
         assert_eq!(topic.settings, settings);
         assert_eq!(cluster.calls(1, "create_topic"), 1);
+
         let members = client.members().await.unwrap();
         assert_eq!((members.leader.as_str(), members.term), ("n0", 3));
         assert_eq!(members.members.len(), 2);
         assert_eq!(client.servers().len(), 2, "the other member is learned");
+
         assert_eq!(client.throttle(Some(1 << 20)).await.unwrap(), 1 << 20);
         assert_eq!(client.throttle(None).await.unwrap(), 1 << 20);
+
         let plan = client.plan().await.unwrap();
         assert_eq!(
             (plan.steps[0].to.as_str(), plan.notes[0].as_str()),
             ("n1", "all is well")
         );
+
         let missing = client.describe_topic("nope").await.unwrap_err();
         assert_eq!(missing.code(), Some(ErrorCode::UnknownTopic));
         assert!(missing.to_string().contains("create it"), "{missing}");
@@ -85,11 +90,14 @@ fn questions_go_round_dead_and_stalled_nodes_and_orders_are_given_once() {
         cluster.kill(0).await;
         let client = client(&cluster, &[0, 1, 2]);
         assert_eq!(client.info().await.unwrap().id, "n1");
+
         cluster.mood(1, Mood::Stall);
         assert_eq!(client.describe_topic(TOPIC).await.unwrap().name, TOPIC);
+
         cluster.revive(0);
         cluster.mood(1, Mood::Fine);
         cluster.mood(0, Mood::Swallow);
+
         // n0 carries the order out and its answer is lost with the connection.
         let cut = async {
             until("the order", || cluster.calls(0, "create_topic") == 1).await;
@@ -98,6 +106,7 @@ fn questions_go_round_dead_and_stalled_nodes_and_orders_are_given_once() {
         let settings = TopicSettingsView::default();
         let order = client.create_topic("once", 1, None, &settings);
         let (result, ()) = futures::join!(order, cut);
+
         let error = result.unwrap_err();
         assert!(error.outcome_unknown(), "{error:?}");
         assert_eq!(cluster.calls(0, "create_topic"), 1);
@@ -156,6 +165,7 @@ fn a_definite_refusal_of_an_order_is_final_and_a_passing_one_is_not() {
         let cluster = Cluster::start(2, 2);
         let client = client(&cluster, &[0, 1]);
         let sent = || cluster.calls(0, "throttle") + cluster.calls(1, "throttle");
+
         for code in [
             ErrorCode::NotMember,
             ErrorCode::Dead,
@@ -172,6 +182,7 @@ fn a_definite_refusal_of_an_order_is_final_and_a_passing_one_is_not() {
             assert_eq!(error.code(), Some(code), "{error}");
             assert_eq!(sent() - before, 1, "{error}");
         }
+
         let before = sent();
         cluster.mood(0, Mood::Refuse(Refusal(ErrorCode::NotLeader as u16)));
         cluster.mood(1, Mood::Refuse(Refusal(ErrorCode::NotLeader as u16)));
@@ -235,6 +246,7 @@ fn named_partitions_are_kept_and_unkeyed_records_are_spread() {
         let cluster = Cluster::start(2, 4);
         let client = client(&cluster, &[1]);
         let producer = client.producer(TOPIC, fast());
+
         for n in 0..40 {
             let to = PartitionIndex(3);
             let receipt = producer
@@ -245,11 +257,13 @@ fn named_partitions_are_kept_and_unkeyed_records_are_spread() {
         }
         producer.flush().await;
         assert_eq!(cluster.partitions.borrow()[3].log.len(), 40);
+
         for n in 40..140 {
             producer.send(Record::new(value(n)), None).await.unwrap();
         }
         producer.flush().await;
         assert_eq!(check_stored(&cluster, 140), 0);
+
         let partitions = cluster.partitions.borrow();
         let by_owner = |node| -> usize {
             let of = partitions.iter().filter(|p| p.owner == node);
@@ -270,6 +284,7 @@ fn owners_get_shares_by_their_partitions_though_no_batch_is_full_and_a_new_one_i
             ..fast()
         };
         let producer = client.producer(TOPIC, options);
+
         let calls_for = async |count: usize| {
             let calls = || [0, 1, 2].map(|node| cluster.calls(node, "produce"));
             let before = calls();
@@ -279,7 +294,9 @@ fn owners_get_shares_by_their_partitions_though_no_batch_is_full_and_a_new_one_i
             }
             [0, 1, 2].map(|node| calls()[node] - before[node])
         };
+
         assert_eq!(calls_for(80).await, [60, 20, 0]);
+
         // The old owner keeps other partitions, so none of its answers tells of this move.
         cluster.move_to(2, 2);
         glommio::timer::sleep(Duration::from_millis(
@@ -297,6 +314,7 @@ fn a_move_costs_a_detour_and_the_new_owner_is_found() {
         let cluster = Cluster::start(2, 2);
         let client = client(&cluster, &[0, 1]);
         let producer = client.producer(TOPIC, fast());
+
         let mut n = 0;
         let mut send = async |count: usize| {
             let mut receipts = Vec::new();
@@ -307,6 +325,7 @@ fn a_move_costs_a_detour_and_the_new_owner_is_found() {
             producer.flush().await;
             join_all(receipts).await
         };
+
         send(100).await;
         cluster.move_to(0, 1);
         let around = send(100).await;
@@ -314,6 +333,7 @@ fn a_move_costs_a_detour_and_the_new_owner_is_found() {
             around.iter().any(|r| matches!(r, Ok(Produced::Accepted))),
             "the old owner took some for the new one"
         );
+
         glommio::timer::sleep(Duration::from_millis(150)).await;
         send(20).await;
         let before = cluster.calls(0, "produce");
@@ -341,6 +361,7 @@ fn lost_answers_are_sent_again_and_nothing_is_lost() {
                 ..fast()
             },
         );
+
         // n1 stores and never answers; n2 dies in the middle.
         cluster.mood(1, Mood::Swallow);
         let mut receipts = Vec::new();
@@ -350,6 +371,7 @@ fn lost_answers_are_sent_again_and_nothing_is_lost() {
                 cluster.kill(2).await;
             }
         }
+
         producer.flush().await;
         for receipt in join_all(receipts).await {
             receipt.unwrap();
@@ -392,6 +414,7 @@ fn passing_refusals_are_waited_out_and_lasting_ones_reported() {
         let frozen = Refusal(u16::from(ErrorCode::Frozen));
         cluster.mood(0, Mood::Refuse(frozen));
         cluster.mood(1, Mood::Refuse(frozen));
+
         let producer = client.producer(TOPIC, fast());
         let mut receipts = Vec::new();
         for n in 0..20 {
@@ -399,6 +422,7 @@ fn passing_refusals_are_waited_out_and_lasting_ones_reported() {
         }
         glommio::timer::sleep(Duration::from_millis(200)).await;
         assert_eq!(producer.pending(), 20);
+
         cluster.mood(0, Mood::Fine);
         cluster.mood(1, Mood::Fine);
         for receipt in join_all(receipts).await {
@@ -409,6 +433,7 @@ fn passing_refusals_are_waited_out_and_lasting_ones_reported() {
             0,
             "a refused record was not stored"
         );
+
         let invalid = Refusal(u16::from(ErrorCode::Invalid));
         cluster.mood(0, Mood::Refuse(invalid));
         cluster.mood(1, Mood::Refuse(invalid));
@@ -417,9 +442,11 @@ fn passing_refusals_are_waited_out_and_lasting_ones_reported() {
         assert_eq!(error.unwrap_err().code(), Some(ErrorCode::Invalid));
         let after = cluster.calls(0, "produce") + cluster.calls(1, "produce");
         assert_eq!(after, calls + 1, "it is not tried again");
+
         let nowhere = client.producer("nope", fast());
         let error = nowhere.send(keyed(0), None).await.unwrap().await;
         assert_eq!(error.unwrap_err().code(), Some(ErrorCode::UnknownTopic));
+
         let huge = Record::new(vec![0; narad_wire::limits::BATCH_MAX_BYTES + 1]);
         let error = producer.send(huge, None).await.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::TooLarge));
@@ -438,6 +465,7 @@ fn what_waits_in_a_producer_is_bounded() {
         };
         let producer = client.producer(TOPIC, options);
         producer.send(keyed(0), None).await.unwrap().await.unwrap();
+
         cluster.mood(0, Mood::Stall);
         let sent = Rc::new(std::cell::Cell::new(0usize));
         let count = sent.clone();
@@ -448,6 +476,7 @@ fn what_waits_in_a_producer_is_bounded() {
                 count.set(count.get() + 1);
             }
         });
+
         glommio::timer::sleep(Duration::from_millis(100)).await;
         assert!(sent.get() < 10, "{} records of 1 kB in 10 kB", sent.get());
         assert_eq!(producer.pending(), sent.get());
@@ -460,6 +489,7 @@ fn tasks_that_produce_at_the_same_moment_share_a_call() {
     run(async {
         let cluster = Cluster::start(1, 1);
         let producer = client(&cluster, &[0]).producer(TOPIC, ProducerOptions::default());
+
         let tasks = (0..64).map(|task| {
             let producer = producer.clone();
             glommio::spawn_local(async move {
@@ -474,6 +504,7 @@ fn tasks_that_produce_at_the_same_moment_share_a_call() {
             })
         });
         join_all(tasks).await;
+
         assert_eq!(check_stored(&cluster, 64 * 20), 0);
         assert!(
             cluster.calls(0, "produce") <= 64 * 20 / 8,

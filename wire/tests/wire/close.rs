@@ -53,6 +53,7 @@ fn the_orderly_close_of_either_message_loop_confirms_an_answer_that_is_still_hel
         for is_library in [false, true] {
             let cluster = Cluster::start(1, 1);
             cluster.put(0, Record::new(value(0)));
+
             let stream = Glommio.connect(&cluster.addr(0), Duration::from_secs(60));
             let stream = stream.await.unwrap();
             let link = if is_library {
@@ -64,9 +65,11 @@ fn the_orderly_close_of_either_message_loop_confirms_an_answer_that_is_still_hel
                 Glommio.spawn(Box::pin(driver));
                 link
             };
+
             let mut request = link.node().consume_request();
             request.get().set_topic(TOPIC);
             let _held = request.send().promise.await.unwrap();
+
             drop(link);
             until("the receipt's end", || cluster.receipts.borrow().len() == 1).await;
             assert_eq!(cluster.receipts.take(), [true]);

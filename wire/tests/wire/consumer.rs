@@ -43,12 +43,14 @@ fn a_consumer_polls_every_owner_and_settles_where_it_leased() {
         for n in 0..300 {
             cluster.put(n % 6, Record::new(value(n)));
         }
+
         let client = client(&cluster, &[0]);
         let mut consumer = client.consumer(TOPIC, consumer_options());
         let (all, _) = collect(&mut consumer, 300).await;
         assert_eq!(all.len(), 300, "each once");
         let nodes: HashSet<_> = all.iter().map(|d| d.node.clone()).collect();
         assert_eq!(nodes.len(), 3);
+
         let (first, rest) = all.split_at(10);
         let again = consumer.nack(first, 0).await;
         assert_eq!(again, vec![Settled::Done; 10]);
@@ -56,6 +58,7 @@ fn a_consumer_polls_every_owner_and_settles_where_it_leased() {
         assert_eq!(kept, vec![Settled::Done; 290]);
         let acked = consumer.ack(rest).await;
         assert_eq!(acked, vec![Settled::Done; 290]);
+
         let (back, _) = collect(&mut consumer, 10).await;
         assert_eq!(back.len(), 10);
         assert_eq!(consumer.ack(first).await, vec![Settled::Stale; 10]);
@@ -74,12 +77,14 @@ fn a_consumer_goes_through_moves_and_deaths_without_an_error() {
         let client = client(&cluster, &[0, 1, 2]);
         let mut consumer = client.consumer(TOPIC, consumer_options());
         let (leased, _) = collect(&mut consumer, 30).await;
+
         // Everything of n2 moves to n0 and n2 dies: its leases stay behind.
         cluster.move_to(2, 0);
         cluster.kill(2).await;
         let settled = consumer.ack(&leased).await;
         let done = settled.iter().filter(|s| **s == Settled::Done).count();
         assert_eq!(done, 20, "{settled:?}");
+
         for n in 30..60 {
             cluster.put(n % 3, Record::new(value(n)));
         }
@@ -90,6 +95,7 @@ fn a_consumer_goes_through_moves_and_deaths_without_an_error() {
                 .filter(|d| d.lease.partition.0 == 2)
                 .map(|d| d.record.value.clone()),
         );
+
         while !left.is_empty() {
             let batch = consumer.next().await.unwrap();
             for delivery in &batch {
@@ -126,6 +132,7 @@ fn closing_gives_back_what_was_fetched_and_not_handed_out() {
         }
         let client = client(&cluster, &[0]);
         let mut consumer = client.consumer(TOPIC, consumer_options());
+
         let taken = consumer.next().await.unwrap();
         consumer.ack(&taken).await;
         let leased = || -> usize {
@@ -133,9 +140,11 @@ fn closing_gives_back_what_was_fetched_and_not_handed_out() {
             partitions.iter().map(|p| p.leases.len()).sum()
         };
         until("a batch to wait", || leased() > 0).await;
+
         consumer.close().await;
         until("every lease to be given back", || leased() == 0).await;
         assert_eq!(cluster.unacked(), 200 - taken.len());
+
         let calls = cluster.calls(0, "consume") + cluster.calls(1, "consume");
         glommio::timer::sleep(Duration::from_millis(300)).await;
         let after = cluster.calls(0, "consume") + cluster.calls(1, "consume");
@@ -193,6 +202,7 @@ async fn away(time: Duration) -> (u64, u32) {
     let clock = OnClock::new(&cluster);
     let client = client_on(clock.clone(), &cluster, &[0]);
     let mut consumer = client.consumer(TOPIC, ConsumerOptions::default());
+
     let mut batches = 0;
     while cluster.unacked() > 0 {
         let batch = consumer.next().await.unwrap();
@@ -211,6 +221,7 @@ async fn away(time: Duration) -> (u64, u32) {
             clock.pass(time);
         }
     }
+
     let extended = (0..3).map(|n| cluster.calls(n, "extend")).sum();
     (extended, most_deliveries(&cluster))
 }
@@ -255,6 +266,7 @@ fn a_replay_is_complete_across_a_move() {
             cluster.put(0, Record::new(value(n)));
         }
         let client = client(&cluster, &[0, 1]);
+
         let mut replay = client.replay(TOPIC, PartitionIndex(0), Offset(5), None);
         let mut got = Vec::new();
         while let Some(batch) = replay.next().await.unwrap() {
@@ -268,12 +280,15 @@ fn a_replay_is_complete_across_a_move() {
                 cluster.move_to(0, 1);
             }
         }
+
         let want: Vec<_> = (5..95).map(|n| (n as u64, value(n))).collect();
         assert_eq!(got, want);
         assert_eq!((replay.position(), replay.skipped()), (Offset(95), 0));
+
         let mut some = client.replay(TOPIC, PartitionIndex(0), Offset(10), Some(Offset(15)));
         assert_eq!(some.next().await.unwrap().unwrap().records.len(), 5);
         assert!(some.next().await.unwrap().is_none());
+
         let mut none = client.replay(TOPIC, PartitionIndex(0), Offset(95), None);
         assert!(none.next().await.unwrap().is_none());
     });

@@ -142,11 +142,13 @@ fn faults_survive_and_a_newer_code_is_an_unknown_outcome() {
         let message = capnp::serialize::read_message(bytes, ReaderOptions::new()).unwrap();
         convert::read_fault(message.get_root::<error::Reader<'_>>().unwrap())
     };
+
     assert_eq!(read(&bytes).unwrap(), fault);
     assert_eq!(
         convert::check(false, Err(capnp::Error::failed("x".into()))).ok(),
         Some(())
     );
+
     // The code is the first data field of the only struct: a number from the future.
     let mut newer = bytes.clone();
     let at = 16;
@@ -190,6 +192,7 @@ fn keys_views_and_settings_survive() {
         convert::read_partition_key(r)
     });
     assert_eq!(back, key);
+
     let view = MoveView {
         damaged_records: 3,
         damage: "a segment".into(),
@@ -226,6 +229,7 @@ fn keys_views_and_settings_survive() {
         convert::read_move(r).unwrap()
     });
     assert_eq!(back, view);
+
     assert_eq!((view.percent(), view.eta_ms()), (Some(75), Some(1_000)));
     let in_phase = |phase: &str| MoveView {
         phase: phase.into(),
@@ -236,6 +240,7 @@ fn keys_views_and_settings_survive() {
     // Nobody knows yet how much there is.
     let waits = in_phase("waiting");
     assert_eq!((waits.percent(), waits.eta_ms()), (None, None));
+
     let all = MovesView {
         moves: vec![view.clone(), waits],
         finished: Vec::new(),
@@ -250,6 +255,7 @@ fn keys_views_and_settings_survive() {
         serde_json::from_value::<MovesView>(json).expect("the same"),
         all
     );
+
     let settings = TopicSettings {
         retention_ms: Some(4),
         max_deliveries: Some(3),
@@ -265,6 +271,7 @@ fn keys_views_and_settings_survive() {
         |r| convert::read_settings(r).unwrap()
     );
     assert_eq!(back, settings);
+
     let zeros = convert::settings_from_view(&Default::default()).unwrap();
     assert_eq!(zeros, TopicSettings::default());
     let bad = TopicSettingsView {
@@ -272,6 +279,7 @@ fn keys_views_and_settings_survive() {
         ..TopicSettingsView::default()
     };
     assert!(convert::settings_from_view(&(&bad).into()).is_err());
+
     let topic = TopicView {
         attached: true,
         dead_letter_missing: true,
@@ -329,6 +337,7 @@ fn keys_views_and_settings_survive() {
         convert::read_topic(r).unwrap()
     });
     assert_eq!(back, topic);
+
     let member = MemberView {
         holds: vec![(&narad_core::planner::NodeRemovalObstacle::NoReceiver).into()],
         failed_partitions: 2,

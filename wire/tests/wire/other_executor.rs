@@ -69,6 +69,7 @@ impl Piped {
         socket.set_nodelay(true)?;
         let (from, incoming) = mpsc::unbounded();
         let (outgoing, to) = std::sync::mpsc::channel::<Vec<u8>>();
+
         let mut read = socket.try_clone()?;
         std::thread::spawn(move || {
             let mut buf = [0; 65_536];
@@ -80,6 +81,7 @@ impl Piped {
                 }
             }
         });
+
         let mut write = socket.try_clone()?;
         std::thread::spawn(move || {
             while let Ok(bytes) = to.recv() {
@@ -88,6 +90,7 @@ impl Piped {
                 }
             }
         });
+
         Ok(Self {
             socket,
             incoming,
@@ -189,6 +192,7 @@ fn a_client_without_glommio_produces_and_consumes() {
             (stored.len(), cluster.unacked())
         })
     });
+
     let threads = Threads::default();
     let addr = addr.recv_timeout(PATIENCE).unwrap();
     threads.block_on(async {
@@ -196,6 +200,7 @@ fn a_client_without_glommio_produces_and_consumes() {
         options.deadline = Duration::from_secs(20);
         let client = Client::with(threads.clone(), options);
         assert_eq!(client.info().await.unwrap().id, "n0");
+
         let producer = client.producer(TOPIC, ProducerOptions::default());
         let mut receipts = Vec::new();
         for n in 0..100 {
@@ -206,6 +211,7 @@ fn a_client_without_glommio_produces_and_consumes() {
         for receipt in receipts {
             assert!(matches!(receipt.await, Ok(Produced::Committed { .. })));
         }
+
         let mut consumer = client.consumer(TOPIC, ConsumerOptions::default());
         let mut got = 0;
         while got < 100 {
@@ -214,6 +220,7 @@ fn a_client_without_glommio_produces_and_consumes() {
             consumer.ack(&batch).await;
         }
     });
+
     stop.send(()).unwrap();
     assert_eq!(join(node), (100, 0));
 }

@@ -102,10 +102,12 @@ fn a_retired_receipt_costs_nothing_and_may_still_be_finished_released_and_called
         let mut rig = Rig::new(false);
         let world = rig.world.clone();
         let before = world.line.held_bytes(MemoryShare::Answers);
+
         rig.call(1, Bootstrap, Consume).hear();
         if is_finished {
             rig.finish(1, false).hear();
         }
+
         world
             .line
             .retire_capability(world.last_receipt.take().unwrap(), when);
@@ -115,6 +117,7 @@ fn a_retired_receipt_costs_nothing_and_may_still_be_finished_released_and_called
             (world.receipts.get() == 0, is_free),
             (is_dropped, is_dropped)
         );
+
         assert_eq!(rig.call(2, Export(1), Info).hear(), [Exception(2)]);
         rig.finish(1, false).release(1).call(1, Bootstrap, Consume);
         assert_eq!(rig.hear(), [Results(1, Some(2))]);
@@ -236,6 +239,7 @@ fn our_client_pipelines_cancels_and_releases_at_either_server() {
         let (link, driver) = Link::over(Tokio, end.clone());
         let mut driver = Task::new(driver);
         let world = rig.world.clone();
+
         // Returns the client's writes.
         let mut exchange = || {
             driver.run();
@@ -246,6 +250,7 @@ fn our_client_pipelines_cancels_and_releases_at_either_server() {
             driver.run();
             writes.len()
         };
+
         let mut login = link.node().login_request();
         login.get().set_user("a");
         let session = login.send().pipeline.get_session();
@@ -255,12 +260,14 @@ fn our_client_pipelines_cancels_and_releases_at_either_server() {
         let info = link.node().info_request().send().promise;
         assert_eq!(exchange(), 1);
         info.now_or_never().unwrap().unwrap();
+
         world.gate.notify_waiters();
         exchange();
         let leased = leased.now_or_never().unwrap().unwrap();
         let receipt = leased.get().unwrap().get_receipt().unwrap();
         drop(leased);
         assert_eq!((exchange(), world.receipts.get()), (0, 1));
+
         drop(receipt);
         assert_eq!((exchange(), world.receipts.get()), (1, 0));
         assert_eq!(world.started.take()[0].0, "a");

@@ -61,6 +61,7 @@ fn megabytes_through_one_connection_do_not_end_it() {
         let pool = pool();
         let id = NodeId("n0".into());
         let peer = pool.peer(&id, &cluster.addr(0)).await.unwrap();
+
         let body = vec![0x5a; 3 << 20];
         // Together far beyond the 64 MiB at which the library's defaults cut a connection.
         for _ in 0..30 {
@@ -72,6 +73,7 @@ fn megabytes_through_one_connection_do_not_end_it() {
             });
             assert_eq!(echoed.await.unwrap(), body.len());
         }
+
         // One message of several of the largest batches as well: what is too large is refused in
         // words.
         let echo = |peer: &narad_schema::peer_capnp::peer::Client, bytes: usize| {
@@ -82,6 +84,7 @@ fn megabytes_through_one_connection_do_not_end_it() {
         let several = 6 * BATCH_MAX_BYTES;
         assert_eq!(echo(&peer, several).await.unwrap(), several);
         assert_eq!(cluster.connections.get(), 1);
+
         // One that is longer than that is not taken in to be called so; others are still served.
         echo(&peer, CALL_LIMIT_WORDS * 8).await.unwrap_err();
         let node = rpc::connect(&cluster.addr(0), DEADLINE).await.unwrap();
@@ -123,12 +126,14 @@ fn a_deadline_and_a_lost_connection_leave_the_outcome_open() {
             request.get().set_kind(9);
             request.send()
         };
+
         let short = Duration::from_millis(20);
         let error = rpc::call(short, never(&peer), |_| Ok(()))
             .await
             .unwrap_err();
         assert!(matches!(error, WireError::Timeout { after_ms: 20 }));
         assert!(error.outcome_unknown());
+
         let waiting = rpc::call(DEADLINE, never(&peer), |_| Ok(()));
         let killing = async {
             glommio::timer::sleep(Duration::from_millis(20)).await;
@@ -150,6 +155,7 @@ fn a_node_that_comes_back_is_found_again_without_being_told() {
         let addr = cluster.addr(0);
         pool.peer(&id, &addr).await.unwrap();
         cluster.kill(0).await;
+
         // The end is noticed by itself: nobody has made a call.
         let mut refused = 0;
         let mut waits = Vec::new();
@@ -166,6 +172,7 @@ fn a_node_that_comes_back_is_found_again_without_being_told() {
         }
         assert_eq!(refused, 20);
         assert!(waits.iter().all(|ms| *ms > 0 && *ms <= 1_001), "{waits:?}");
+
         cluster.revive(0);
         let mut found = false;
         for _ in 0..400 {
@@ -193,6 +200,7 @@ fn failed_attempts_are_bounded_by_the_backoff() {
             ..PoolOptions::default()
         };
         let pool = NodePool::new(Glommio, options);
+
         let began = std::time::Instant::now();
         let mut asked = 0u32;
         while began.elapsed() < Duration::from_millis(900) {
@@ -200,6 +208,7 @@ fn failed_attempts_are_bounded_by_the_backoff() {
             asked += 1;
             glommio::timer::sleep(Duration::from_millis(1)).await;
         }
+
         let mut attempts = 0;
         while listener.accept().is_ok() {
             attempts += 1;
@@ -263,6 +272,7 @@ fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
     run(async {
         let listener = glommio::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
+
         for (said, heard) in [
             (&b"NARADCTLrest"[..], Some(Endpoint::Control)),
             (b"\0\0\0\0rest", Some(Endpoint::Shard)),
@@ -282,6 +292,7 @@ fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
                 assert!(rest.ends_with(b"rest") && rest.len() <= 8, "{rest:?}");
             }
         }
+
         // The nodes of this test take the preamble for a broken message.
         let cluster = Cluster::start(1, 1);
         let pool = PeerPool::for_control_plane(NodeId("me".into()), NodeIncarnation(1));
@@ -338,6 +349,7 @@ fn recorded_session() -> Vec<u8> {
     use std::io::Read;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
+
     let record = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream
@@ -353,6 +365,7 @@ fn recorded_session() -> Vec<u8> {
         }
         all
     });
+
     run(async move {
         let node = rpc::connect(&addr, DEADLINE).await.unwrap();
         let short = Duration::from_millis(600);
@@ -366,9 +379,11 @@ fn damaged_messages_end_their_connection_and_nothing_else() {
     use futures::io::{AsyncReadExt, AsyncWriteExt};
     let session = recorded_session();
     assert!(session.len() > 64, "{} bytes recorded", session.len());
+
     run(async {
         let cluster = Cluster::start(1, 1);
         let addr = cluster.addr(0);
+
         let mut answered = 0;
         for bit in (0..session.len() * 8).step_by(5) {
             let mut bad = session.clone();
@@ -384,12 +399,14 @@ fn damaged_messages_end_their_connection_and_nothing_else() {
             answered > 0,
             "some of the damage is harmless and is answered"
         );
+
         for length in [1, 7, 8, 9, 100] {
             let mut stream = glommio::net::TcpStream::connect(&addr).await.unwrap();
             stream.write_all(&session[..length]).await.unwrap();
         }
         let mut stream = glommio::net::TcpStream::connect(&addr).await.unwrap();
         stream.write_all(&[0xff; 4096]).await.unwrap();
+
         let pool = pool();
         let node = pool.node(&addr).await.unwrap();
         let id = rpc::call(DEADLINE, node.info_request().send(), |r| {

@@ -37,12 +37,14 @@ pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
             }
             Err(error) => shared.fail(error),
         }
+
         let look = runtime.sleep(Duration::from_millis(limits::CONSUMER_OWNER_REFRESH_MS));
         let _ = select(pin!(shared.look.notified()), look).await;
         // Clients are not notified of partition moves, so look the owners up again; that is cheap
         // for a node.
         shared.locator.mark_stale();
     }
+
     for end in shared.pollers.borrow().values() {
         end.set(true);
     }
@@ -64,10 +66,12 @@ fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
         .cloned()
         .chain(detour.then(|| any.clone()))
         .collect();
+
     shared
         .unreachable
         .borrow_mut()
         .retain(|node| owners.contains(node));
+
     let mut pollers = shared.pollers.borrow_mut();
     let mut start = Vec::new();
     for (node, end) in pollers.iter() {
@@ -81,6 +85,7 @@ fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
         }
     }
     drop(pollers);
+
     for (node, end) in start {
         let of = shared.clone();
         let task = async move {
@@ -114,10 +119,12 @@ async fn leave<'a, R: Runtime>(
         wait_ms: shared.options.wait_ms,
         turn: None,
     };
+
     loop {
         if end.get() || shared.closing.get() {
             return None;
         }
+
         let has_one = shared
             .waiting
             .borrow()
@@ -127,6 +134,7 @@ async fn leave<'a, R: Runtime>(
         // After an empty round over all nodes, every poller long-polls, so the first record on any
         // node arrives at once.
         let idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
+
         match shared.ask() {
             _ if has_one || shared.is_isolating() => shared.changed.notified().await,
             PollSize::Concurrent(records) => return Some(parked(records)),
@@ -165,6 +173,7 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
                     .empty_turns
                     .set(shared.empty_turns.get() + usize::from(in_turn));
                 drop(leave);
+
                 // A node that answers an empty poll at once must not be asked in a tight loop.
                 let least = Duration::from_millis(limits::CLIENT_PAUSE_MS);
                 if let Some(rest) = least.checked_sub(began.elapsed()) {
@@ -184,10 +193,12 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
                     let topic = shared.locator.topic();
                     tracing::warn!("cannot consume {topic} at {node}, still trying: {error}");
                 }
+
                 if failures >= limits::CONSUMER_UNREACHABLE_FAILURES && **node != *ANY_NODE {
                     shared.unreachable.borrow_mut().insert(node.clone());
                 }
                 drop(leave);
+
                 shared.locator.mark_stale();
                 shared.look.notify_one();
                 let grown = limits::CLIENT_PAUSE_MS << failures.min(8);
@@ -215,6 +226,7 @@ async fn keep<R: Runtime>(
         settle_all(shared, &held(&records), SettleAction::Unread).await;
         return;
     }
+
     if alone {
         let others = shared.waiting.take();
         let others: Vec<_> = others
@@ -225,6 +237,7 @@ async fn keep<R: Runtime>(
         settle_all(shared, &others, SettleAction::Unread).await;
         shared.clearing.set(false);
     }
+
     shared.waiting.borrow_mut().push_back(Waiting {
         records,
         from: node.clone(),
@@ -253,10 +266,12 @@ async fn fetch<R: Runtime>(
         visibility_ms: shared.options.visibility_ms,
         local_only: true,
     };
+
     if **node == *ANY_NODE {
         ask.local_only = false;
         return client.consume_via_any_node(topic, ask).await;
     }
+
     let result = async {
         let to = client.pool().node(node).await?;
         let deadline = client.options().attempt;

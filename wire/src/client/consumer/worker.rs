@@ -206,6 +206,7 @@ impl<R: Runtime> Client<R> {
             ..ConsumerOptions::default()
         };
         let topics = topics.parse::<Topics>();
+
         let source = |(index, topic): (usize, &str)| Source {
             index,
             topic: topic.into(),
@@ -221,6 +222,7 @@ impl<R: Runtime> Client<R> {
             .enumerate()
             .map(source)
             .collect();
+
         Worker {
             client: self.clone(),
             topics,
@@ -287,6 +289,7 @@ impl<R: Runtime> Worker<R> {
                 }
             }
         });
+
         let working = jobs.for_each_concurrent(None, |job| self.run_job(job, &handler));
         let stopping = async {
             let stop = until(stop, self.stop_when_all_slots_hang());
@@ -296,6 +299,7 @@ impl<R: Runtime> Worker<R> {
             self.enter(Phase::Over);
             pending::<std::convert::Infallible>().await
         };
+
         let all = Box::pin(join3(fetching, working, self.run_long_polls()));
         let sending = Box::pin(self.send_acks());
         let all = until(all, sending).map(|all| all.expect("sending acks never ends"));
@@ -304,6 +308,7 @@ impl<R: Runtime> Worker<R> {
             Either::Left((never, _)) => match never {},
             Either::Right(((result, ..), _)) => result,
         };
+
         self.client.pool().confirm_received_responses().await;
         (self.worked.take(), self.obstacle.take().map_or(result, Err))
     }

@@ -53,6 +53,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
     let mut turns = 0..;
     let mut failed = None;
     let mut doubt = None;
+
     loop {
         let addr = owner
             .take()
@@ -65,6 +66,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
                 retry_after_ms: 0,
             }),
         };
+
         let error = match sent {
             Ok(outcomes) => match sort(&mut left, outcomes, locator, &report) {
                 Some(error) => error,
@@ -76,6 +78,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
             },
             Err(error) => error,
         };
+
         // An older node refuses the whole call if any record has headers, a delay or a dedup id.
         // Fail those records and resend the rest.
         if error.code() == Some(ErrorCode::Unsupported) {
@@ -90,6 +93,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
                 continue;
             }
         }
+
         // A permanent error of the whole call would be the same at every node, so it is not
         // retried.
         let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
@@ -105,6 +109,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
             }
             return;
         }
+
         tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
         locator.mark_stale();
         attempt += 1;

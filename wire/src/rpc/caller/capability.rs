@@ -72,6 +72,7 @@ impl Capability {
                 }
             }
         };
+
         let mut promised = target.init_promised_answer();
         promised.set_question_id(question.id);
         let mut steps = promised.init_transform(path.len() as u32);

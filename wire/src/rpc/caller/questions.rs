@@ -121,6 +121,7 @@ impl OutstandingCalls {
             }
             _ => return messages::build_unimplemented_reply(root).map(|echo| self.send(echo)),
         };
+
         let id = answer.get_answer_id();
         let needs_finish = !answer.get_no_finish_needed();
         match self.slots.get_mut(id as usize) {

@@ -317,6 +317,7 @@ impl ServerCallTable {
         let caps = reply.caps;
         answer.set_answer_id(question);
         answer.set_no_finish_needed(caps.is_empty());
+
         let mut exports = Vec::new();
         if !caps.is_empty() {
             let mut table = results_payload_builder(answer).init_cap_table(caps.len() as u32);
@@ -328,6 +329,7 @@ impl ServerCallTable {
                 }
             }
         }
+
         let sent = self.send(reply.built, reply.first_words);
         if !caps.is_empty() {
             self.returned.insert(

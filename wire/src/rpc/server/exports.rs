@@ -94,6 +94,7 @@ impl ExportTable {
                 }
             }
         });
+
         let export = self.by_id.entry(id).or_insert_with(|| Export {
             cap: cap.add_ref(),
             references: 0,

@@ -190,6 +190,7 @@ impl node::Server for TestNode {
             convert::write_fault(r.get().init_error(), &unknown_topic(topic));
             return Ok(());
         }
+
         let records = params.get_records()?;
         let mood = cluster.moods.borrow()[self.index];
         let mut results = r.get().init_results(records.len());
@@ -201,6 +202,7 @@ impl node::Server for TestNode {
                 convert::write_fault(out.init_error(), &fault);
                 continue;
             }
+
             let (partition, here) = place(&cluster, self.index, params.get_partition(), &record);
             let offset = cluster.put(partition, record);
             if here {
@@ -211,6 +213,7 @@ impl node::Server for TestNode {
                 out.set_accepted(());
             }
         }
+
         if mood == Mood::Swallow {
             std::future::pending::<()>().await;
         }
@@ -229,6 +232,7 @@ impl node::Server for TestNode {
             convert::write_fault(r.get().init_error(), &unknown_topic(topic));
             return Ok(());
         }
+
         let most = params.get_max_records() as usize;
         let mut left = u64::from(params.get_wait_ms());
         let taken = loop {
@@ -245,10 +249,12 @@ impl node::Server for TestNode {
             left -= nap;
             glommio::timer::sleep(Duration::from_millis(nap)).await;
         };
+
         if !taken.is_empty() {
             let receipt = Receipt(self.line.clone(), cluster.receipts.clone());
             r.get().set_receipt(capnp_rpc::new_client(receipt));
         }
+
         let mut list = r.get().init_records(u32::try_from(taken.len()).unwrap());
         for (index, (lease, record)) in (0u32..).zip(taken) {
             let mut out = list.reborrow().get(index);
@@ -325,10 +331,12 @@ impl node::Server for TestNode {
             convert::write_fault(r.get().init_error(), &fault);
             return Ok(());
         }
+
         let hwm = partition.log.len() as u64;
         let end = params.get_to().min(hwm);
         let end = end.min(params.get_from() + u64::from(params.get_max_records().min(10)));
         let range = params.get_from()..end.max(params.get_from());
+
         let mut out = r.get();
         out.set_hwm(hwm);
         out.set_next(range.end);
@@ -410,6 +418,7 @@ impl node::Server for TestNode {
             convert::write_fault(r.get().init_error(), &fault);
             return Ok(());
         }
+
         let params = params.get()?;
         let all_settings = convert::read_settings_view(params.get_settings()?).unwrap();
         let view = TopicView {
@@ -419,6 +428,7 @@ impl node::Server for TestNode {
             ..TopicView::default()
         };
         convert::write_topic(r.get().init_topic(), &view);
+
         if cluster.moods.borrow()[0] == Mood::Swallow {
             std::future::pending::<()>().await;
         }
@@ -505,6 +515,7 @@ fn take(
             continue;
         }
         end_leases(partition, cluster.clock.get());
+
         while out.len() < most {
             let Some(offset) = partition.ready.pop_front() else {
                 break;

@@ -46,6 +46,7 @@ impl Client {
         let question = questions[at];
         let id = ids[at];
         let action = choice % 8;
+
         match action {
             0..4 if !question.is_unfinished => {
                 let target = match questions[base].export {
@@ -55,6 +56,7 @@ impl Client {
                     }
                     _ => Target::Bootstrap,
                 };
+
                 let is_in_chain =
                     matches!(target, Target::SessionOf(_)) && questions[base].is_unanswered;
                 questions[base].is_in_chain |= is_in_chain;

@@ -248,6 +248,7 @@ impl Rig {
             let mut call = root.init_call();
             call.set_question_id(question);
             call.set_interface_id(node::Client::TYPE_ID);
+
             let mut to = call.reborrow().init_target();
             match target {
                 Target::Export(id) => to.set_imported_cap(id),
@@ -258,6 +259,7 @@ impl Rig {
                     promised.init_transform(1).get(0).set_get_pointer_field(0);
                 }
             }
+
             let params = call.reborrow().init_params().init_content();
             let ordinal = match method {
                 Method::Info => 0,
@@ -322,6 +324,7 @@ fn read(root: message::Reader<'_>) -> capnp::Result<Said> {
         message::Unimplemented(_) => return Ok(Said::Unimplemented),
         _ => panic!("a node only answers"),
     };
+
     let question = answer.get_answer_id();
     Ok(match answer.which()? {
         return_::Results(payload) => {

@@ -30,6 +30,7 @@ fn obstacle(
     let owner = &partition.owner;
     let backlog = partition.backlog;
     let place = format!("partition {index} on {owner}");
+
     if !partition.failure.is_empty() {
         return Some((
             Passes::Perhaps,
@@ -39,6 +40,7 @@ fn obstacle(
     if !partition.known || !is_alive {
         return Some((Passes::Perhaps, format!("{place} cannot be reached")));
     }
+
     let due = partition.ready().saturating_add(backlog.blocked);
     let named = backlog.blocked_by.map_or_else(
         || "their owner does not deliver them".to_owned(),
@@ -127,6 +129,7 @@ impl<R: Runtime> Worker<R> {
         if !self.options.until_empty || self.is_stopping() {
             return;
         }
+
         let mut seen = self.postponements.borrow_mut();
         let place = (id.source, id.lease.partition);
         let offset = id.lease.offset;
@@ -136,9 +139,11 @@ impl<R: Runtime> Worker<R> {
             seen.awaited = None;
             return;
         }
+
         if seen.since.get_or_insert_with(Instant::now).elapsed() < self.client.options().deadline {
             return;
         }
+
         let running = Vec::from_iter(self.held.borrow().keys().copied());
         let awaited = *seen
             .awaited
@@ -178,6 +183,7 @@ impl<R: Runtime> Worker<R> {
         locator.mark_stale();
         let (topic, placement) =
             futures::try_join!(self.client.describe_topic(name), locator.get_or_refresh())?;
+
         // Records for a dead owner wait on other nodes, even if its partition has no log yet.
         let is_alive = |partition: &PartitionView| {
             placement
@@ -190,6 +196,7 @@ impl<R: Runtime> Worker<R> {
         let Some((passes, why)) = obstacles.min() else {
             return Ok(true);
         };
+
         let worked = *self.worked.borrow();
         let blocked = topic
             .partitions
@@ -205,11 +212,13 @@ impl<R: Runtime> Worker<R> {
         if is_first || passes >= Passes::WithOthersJobs {
             stall.waited = Duration::ZERO;
         }
+
         let deadline = self.client.options().deadline;
         let is_overdue = stall.waited >= deadline;
         if is_overdue || passes == Passes::WithACommand {
             return Err(not_empty(name, &why).into());
         }
+
         if !is_first && !std::mem::replace(&mut stall.has_warned, true) {
             (self.warn)(&format!("waiting for {name}: {why}"));
         }

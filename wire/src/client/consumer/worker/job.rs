@@ -44,6 +44,7 @@ impl<R: Runtime> Worker<R> {
             deliveries,
             state: state.clone(),
         };
+
         let handled = {
             let handling = pin!(self.handle(id, task, handler));
             let keeping = self.keep_lease_alive(&job, &state.is_lost);
@@ -51,6 +52,7 @@ impl<R: Runtime> Worker<R> {
         };
         let handled = handled.expect("a lost lease does not end the handler");
         let has_begun = handled.is_some();
+
         let taken = match state.is_lost.load(Ordering::Relaxed) {
             true => None,
             false => {
@@ -58,6 +60,7 @@ impl<R: Runtime> Worker<R> {
                     .await
             }
         };
+
         if has_begun {
             self.watch_postponements(id, matches!(taken, Some(SettleAction::Postponed(_))));
             let mut worked = self.worked.borrow_mut();
@@ -70,6 +73,7 @@ impl<R: Runtime> Worker<R> {
                 Some(SettleAction::Settle(_)) => worked.acknowledged += 1,
             }
         }
+
         self.held.send_modify(|held| {
             held.remove(&id.number);
         });
@@ -175,6 +179,7 @@ impl<R: Runtime> Worker<R> {
         if failure.cause == JobFailureKind::Stop {
             return None;
         }
+
         let delay_ms = match failure.requested_retry_delay_ms() {
             Some(delay_ms) => delay_ms,
             None => self.retry_delay_ms(id, deliveries).await,
@@ -187,6 +192,7 @@ impl<R: Runtime> Worker<R> {
             (None, 0) => limits::WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS,
             (None, _) => limits::WORKER_STOP_SIGNAL_WAIT_MS,
         };
+
         self.change_held(id.number, |held| held.is_slow = !held.alone);
         let stopped = until(self.reached(Phase::Stopping), self.sleep(doubt_ms.into()));
         let left_ms = delay_ms.saturating_sub(doubt_ms).max(delay_ms.min(1));
@@ -245,12 +251,14 @@ impl<R: Runtime> Worker<R> {
             .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
         let id = job.id;
         let delivery = std::slice::from_ref(&job.delivery);
+
         let mut is_away = false;
         loop {
             // Retry sooner while the owner is unavailable, because after a restart it keeps leases
             // for only a few seconds.
             let soon_ms = every_ms.min(limits::CLIENT_PAUSE_MAX_MS);
             self.sleep(if is_away { soon_ms } else { every_ms }).await;
+
             match self.sources[id.source]
                 .consumer
                 .extend(delivery, job.visibility_ms)
@@ -265,6 +273,7 @@ impl<R: Runtime> Worker<R> {
                 Settled::Stale => break,
             }
         }
+
         lost.store(true, Ordering::Relaxed);
         // An operator may have revoked the lease because the handler hangs, so stop blocking later
         // records with its key.
@@ -311,6 +320,7 @@ impl<R: Runtime> Worker<R> {
                 Some(Err(error)) => error,
                 None => break "its owner did not answer in time".into(),
             };
+
             if error
                 .fault()
                 .is_some_and(|fault| settled(Err(fault.clone())) == Settled::Stale)
@@ -321,6 +331,7 @@ impl<R: Runtime> Worker<R> {
                 self.warn_about_job(id, told);
                 return None;
             }
+
             verdict = match verdict {
                 SettleAction::Postponed(delay_ms) if !error.is_transient() => {
                     if !self.hold_postponed(job, delay_ms, &error).await {
@@ -340,6 +351,7 @@ impl<R: Runtime> Worker<R> {
                 _ => break error.to_string(),
             };
         };
+
         self.warn_about_job(
             id,
             &format!("is not settled, and may be delivered again: {why}"),
@@ -356,6 +368,7 @@ impl<R: Runtime> Worker<R> {
         } = id;
         let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
         let leases = [lease];
+
         let asking = async {
             if matches!(verdict, SettleAction::Settle(Settle::Ack))
                 && let Some(acked) = self.piggyback_ack_on_poll(id).await
@@ -366,12 +379,14 @@ impl<R: Runtime> Worker<R> {
                 .settle_with_timeout(&self.sources[source].topic, &leases, verdict, patience)
                 .await
         };
+
         // Keep trying through the grace period: the owner may be restarting too, and an unsettled
         // job runs again.
         let too_late = async {
             self.reached(Phase::Over).await;
             self.sleep(limits::WORKER_LAST_CALL_MS).await;
         };
+
         let mut asking = pin!(until(asking, too_late));
         let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
             Some(answer) => answer,

@@ -166,18 +166,21 @@ impl<R: Runtime> Worker<R> {
         // for a 1 ms long poll.
         let is_hurried = source.hurry_until.get().is_some_and(|end| began < end);
         let ask = source.request(records, is_hurried.into());
+
         let is_unreadable = |error: &WireError| {
             error
                 .fault()
                 .is_some_and(|fault| fault.detail == UNREADABLE)
         };
         let leased = self.lease(source, ask, ahead, is_unreadable).await;
+
         self.report_outage(source, leased.as_ref().err());
         if began.elapsed() >= ms(limits::WORKER_SLOW_PROBE_MS) {
             source
                 .hurry_until
                 .set(Some(began + ms(limits::WORKER_SKIP_SLOW_OWNERS_MS)));
         }
+
         match leased {
             Err(error) if is_unreadable(&error) => Ok(None),
             leased => leased,
@@ -282,6 +285,7 @@ impl<R: Runtime> Worker<R> {
             let ask = source.request(1, limits::WORKER_WAIT_MS);
             self.lease(source, ask, 0, |_| true).await
         };
+
         let Some(answer) = polled.await.transpose() else {
             // A node that answers an empty poll at once must not be asked in a tight loop.
             if began.elapsed() < Duration::from_millis(limits::CLIENT_PAUSE_MS) {
@@ -289,6 +293,7 @@ impl<R: Runtime> Worker<R> {
             }
             return;
         };
+
         let mut wake = None;
         self.long_polls
             .send_modify(|polls| wake = polls.wake.take());
@@ -296,6 +301,7 @@ impl<R: Runtime> Worker<R> {
             (Ok(batch), Some(wake)) => wake.send(batch).err(),
             (answer, _) => answer.ok(),
         };
+
         if let Some(batch) = surplus {
             self.long_polls.send_modify(|polls| polls.returning += 1);
             self.give_back(source, &batch.leased.records).await;

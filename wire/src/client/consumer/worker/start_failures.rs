@@ -50,11 +50,13 @@ impl<R: Runtime> Worker<R> {
                 &format!("did not start, which does not count until another record does: {reason}"),
             );
         }
+
         let has_room = on_trial(&self.held.borrow()) < WORKER_START_FAILURES_HELD_MAX;
         self.change_held(id.number, |held| {
             held.is_on_trial = true;
             held.is_slow = has_room;
         });
+
         let mut latest = self.starts.latest.subscribe();
         let later_began = async { drop(latest.wait_for(|latest| *latest > id.number).await) };
         let judged = until(later_began, self.nothing_else_comes());

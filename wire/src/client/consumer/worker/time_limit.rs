@@ -56,6 +56,7 @@ impl<R: Runtime> Worker<R> {
         let Some(limit) = self.options.time_limit else {
             return pending().await;
         };
+
         let patience = limit.saturating_mul(HUNG_LIMITS).min(HUNG_MAX);
         let all_overrun = || self.overrunning.get() >= self.options.concurrency as usize;
         loop {
@@ -70,6 +71,7 @@ impl<R: Runtime> Worker<R> {
                 break;
             }
         }
+
         let message =
             "every slot is held by a handler that is past its time limit and cannot be stopped";
         let fault = WireFault::new(ErrorCode::Refused, message)
