@@ -156,19 +156,24 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
     let running_moves = Rc::new(Cell::new(0));
     let consumers: Vec<_> = (0..CONSUMERS)
         .map(|_| {
-            let (load, servers) = (load.clone(), servers.clone());
+            let load = load.clone();
+            let servers = servers.clone();
             glommio::spawn_local(async move { load::consume(&load, &servers).await })
         })
         .collect();
     let watcher = {
-        let (load, servers) = (load.clone(), servers.clone());
-        let (seen, running) = (seen.clone(), running_moves.clone());
+        let load = load.clone();
+        let servers = servers.clone();
+        let seen = seen.clone();
+        let running = running_moves.clone();
         glommio::spawn_local(async move { watch_moves(&load, &servers, &seen, &running).await })
     };
     let jobs = glommio::spawn_local(check_jobs(args.clone(), load.clone(), servers.clone()));
     let began = Instant::now();
     let ender = {
-        let (load, stop, seconds) = (load.clone(), stop.clone(), args.seconds);
+        let load = load.clone();
+        let stop = stop.clone();
+        let seconds = args.seconds;
         glommio::spawn_local(async move {
             end_in_time(&load, &stop, seconds, began, &running_moves).await
         })
@@ -222,10 +227,8 @@ async fn check_jobs(
     if !args.job_control {
         return Ok(None);
     }
-    let (prefix, patience) = (
-        format!("check-{}", run_name()),
-        Duration::from_secs(args.drain_seconds),
-    );
+    let prefix = format!("check-{}", run_name());
+    let patience = Duration::from_secs(args.drain_seconds);
     let report = job_control::run(&servers, &prefix, &load.stop, patience).await;
     load.stop.set(true);
     call("checking job control", report.map(Some))
@@ -295,7 +298,7 @@ async fn all_acked(load: &Load, servers: &Servers) -> bool {
         topic
             .partitions
             .iter()
-            .all(|one| one.known && one.frontier >= one.hwm)
+            .all(|partition| partition.known && partition.frontier >= partition.hwm)
     })
 }
 
@@ -315,13 +318,13 @@ async fn watch_moves(
             let newest = view
                 .finished
                 .iter()
-                .map(|one| one.move_id)
+                .map(|finished| finished.move_id)
                 .max()
                 .unwrap_or(0);
             let before = *before.get_or_insert(newest);
-            for one in view.finished {
-                if one.move_id > before && one.topic == load.topic {
-                    seen.borrow_mut().insert(one.move_id, one);
+            for finished in view.finished {
+                if finished.move_id > before && finished.topic == load.topic {
+                    seen.borrow_mut().insert(finished.move_id, finished);
                 }
             }
         }

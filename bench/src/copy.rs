@@ -83,8 +83,8 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    fn new(cluster: &'a Cluster, on: (&'a Mover, &'a Lines), size: u64) -> Self {
-        let partition = Partition::new(on, "copy".into(), size, 0.0, 0);
+    fn new(cluster: &'a Cluster, mover: &'a Mover, lines: &'a Lines, size: u64) -> Self {
+        let partition = Partition::new(mover, lines, "copy".into(), size, 0.0, 0);
         Self { cluster, partition }
     }
 
@@ -184,9 +184,9 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
         mover(&encrypted, stop).await?,
     ];
     let mut sides = [
-        Side::new(&splice, (&movers[0], &lines), args.size),
-        Side::new(&read_send, (&movers[1], &lines), args.size),
-        Side::new(&encrypted, (&movers[2], &lines), args.size),
+        Side::new(&splice, &movers[0], &lines, args.size),
+        Side::new(&read_send, &movers[1], &lines, args.size),
+        Side::new(&encrypted, &movers[2], &lines, args.size),
     ];
     for side in &mut sides {
         // The first one fills the partition; it does not count.
@@ -219,7 +219,8 @@ async fn one_round(
     tls: &Tls,
 ) -> Result<Round, RigError> {
     let target = dir.join("raw-target");
-    let (size, streams) = (args.size, usize::from(args.streams));
+    let size = args.size;
+    let streams = usize::from(args.streams);
     let [splice, read_send, encrypted] = sides;
     let bare = async |way| {
         disk::settle(dir)?;

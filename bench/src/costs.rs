@@ -76,7 +76,8 @@ impl CostsArgs {
 
         cases.retain(|case| self.wants(&case.name));
         if self.baseline.is_some() {
-            cases = (cases.into_iter())
+            cases = cases
+                .into_iter()
                 .flat_map(|case| [Some(case.clone()), case.at_baseline()])
                 .flatten()
                 .collect();
@@ -124,7 +125,7 @@ impl Runs {
     /// quartiles.
     fn text(&self) -> String {
         let same =
-            |one: &(_, Vec<Figures>), next: &(_, Vec<Figures>)| one.1[0][0].0 == next.1[0][0].0;
+            |left: &(_, Vec<Figures>), next: &(_, Vec<Figures>)| left.1[0][0].0 == next.1[0][0].0;
         let tables = self.0.chunk_by(same).map(|cases| {
             let figures = || cases[0].1[0].iter().map(|(figure, _)| *figure);
             let heads: Vec<_> = figures()
@@ -162,7 +163,7 @@ async fn take_turns(args: &CostsArgs, stop: &Stop) -> Result<Runs, RigError> {
     let mut runs = Runs(
         cases
             .iter()
-            .map(|one| (one.name.clone(), Vec::new()))
+            .map(|case| (case.name.clone(), Vec::new()))
             .collect(),
     );
     let mut peaks = measure::Peaks::default();

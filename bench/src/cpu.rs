@@ -118,8 +118,9 @@ mod tests {
 
     #[test]
     fn work_takes_time() {
-        let (before, thread, other) =
-            (super::own(), super::thread(), super::of(std::process::id()));
+        let before = super::own();
+        let thread = super::thread();
+        let other = super::of(std::process::id());
         let began = std::time::Instant::now();
         let mut sum = 0_u64;
         while began.elapsed() < std::time::Duration::from_millis(50) {

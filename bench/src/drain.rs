@@ -102,11 +102,13 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
         * PARTITION_ROOM_BYTES
         + (1 << 30);
     let _mounted = MemoryDisk::replace(&mut args.cluster.dir, args.in_memory, room_bytes)?;
-    let (args, machine) = (&args, Machine::of(&args.cluster.dir));
+    let args = &args;
+    let machine = Machine::of(&args.cluster.dir);
     if let Some(link) = link {
         return over_link(args, &link, machine, stop).await;
     }
-    let (mut drains, mut created) = (Vec::new(), Vec::new());
+    let mut drains = Vec::new();
+    let mut created = Vec::new();
     for &count in &args.partitions {
         drains.push(once(None, &args.cluster, count, args.per_topic, stop).await?);
     }
@@ -120,18 +122,18 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
         "partitions drained",
         drains
             .iter()
-            .map(|one| (one.partitions, one.seconds))
+            .map(|drain| (drain.partitions, drain.seconds))
             .collect(),
         PARTITION_MAX_MS,
     );
-    all.extend(drains.iter().map(|one| {
+    all.extend(drains.iter().map(|drain| {
         Bar::single(
             format!(
                 "others' p99 while {} partitions drain / before",
-                one.partitions
+                drain.partitions
             ),
             "ratio",
-            one.p99_beside_ms / one.p99_before_ms,
+            drain.p99_beside_ms / drain.p99_before_ms,
             Bound::None,
         )
     }));
@@ -153,7 +155,8 @@ async fn over_link(
     machine: Machine,
     stop: &Stop,
 ) -> Result<BarReport, RigError> {
-    let (mut bars, mut drains) = (Vec::new(), Vec::new());
+    let mut bars = Vec::new();
+    let mut drains = Vec::new();
     for &count in &args.partitions {
         let mut rounds = Vec::new();
         for _ in 0..args.rounds {
@@ -162,11 +165,15 @@ async fn over_link(
         let times = |ms: fn(&Drained) -> f64| rounds.iter().map(ms).collect::<Vec<_>>();
         let name = format!("{count} partitions: until the last has moved");
         let most = (count == JUDGED_PARTITIONS).then_some(DRAIN_TRIPS_MAX);
-        bars.extend(link.timed(&name, &times(|one| one.moved_ms), most));
+        bars.extend(link.timed(&name, &times(|drain| drain.moved_ms), most));
         let name = format!("{count} partitions: until the node has left");
-        bars.extend(link.timed(&name, &times(|one| one.seconds * 1e3), None));
+        bars.extend(link.timed(&name, &times(|drain| drain.seconds * 1e3), None));
         let name = format!("{count} partitions: median freeze");
-        bars.extend(link.timed(&name, &times(|one| one.freeze_ms), Some(FREEZE_TRIPS_MAX)));
+        bars.extend(link.timed(
+            &name,
+            &times(|drain| drain.freeze_ms),
+            Some(FREEZE_TRIPS_MAX),
+        ));
         drains.extend(rounds);
     }
     if args.baseline.is_some() {
@@ -207,21 +214,21 @@ async fn against_baseline(
     Ok(Bar::paired(name, &ratios(theirs, ours), Bound::None))
 }
 
-fn bars(what: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {
+fn bars(label: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {
     let times = runs.iter().map(|&(count, seconds)| {
         Bar::single(
-            format!("{count} {what}"),
+            format!("{count} {label}"),
             "s",
             seconds,
             Bound::AtMost(f64::from(count) * each_max_ms / 1e3),
         )
     });
-    let each = |(count, seconds): (u32, f64)| seconds / f64::from(count);
+    let seconds_each = |(count, seconds): (u32, f64)| seconds / f64::from(count);
     let growth = runs.windows(2).map(|two| {
         Bar::single(
-            format!("{what}: one of {} / one of {}", two[1].0, two[0].0),
+            format!("{label}: one of {} / one of {}", two[1].0, two[0].0),
             "ratio",
-            each(two[1]) / each(two[0]),
+            seconds_each(two[1]) / seconds_each(two[0]),
             Bound::AtMost(GROWTH_MAX),
         )
     });
@@ -237,8 +244,8 @@ pub fn text(report: &BarReport) -> String {
         ">others' p99 before, ms",
         ">meanwhile",
     ]);
-    for one in report.figures["drains"].as_array().into_iter().flatten() {
-        rows.add_row(fields.map(|field| Value::to_string(&one[field])));
+    for drain in report.figures["drains"].as_array().into_iter().flatten() {
+        rows.add_row(fields.map(|field| Value::to_string(&drain[field])));
     }
     format!("{}\n\n{}", render(&rows), report.text())
 }
@@ -320,7 +327,7 @@ async fn fill(
         )?;
         results
             .into_iter()
-            .try_for_each(|one| call("producing", one.map(drop).map_err(Into::into)))
+            .try_for_each(|result| call("producing", result.map(drop).map_err(Into::into)))
     })
     .await
 }
@@ -346,21 +353,15 @@ pub(crate) async fn once(
         "connecting",
         ProduceCaller::connect(staying, staying.len(), "beside", (1, 1 << 10)).await,
     )?);
-    let watched = (cluster.cpu(), stop);
-    drive::closed(
-        &beside,
-        staying.len(),
-        drive::Until::Calls(30),
-        watched.0,
-        stop,
-    )
-    .await?;
+    let cpu = cluster.cpu();
+    drive::closed(&beside, staying.len(), drive::Until::Calls(30), cpu, stop).await?;
     let before = drive::open(
         &beside,
         staying.len(),
         BESIDE_RATE,
         Duration::from_secs(3),
-        watched,
+        cpu,
+        stop,
     )
     .await?;
     eprintln!("drain: draining");
@@ -377,7 +378,8 @@ pub(crate) async fn once(
             staying.len(),
             BESIDE_RATE,
             |_| !over.get(),
-            watched
+            cpu,
+            stop
         )
     );
     let (moved, left) = took?;
@@ -385,7 +387,8 @@ pub(crate) async fn once(
     let finished = call("asking for the moves", client.moves().await)?.finished;
     eprintln!("drain: {seconds} s; reading back");
     each(partitions, stop, async |number| {
-        read_back(&client, nth(number, per_topic)).await
+        let (topic, partition, value) = nth(number, per_topic);
+        read_back(&client, &topic, partition, &value).await
     })
     .await?;
     Ok(Drained {
@@ -425,7 +428,7 @@ async fn decommission(
     let mut progress = (u32::MAX, began);
     while !stop.wanted() {
         let members = call("asking for the members", client.members().await)?.members;
-        let Some(member) = members.iter().find(|one| one.id == DRAINED) else {
+        let Some(member) = members.iter().find(|member| member.id == DRAINED) else {
             let left = began.elapsed();
             return Ok((
                 if progress.0 == 0 {
@@ -453,7 +456,9 @@ async fn decommission(
 
 async fn read_back(
     client: &Client,
-    (topic, partition, value): (String, PartitionIndex, Vec<u8>),
+    topic: &str,
+    partition: PartitionIndex,
+    value: &[u8],
 ) -> Result<(), RigError> {
     let ask = ReplayRequest {
         partition,
@@ -463,11 +468,11 @@ async fn read_back(
         max_records: 1,
         max_bytes: 1 << 20,
     };
-    let batch = call("reading back", client.replay_once(&topic, ask).await)?;
+    let batch = call("reading back", client.replay_once(topic, ask).await)?;
     if batch
         .records
         .first()
-        .is_some_and(|one| one.record.value == value)
+        .is_some_and(|stored| stored.record.value == value)
     {
         return Ok(());
     }

@@ -63,7 +63,8 @@ pub struct ExtrasArgs {
 pub async fn run(args: &ExtrasArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
-    let (mut bars, mut figures) = (Vec::new(), json!({}));
+    let mut bars = Vec::new();
+    let mut figures = json!({});
     figures["headers"] = headers(args, &mut bars, stop).await?;
     if let Some(program) = &args.baseline {
         figures["baseline"] = baseline(args, program, &mut bars, stop).await?;
@@ -111,7 +112,8 @@ async fn headers(args: &ExtrasArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<
         stock.delete().await?;
         Ok([slot.records_per_s(), consumed_per_s])
     });
-    let (sides, mut told) = (sides.await?, json!({}));
+    let sides = sides.await?;
+    let mut told = json!({});
     let works = [
         ("produce", "produced", Bound::AtLeast(0.8)),
         ("consume and ack", "consumed", Bound::None),

@@ -132,7 +132,7 @@ impl Consumers {
             return Ok(());
         }
         record_since(&mut self.consume.borrow_mut(), since);
-        let leases: Vec<Lease> = got.iter().map(|one| one.lease).collect();
+        let leases: Vec<Lease> = got.iter().map(|delivery| delivery.lease).collect();
         let since = Instant::now();
         let settled =
             calls::settle(&Glommio, node, CALL_DEADLINE, topic, &leases, Settle::Ack).await?;
@@ -160,12 +160,22 @@ impl Consumers {
 pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
     Turns::check("--pairs", args.pairs)?;
     let machine = Machine::of(&args.cluster.dir);
-    let (mut bars, mut figures) = (Vec::new(), Map::new());
+    let mut bars = Vec::new();
+    let mut figures = Map::new();
     if args.only.is_none() {
         bars = over_rpc(args, &mut figures, stop).await?;
     }
-    let turns = (args.pairs, SQS_SLOT);
-    bars.extend(sqs::bars(&args.cluster, &sqs::FLOW, turns, &mut figures, stop).await?);
+    bars.extend(
+        sqs::bars(
+            &args.cluster,
+            &sqs::FLOW,
+            args.pairs,
+            SQS_SLOT,
+            &mut figures,
+            stop,
+        )
+        .await?,
+    );
     Ok(BarReport {
         command: "flow",
         machine,
@@ -239,8 +249,8 @@ async fn pairs(
         times = told;
         Ok((slot.records as f64 / seconds, slot))
     };
-    let what = format!("flow on {nodes} nodes");
-    let (alones, flows) = Turns::warm(args.pairs).of_pair(&what, alone, flow).await?;
+    let label = format!("flow on {nodes} nodes");
+    let (alones, flows) = Turns::warm(args.pairs).of_pair(&label, alone, flow).await?;
     let (rates, flows): (Vec<_>, Vec<_>) = flows.into_iter().unzip();
     let ratios = ratios(&rates, &each(&alones, Slot::records_per_s));
     let told = json!({

@@ -40,9 +40,9 @@ const REPLAYS: usize = 5;
 /// What the bare steps take here and now.
 async fn typical(bare: &mut bare::Bare) -> std::io::Result<Duration> {
     let mut took = [Duration::ZERO; REPLAYS];
-    for one in &mut took {
+    for time in &mut took {
         glommio::timer::sleep(REPLAY_REST).await;
-        *one = bare.replay()?;
+        *time = bare.replay()?;
     }
     took.sort_unstable();
     Ok(took[REPLAYS / 2])
@@ -208,7 +208,7 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let mut bare = bare.transpose().map_err(cannot_replay)?;
     let measured = mover.borrow(async {
         let jobs = jobs::measure(args, &mover, stop).await?;
-        Ok((all(args, link, (&mover, &lines), &mut bare).await?, jobs))
+        Ok((all(args, link, &mover, &lines, &mut bare).await?, jobs))
     });
     let (mut points, jobs) = measured.await?;
     points.sort_by(|a, b| {
@@ -222,12 +222,13 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
 /// The partitions that are moved at a given B.
 fn at_bandwidth<'a>(
     args: &FreezeArgs,
-    on: (&'a Mover, &'a Lines),
+    mover: &'a Mover,
+    lines: &'a Lines,
     route: Route,
 ) -> Vec<Partition<'a>> {
     let new = |name: &str, at: usize, ratio: f64| {
         let topic = format!("freeze-{name}-{at}");
-        Partition::new(on, topic, args.size, ratio, args.b()).by(route)
+        Partition::new(mover, lines, topic, args.size, ratio, args.b()).by(route)
     };
     let ratios = args.ratios.iter().enumerate();
     let mut all: Vec<_> = ratios.map(|(at, ratio)| new("ratio", at, *ratio)).collect();
@@ -242,7 +243,8 @@ fn at_bandwidth<'a>(
 async fn all(
     args: &FreezeArgs,
     link: Option<&Link>,
-    on @ (mover, _): (&Mover, &Lines),
+    mover: &Mover,
+    lines: &Lines,
     bare: &mut Option<bare::Bare>,
 ) -> Result<Vec<Point>, RigError> {
     let mut points = Vec::new();
@@ -250,7 +252,7 @@ async fn all(
         .sizes
         .iter()
         .enumerate()
-        .map(|(at, size)| Partition::new(on, format!("freeze-size-{at}"), *size, 0.0, 0))
+        .map(|(at, size)| Partition::new(mover, lines, format!("freeze-size-{at}"), *size, 0.0, 0))
         .collect();
     for round in 0..args.moves {
         eprintln!("freeze: sizes, round {} of {}", round + 1, args.moves);
@@ -270,7 +272,7 @@ async fn all(
         mover.throttle(Some((args.bandwidth, false))).await?;
     }
     let route = link.map_or(Route::Next, |_| Route::Follower);
-    let mut ratios = at_bandwidth(args, on, route);
+    let mut ratios = at_bandwidth(args, mover, lines, route);
     for round in 0..args.moves {
         eprintln!("freeze: W/B, round {} of {}", round + 1, args.moves);
         for partition in &mut ratios {

@@ -91,10 +91,13 @@ pub async fn run(
 impl Run<'_> {
     /// Creates the topics, and stores the large jobs and then a few urgent ones.
     async fn fill(&self) -> Result<(), WireError> {
-        let (client, mut settings) = (self.servers.next(), Settings::default());
+        let client = self.servers.next();
+        let mut settings = Settings::default();
         client.ensure_topic(&self.dead, 1, &settings).await?;
-        (settings.max_deliveries, settings.dead_letter) = (2, self.dead.clone());
-        (settings.delete_acked, settings.dedup_until_done) = (true, true);
+        settings.max_deliveries = 2;
+        settings.dead_letter = self.dead.clone();
+        settings.delete_acked = true;
+        settings.dedup_until_done = true;
         client
             .ensure_topic(&self.urgent, PARTITIONS, &settings)
             .await?;
@@ -105,8 +108,8 @@ impl Run<'_> {
         let first = normal
             .partitions
             .iter()
-            .min_by_key(|one| &one.owner)
-            .map_or(0, |one| one.index);
+            .min_by_key(|partition| &partition.owner)
+            .map_or(0, |partition| partition.index);
         let key = (0..u32::MAX)
             .map(u32::to_le_bytes)
             .find(|key| partition_for_key(key, PARTITIONS).0 == first);
@@ -143,7 +146,7 @@ impl Run<'_> {
             }
             self.reschedule().await?;
         }
-        let is_small = |one: &PartitionView| one.bytes <= KEPT_MAX_BYTES as u64;
+        let is_small = |partition: &PartitionView| partition.bytes <= KEPT_MAX_BYTES as u64;
         self.await_partitions(patience, is_small, "acked jobs keep their space")
             .await;
         self.is_ending.set(true);
@@ -152,7 +155,7 @@ impl Run<'_> {
         }
         self.await_partitions(
             patience,
-            |one| one.frontier >= one.hwm,
+            |partition| partition.frontier >= partition.hwm,
             "jobs are left unfinished",
         )
         .await;
@@ -236,8 +239,11 @@ impl Run<'_> {
             loop {
                 let has_run = self.ledger.borrow().missing() == 0;
                 let view = self.servers.next().describe_topic(topic).await;
-                let holds = view
-                    .is_ok_and(|view| view.partitions.iter().all(|one| one.known && is_so(one)));
+                let holds = view.is_ok_and(|view| {
+                    view.partitions
+                        .iter()
+                        .all(|partition| partition.known && is_so(partition))
+                });
                 if (has_run && holds) || began.elapsed() >= patience {
                     self.ledger.borrow_mut().require(holds, breach);
                     break;

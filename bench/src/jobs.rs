@@ -51,7 +51,8 @@ pub struct JobsArgs {
 pub async fn run(args: &JobsArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
-    let (mut bars, mut figures) = (Vec::new(), json!({}));
+    let mut bars = Vec::new();
+    let mut figures = json!({});
     if args.waiting > 0 {
         let bar = |name, bytes| Bar::single(name, "bytes", bytes, Bound::AtMost(64.0));
         let all = Waiting::new(args, args.waiting, &[PUT_OFF], stop).await?;
@@ -97,7 +98,8 @@ impl Waiting {
         eprintln!("measuring: {records} waiting records");
         let mut cluster = Measured::start(&args.cluster, 1).await?;
         let stock = Stock::create(cluster.client(), TOPIC, &stock::settings(), stop).await?;
-        let (pid, all) = (cluster.own().pids()[0], records * ways.len() as u64);
+        let pid = cluster.own().pids()[0];
+        let all = records * ways.len() as u64;
         stock.fill(all, SMALL_BYTES).await?;
         let before = resident_bytes(pid);
         stock.work_off(all, ways).await?;
@@ -114,7 +116,8 @@ impl Waiting {
 
     /// Restarts the node, and then moves the partition between it and a second one.
     async fn times(mut self, stop: &Stop) -> Result<Value, RigError> {
-        let (mut restarts_ms, mut moves_ms) = (Vec::new(), Vec::new());
+        let mut restarts_ms = Vec::new();
+        let mut moves_ms = Vec::new();
         self.stock.fill(2 * REPEATS as u64, SMALL_BYTES).await?;
         for _ in 0..REPEATS {
             let began = Instant::now();
@@ -223,15 +226,17 @@ async fn move_letters(
         for count in stock::batches(records) {
             let taken = source.take(count).await?;
             let leases = stock::leases(&taken);
-            let letters: Vec<_> = taken.into_iter().map(|one| one.record).collect();
+            let letters: Vec<_> = taken.into_iter().map(|stored| stored.record).collect();
             dead.produce(&letters).await?;
             source.settle(&leases, Settle::Ack).await?;
         }
     }
-    dead.until("all dead letters", |one| one.hwm >= records)
+    dead.until("all dead letters", |partition| partition.hwm >= records)
         .await?;
     source
-        .until("all records to leave", |one| one.frontier >= records)
+        .until("all records to leave", |partition| {
+            partition.frontier >= records
+        })
         .await?;
     let took_ms = ms_since(began);
     source.delete().await?;

@@ -214,10 +214,8 @@ impl Ledger {
     pub fn leased(&mut self, lease: Lease, key: Option<&[u8]>, value: &[u8]) -> Delivery {
         let seen = self.delivered(key, value);
         let word = (lease.partition.0, lease.offset.0 / 64);
-        let (bits, bit) = (
-            self.places.entry(word).or_default(),
-            1 << (lease.offset.0 % 64),
-        );
+        let bits = self.places.entry(word).or_default();
+        let bit = 1 << (lease.offset.0 % 64);
         self.stored_twice += u64::from(seen == Delivery::Again && *bits & bit == 0);
         *bits |= bit;
         seen

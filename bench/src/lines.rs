@@ -25,10 +25,8 @@ impl Lines {
             true => load_below(path, &mut text),
             false => append(path, &mut text),
         };
-        let (path, advice) = (
-            path.display(),
-            "name a readable text file or directory with --input",
-        );
+        let path = path.display();
+        let advice = "name a readable text file or directory with --input";
         read.map_err(cannot(format!("read {path}"), advice))?;
         if text.iter().all(|byte| *byte == b'\n') {
             let why = format!("{path} has no text; name a file with lines with --input");

@@ -222,7 +222,9 @@ fn batch(
 ) -> (Vec<usize>, Vec<FullRecord>, usize) {
     let mut ledger = load.ledger.borrow_mut();
     let mut sent_us = load.sent_us.borrow_mut();
-    let (mut numbers, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut numbers = Vec::new();
+    let mut records = Vec::new();
+    let mut bytes = 0;
     let now = wall_ms();
     while records.len() < BATCH_RECORDS && bytes < max_bytes {
         let payload = payload(lines, load.shape.record_bytes);
@@ -283,7 +285,8 @@ pub async fn produce(
         let left = limit.map_or(usize::MAX, |limit| (limit - sent_bytes) as usize);
         let (numbers, records, bytes) = batch(load, lane, lines, max_bytes.min(left));
         sent_bytes += bytes as u64;
-        let (load, servers) = (load.clone(), servers.clone());
+        let load = load.clone();
+        let servers = servers.clone();
         glommio::spawn_local(async move {
             send(&load, &servers, numbers, records).await;
             load.free_lanes.borrow_mut().push(lane);
@@ -381,14 +384,17 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         if deliveries.is_empty() {
             continue;
         }
-        let (mut leases, mut numbers) = (Vec::with_capacity(deliveries.len()), Vec::new());
+        let mut leases = Vec::with_capacity(deliveries.len());
+        let mut numbers = Vec::new();
         {
-            let (mut ledger, received) = (load.ledger.borrow_mut(), wall_ms());
-            for one in &deliveries {
-                let (key, value) = (one.record.key.as_deref(), &one.record.value);
-                ledger.check_time(&one.record, received);
-                if ledger.check_headers(&one.record)
-                    && ledger.leased(one.lease, key, value) == Delivery::First
+            let mut ledger = load.ledger.borrow_mut();
+            let received = wall_ms();
+            for delivery in &deliveries {
+                let key = delivery.record.key.as_deref();
+                let value = &delivery.record.value;
+                ledger.check_time(&delivery.record, received);
+                if ledger.check_headers(&delivery.record)
+                    && ledger.leased(delivery.lease, key, value) == Delivery::First
                     && let Some(number) = ledger.number_of(value)
                 {
                     load.first_delivery(number);
@@ -398,7 +404,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
                 }
                 // Whatever it is, it is acknowledged: it would only come again, and the totals
                 // tell of it.
-                leases.push(one.lease);
+                leases.push(delivery.lease);
             }
             ledger.check_order(&numbers);
         }

@@ -62,7 +62,8 @@ struct User {
 impl User {
     fn new(
         name: &'static str,
-        (server, certs): (&str, &Path),
+        server: &str,
+        certs: &Path,
         connections: usize,
         records: usize,
     ) -> Result<Rc<Self>, RigError> {
@@ -109,13 +110,13 @@ impl Caller for User {
     }
 }
 
-fn flood(node: (&str, &Path), time: Duration, stop: &Stop) -> Result<Slot, RigError> {
+fn flood(server: &str, certs: &Path, time: Duration, stop: &Stop) -> Result<Slot, RigError> {
     let executor = glommio::LocalExecutorBuilder::default()
         .io_memory(256 << 10)
         .make();
     executor.map_err(std::io::Error::from)?.run(async {
         let (connections, calls, records) = LOUD;
-        let loud = User::new("loud", node, connections, records)?;
+        let loud = User::new("loud", server, certs, connections, records)?;
         drive::closed(&loud, calls, Until::Time(time), &Cpu::default(), stop).await
     })
 }
@@ -182,7 +183,7 @@ async fn loud_alone(
     stop: &Stop,
 ) -> Result<f64, RigError> {
     let (connections, calls, records) = LOUD;
-    let loud = User::new("loud", (&cluster.servers()[0], certs), connections, records)?;
+    let loud = User::new("loud", &cluster.servers()[0], certs, connections, records)?;
     let settings = TopicSettingsView::default();
     call(
         "creating a topic",
@@ -204,11 +205,9 @@ async fn side_by_side(
     args: &NeighboursArgs,
     stop: &Stop,
 ) -> Result<Vec<[f64; 4]>, RigError> {
-    let (server, time) = (
-        cluster.servers().remove(0),
-        Duration::from_millis(args.slot_ms),
-    );
-    let quiet = User::new("quiet", (&server, &certs), 1, 1)?;
+    let server = cluster.servers().remove(0);
+    let time = Duration::from_millis(args.slot_ms);
+    let quiet = User::new("quiet", &server, &certs, 1, 1)?;
     let create = async |name| {
         let settings = TopicSettingsView::default();
         call(
@@ -220,7 +219,7 @@ async fn side_by_side(
     };
     create("quiet").await?;
     let p99_us = async || {
-        let slot = drive::open(&quiet, 1, QUIET_RATE, time, (&Cpu::default(), stop)).await?;
+        let slot = drive::open(&quiet, 1, QUIET_RATE, time, &Cpu::default(), stop).await?;
         Ok::<_, RigError>(slot.us(0.99) as f64)
     };
     // One side only, because the loud user always begins after the quiet one was measured alone.
@@ -228,7 +227,7 @@ async fn side_by_side(
         create("loud").await?;
         let alone = p99_us().await?;
         let own = (server.clone(), certs.clone(), stop.clone());
-        let loud = std::thread::spawn(move || flood((&own.0, &own.1), time, &own.2));
+        let loud = std::thread::spawn(move || flood(&own.0, &own.1, time, &own.2));
         let beside = p99_us().await;
         let loud = loud.join().expect("the loud user does not panic")?;
         let beside = beside?;

@@ -60,7 +60,8 @@ impl OnceArgs {
 pub async fn run(args: &OnceArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
-    let (mut bars, mut figures) = (Vec::new(), json!({}));
+    let mut bars = Vec::new();
+    let mut figures = json!({});
     figures["produced_per_s"] = ids(args, &mut bars, stop).await?;
     figures["flow_records_per_s"] = ordered(args, &mut bars, stop).await?;
     if args.ids > 0 {
@@ -80,7 +81,7 @@ async fn check_stored(cluster: &Measured, topic: &str, records: u64) -> Result<(
         "describing a topic",
         cluster.client().describe_topic(topic).await,
     )?;
-    let stored: u64 = view.partitions.iter().map(|one| one.hwm).sum();
+    let stored: u64 = view.partitions.iter().map(|partition| partition.hwm).sum();
     if stored == records {
         return Ok(());
     }
@@ -91,9 +92,9 @@ async fn check_stored(cluster: &Measured, topic: &str, records: u64) -> Result<(
 
 async fn ids(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = args.start(1, args.calls() * BATCH as u64).await?;
-    let rates = async |what, partitions| {
+    let rates = async |label, partitions| {
         Turns::USUAL
-            .of_two(what, async |side| {
+            .of_two(label, async |side| {
                 cluster.fresh(TOPIC, partitions).await?;
                 let caller = flow::producer(&cluster, [Marks::Ids, Marks::None][side]).await?;
                 let slot = flow::produce(&caller, args.calls(), &cluster, stop).await?;

@@ -95,7 +95,8 @@ impl PeersArgs {
 pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
-    let (port, mut bars) = (narad_launch::ports::claim()?, Vec::new());
+    let port = narad_launch::ports::claim()?;
+    let mut bars = Vec::new();
     let version = narad_version(args.cluster.narad.as_ref())?;
     let mut sides = vec![format!("Narad {version}, every record synced")];
     let mut versions = json!({ "Narad": version });
@@ -148,12 +149,14 @@ async fn produce_and_moves(
     // One turn has all kinds of work, because bars compare one kind with another.
     let all = WORK.len() * sides.len();
     let rates = Turns::cold(PAIRS_MIN).of_many("produce", all, async |at| {
-        let (side, (_, shape)) = (sides[at % sides.len()], WORK[at / sides.len()]);
-        let slot = measure(args, side, port, shape, stop).await?;
+        let (peer, narad) = sides[at % sides.len()];
+        let (_, shape) = WORK[at / sides.len()];
+        let slot = measure(args, peer, narad, port, shape, stop).await?;
         Ok(slot.records_per_s())
     });
     let rates = rates.await?;
-    let (works, mut produced) = (Vec::from_iter(rates.chunks(sides.len())), Vec::new());
+    let works = Vec::from_iter(rates.chunks(sides.len()));
+    let mut produced = Vec::new();
     for ((name, _), rates) in WORK.into_iter().zip(&works) {
         let rates: Vec<_> = rates.iter().map(|side| Pairs::of(side)).collect();
         let cells = rates.iter().flatten().map(|p| {
@@ -163,7 +166,9 @@ async fn produce_and_moves(
         rows.add_row(std::iter::once(name.to_owned()).chain(cells));
         produced.push(json!({"work": name, "servers": servers, "records_per_s": rates}));
     }
-    let (batches, tasks, clients) = (works[0], works[1], works[2]);
+    let batches = works[0];
+    let tasks = works[1];
+    let clients = works[2];
     let [narad, redis, nats, at_baseline, everysec] = [0, 1, 2, 3, sides.len() - 1];
     let mut bar = |name, ours: &[f64], theirs: &[&Vec<f64>], bound| {
         let best = |turn: usize| theirs.iter().map(|rates| rates[turn]).fold(0.0, f64::max);
@@ -180,7 +185,8 @@ async fn produce_and_moves(
     let name = "64 clients / Redis's 64 clients";
     bar(name, &clients[narad], &[&clients[redis]], Bound::None);
     if baseline.is_some() {
-        let (name, bound) = ("batches / the baseline's", Bound::AtLeast(1.0));
+        let name = "batches / the baseline's";
+        let bound = Bound::AtLeast(1.0);
         bar(name, &batches[narad], &[&batches[at_baseline]], bound);
     }
     let moved = if args.no_moves {
@@ -189,14 +195,16 @@ async fn produce_and_moves(
         moves(&args.cluster, stop).await?
     };
     rows.add_rows(moved.clone());
-    (figures["produce"], figures["moves"]) = (produced.into(), json!(moved));
+    figures["produce"] = produced.into();
+    figures["moves"] = json!(moved);
     Ok(render(&rows))
 }
 
 /// One measurement of a fresh server: a peer on this port, or Narad.
 async fn measure(
     args: &PeersArgs,
-    (peer, narad): (Option<Kind>, &ClusterArgs),
+    peer: Option<Kind>,
+    narad: &ClusterArgs,
     port: u16,
     (records, connections, tasks): Shape,
     stop: &Stop,
@@ -267,7 +275,8 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
     }
     let mut rows = Vec::new();
     for point in &outcome.points {
-        let (figures, size_mib) = (MoveFigures::of(&point.moves), point.size >> 20);
+        let figures = MoveFigures::of(&point.moves);
+        let size_mib = point.size >> 20;
         if !point.throttled {
             rows.push([
                 format!("copy of {size_mib} MiB"),

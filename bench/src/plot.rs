@@ -95,10 +95,8 @@ impl Chart {
         area.fill(&WHITE)?;
         let most_x = self.points().map(|(x, _)| *x).fold(0.0, f64::max);
         let heights = || self.points().map(|(_, y)| *y).filter(|y| *y > 0.0);
-        let (least, most) = (
-            heights().fold(f64::INFINITY, f64::min),
-            heights().fold(0.0, f64::max),
-        );
+        let least = heights().fold(f64::INFINITY, f64::min);
+        let most = heights().fold(0.0, f64::max);
         let (least, most) = if least < most {
             (least, most)
         } else {

@@ -112,13 +112,15 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let machine = Machine::of(place.path());
     let failed = |error| RigError::Failed(format!("the echo process: {error}"));
     let start = |kind| EchoProcess::start(kind).map_err(failed);
-    let (echo, own_echo) = (start(EchoKind::Bare)?, start(EchoKind::Own)?);
+    let echo = start(EchoKind::Bare)?;
+    let own_echo = start(EchoKind::Own)?;
     let sizes = if args.cluster.server.is_empty() {
         args.nodes.clone()
     } else {
         vec![args.cluster.server.len()]
     };
-    let (mut bars, mut rows): (Vec<Bar>, Vec<Row>) = (Vec::new(), Vec::new());
+    let mut bars: Vec<Bar> = Vec::new();
+    let mut rows: Vec<Row> = Vec::new();
     let mut figures = Map::new();
     for (turn, nodes) in sizes.into_iter().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
@@ -145,8 +147,8 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
         .into_iter()
         .filter(|row| args.wants(row.name))
         .collect();
-    let turns = (args.pairs, args.slot());
-    bars.extend(sqs::bars(&args.cluster, &wanted, turns, &mut figures, stop).await?);
+    let slot = args.slot();
+    bars.extend(sqs::bars(&args.cluster, &wanted, args.pairs, slot, &mut figures, stop).await?);
     figures.insert("matrix".into(), json!(rows));
     Ok(Outcome {
         report: BarReport {

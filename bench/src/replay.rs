@@ -52,9 +52,9 @@ pub(crate) async fn topic(
             let batch = servers.next().replay_once_full(name, ask).await;
             let batch = call("reading a partition back", batch)?;
             let mut ledger = load.ledger.borrow_mut();
-            for one in &batch.records {
-                if ledger.check_headers(&one.record) {
-                    ledger.logged(one.record.key.as_deref(), &one.record.value);
+            for stored in &batch.records {
+                if ledger.check_headers(&stored.record) {
+                    ledger.logged(stored.record.key.as_deref(), &stored.record.value);
                 }
             }
             sum.records += batch.records.len() as u64;

@@ -106,11 +106,11 @@ impl MoveFigures {
     pub fn of(finished: &[MoveView]) -> Self {
         let flipped: Vec<&MoveView> = finished
             .iter()
-            .filter(|one| one.outcome == "flipped")
+            .filter(|view| view.outcome == "flipped")
             .collect();
-        let bytes: u64 = flipped.iter().map(|one| one.bytes_done).sum();
-        let elapsed_ms: u64 = flipped.iter().map(|one| one.elapsed_ms).sum();
-        let frozen = |one: &&&MoveView| one.freeze_us > 0;
+        let bytes: u64 = flipped.iter().map(|view| view.bytes_done).sum();
+        let elapsed_ms: u64 = flipped.iter().map(|view| view.elapsed_ms).sum();
+        let frozen = |view: &&&MoveView| view.freeze_us > 0;
         Self {
             moves: flipped.len() as u64,
             not_flipped: (finished.len() - flipped.len()) as u64,
@@ -119,17 +119,17 @@ impl MoveFigures {
                 .saturating_mul(1_000)
                 .checked_div(elapsed_ms)
                 .unwrap_or(0),
-            converged: flipped.iter().filter(|one| one.converged).count() as u64,
-            freeze_us: Spread::of(flipped.iter().filter(frozen).map(|one| one.freeze_us)),
+            converged: flipped.iter().filter(|view| view.converged).count() as u64,
+            freeze_us: Spread::of(flipped.iter().filter(frozen).map(|view| view.freeze_us)),
             split_us: PARTS
                 .iter()
                 .map(|(name, part)| {
-                    let values = flipped.iter().filter(frozen).map(|one| part(&one.split));
+                    let values = flipped.iter().filter(frozen).map(|view| part(&view.split));
                     (*name, Spread::of(values))
                 })
                 .collect(),
-            passes: Spread::of(flipped.iter().map(|one| u64::from(one.passes))),
-            tail_bytes: Spread::of(flipped.iter().filter_map(|one| one.tails.last().copied())),
+            passes: Spread::of(flipped.iter().map(|view| u64::from(view.passes))),
+            tail_bytes: Spread::of(flipped.iter().filter_map(|view| view.tails.last().copied())),
         }
     }
 }

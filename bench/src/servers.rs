@@ -77,7 +77,7 @@ impl Servers {
         let found = self
             .addresses
             .iter()
-            .position(|one| Some(one.as_str()) == address);
+            .position(|candidate| Some(candidate.as_str()) == address);
         self.preferred.set(found);
     }
 
@@ -108,7 +108,7 @@ impl Servers {
             .await?;
         Ok(results
             .into_iter()
-            .map(|one| one.map(Produced::from))
+            .map(|result| result.map(Produced::from))
             .collect())
     }
 

@@ -97,11 +97,11 @@ trait Side {
 /// The body of every message.
 static BODY: LazyLock<String> = LazyLock::new(|| ('a'..='z').cycle().take(RECORD_BYTES).collect());
 
-fn expect_count(what: &str, count: usize, wanted: usize) -> Result<(), WireError> {
+fn expect_count(label: &str, count: usize, wanted: usize) -> Result<(), WireError> {
     if count == wanted {
         return Ok(());
     }
-    Err(wrong(format!("{count} of {wanted} messages were {what}")))
+    Err(wrong(format!("{count} of {wanted} messages were {label}")))
 }
 
 /// The handle of a message that has come back as it was sent.
@@ -159,11 +159,15 @@ impl Run<'_> {
             self.node.client().describe_topic(QUEUE).await,
         )?;
         let sent = (first.records + slot.records) as usize;
-        let stored = queue.partitions.iter().map(|one| one.hwm as usize).sum();
+        let stored = queue
+            .partitions
+            .iter()
+            .map(|partition| partition.hwm as usize)
+            .sum();
         let acked = queue
             .partitions
             .iter()
-            .map(|one| one.frontier as usize)
+            .map(|partition| partition.frontier as usize)
             .sum();
         let counted = expect_count("stored", stored, sent)
             .and_then(|()| expect_count("deleted", acked, if worker.1.is_flow { sent } else { 0 }));
@@ -176,7 +180,8 @@ impl Run<'_> {
 pub(crate) async fn bars(
     args: &ClusterArgs,
     rows: &[Row],
-    (pairs, time): (usize, Duration),
+    pairs: usize,
+    time: Duration,
     figures: &mut Map<String, Value>,
     stop: &Stop,
 ) -> Result<Vec<Bar>, RigError> {

@@ -171,7 +171,7 @@ async fn slot(
         });
     }
     let (times, done) = beside(cluster, load, stop, mover.all(MOVING)).await?;
-    let bytes: u64 = done.moves.iter().map(|one| one.bytes_done).sum();
+    let bytes: u64 = done.moves.iter().map(|finished| finished.bytes_done).sum();
     Ok(Measure {
         times,
         bytes_per_s: bytes as f64 / done.seconds,
@@ -185,17 +185,17 @@ async fn beside<T>(
     cluster: &Measured,
     load: &Running,
     stop: &Stop,
-    what: impl Future<Output = Result<T, RigError>>,
+    work: impl Future<Output = Result<T, RigError>>,
 ) -> Result<(Times, T), RigError> {
     let over = Cell::new(false);
-    let what = async {
-        let came = what.await?;
+    let work = async {
+        let came = work.await?;
         over.set(true);
         Ok(came)
     };
     let times = load.slot(cluster, || !over.get(), stop);
     // A load that is stopped, or fails, does not wait for what happens beside it.
-    futures::future::try_join(times, what).await
+    futures::future::try_join(times, work).await
 }
 
 fn told(slot: &Measure) -> String {

@@ -211,7 +211,9 @@ pub(super) async fn copy(
             .collect()
     };
     let buffers = (0..streams).map(of_stream).collect();
-    let (used, ticks, began) = (cpu::own(), cpu::Ticks::now(), Instant::now());
+    let used = cpu::own();
+    let ticks = cpu::Ticks::now();
+    let began = Instant::now();
     let (receivers, senders) = start(file, &target, bytes, buffers, way)?;
     for receiver in receivers {
         receiver.await?;
@@ -248,7 +250,8 @@ fn start(
 ) -> io::Result<(Receivers, Senders)> {
     use std::os::fd::{FromRawFd as _, IntoRawFd as _};
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (mut receivers, mut senders) = (Vec::new(), Vec::new());
+    let mut receivers = Vec::new();
+    let mut senders = Vec::new();
     let streams = buffers.len();
     for (stream, buffers) in buffers.into_iter().enumerate() {
         let inward = TcpStream::connect(listener.local_addr()?)?;
@@ -259,7 +262,8 @@ fn start(
         let of = ranges(stream, streams, bytes);
         let received = receive(inward, way.clone(), target.clone(), buffers, of);
         receivers.push(glommio::spawn_local(received));
-        let (file, way) = (file.try_clone()?, way.clone());
+        let file = file.try_clone()?;
+        let way = way.clone();
         let thread = std::thread::Builder::new().name("bare-sender".into());
         senders.push(thread.spawn(move || send(&file, &out, way, ranges(stream, streams, bytes)))?);
     }
@@ -270,7 +274,7 @@ fn start(
 pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?;
-    let each = bytes / streams as u64;
+    let stream_bytes = bytes / streams as u64;
     let began = Instant::now();
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -279,7 +283,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
             let (mut inward, _) = listener.accept()?;
             threads.push(scope.spawn(move || {
                 let buffer = Aligned::huge(CHUNK_BYTES);
-                let mut left = each;
+                let mut left = stream_bytes;
                 while left > 0 {
                     let len = left.min(CHUNK_BYTES as u64) as usize;
                     out.write_all(&buffer[..len])?;
@@ -296,7 +300,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
         let mut ends = threads.into_iter().map(|thread| thread.join());
         ends.try_for_each(|end| -> io::Result<()> { end.expect("a stream does not panic") })
     })?;
-    Ok((each * streams as u64) as f64 / began.elapsed().as_secs_f64())
+    Ok((stream_bytes * streams as u64) as f64 / began.elapsed().as_secs_f64())
 }
 
 /// Seconds of processor time that the checksum of a GiB takes.

@@ -51,12 +51,12 @@ pub(super) async fn run(
         &[],
     )?;
     cluster.keep = args.keep;
-    let (mover, lines) = (
-        mover(&cluster, stop).await?,
-        text_lines(args.input.as_ref())?,
-    );
-    let mut side = Side::new(&cluster, (&mover, &lines), args.size);
-    let (mut copies, mut streams, mut times_ms) = (Vec::new(), Vec::new(), Vec::new());
+    let mover = mover(&cluster, stop).await?;
+    let lines = text_lines(args.input.as_ref())?;
+    let mut side = Side::new(&cluster, &mover, &lines, args.size);
+    let mut copies = Vec::new();
+    let mut streams = Vec::new();
+    let mut times_ms = Vec::new();
     for round in 0..args.rounds {
         eprintln!("copy: round {} of {}", round + 1, args.rounds);
         copies.push(side.copy().await?.bytes_per_s);

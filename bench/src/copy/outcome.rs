@@ -60,16 +60,16 @@ fn share_of_limit(rounds: &[Round]) -> Option<(&'static str, Pairs)> {
 
 /// The further bars of a copy in memory, where the processor is the limit.
 fn memory_bars(rounds: &[Round]) -> [Bar; 2] {
-    let each = |of: Of<f64>| rounds.iter().map(of).collect::<Vec<f64>>();
+    let per_round = |of: Of<f64>| rounds.iter().map(of).collect::<Vec<f64>>();
     [
         Bar::paired(
             "in memory: B / bare splice loop, splice",
-            &each(|r| r.splice.bytes_per_s / r.bare_splice.bytes_per_s),
+            &per_round(|r| r.splice.bytes_per_s / r.bare_splice.bytes_per_s),
             Bound::None,
         ),
         Bar::paired(
             "in memory: CPU a GiB at the target / bare splice loop and checksum, splice",
-            &each(|r| r.splice.target_cpu / (r.bare_splice.target_cpu + r.checksum_cpu)),
+            &per_round(|r| r.splice.target_cpu / (r.bare_splice.target_cpu + r.checksum_cpu)),
             Bound::None,
         ),
     ]
@@ -327,7 +327,8 @@ mod tests {
         assert!((bars[2].value.unwrap() - 1.25).abs() < 1e-9);
         let limit = |round| share_of_limit(&[round; 9]).map(|(name, share)| (name, share.median));
         assert_eq!(limit(round), Some(("disk", 0.95)));
-        let (disk_copy, loopback) = (f64::MAX, f64::MAX);
+        let disk_copy = f64::MAX;
+        let loopback = f64::MAX;
         let fast = Round {
             disk_copy,
             loopback,

@@ -57,7 +57,8 @@ impl Case {
             Work::Waiting => "waiting, ".into(),
             Work::IdleNodes(workers) => format!("idle nodes, {workers} workers, "),
         };
-        let (by, of_node) = (protocol.name(), count_with_noun(shards, "shard", "shards"));
+        let by = protocol.name();
+        let of_node = count_with_noun(shards, "shard", "shards");
         Self {
             name: format!("{start}{by}, {of_node}"),
             work,
@@ -132,15 +133,15 @@ impl Rule {
         }
     }
 
-    fn over(mut self, what: &str, other: Option<Case>) -> Self {
-        self.name += &format!(" / {what}");
+    fn over(mut self, label: &str, other: Option<Case>) -> Self {
+        self.name += &format!(" / {label}");
         self.over = other.map(|case| case.name);
         self
     }
 
     fn over_one_shard(figure: &'static str, case: Case, bound: Bound) -> Self {
-        let one = Case::new(case.work, case.protocol, case.partitions, 1);
-        Self::alone(figure, case, bound).over("1 shard", Some(one))
+        let single_shard = Case::new(case.work, case.protocol, case.partitions, 1);
+        Self::alone(figure, case, bound).over("1 shard", Some(single_shard))
     }
 
     fn over_baseline(figure: &'static str, case: Case, bound: Bound) -> Self {

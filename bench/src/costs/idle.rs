@@ -61,12 +61,14 @@ pub(super) async fn measure(
         arrive_ms(partition, 1).await?;
     }
     sleep(SETTLE).await;
-    let (polled, began) = (polls(&mut cluster), Instant::now());
-    let (packets_before, cpu_before, quiet_from) =
-        (packets(), cluster.cpu().seconds(), Instant::now());
+    let polled = polls(&mut cluster);
+    let began = Instant::now();
+    let packets_before = packets();
+    let cpu_before = cluster.cpu().seconds();
+    let quiet_from = Instant::now();
     sleep(IDLE).await;
     let per_s = |now: Option<f64>, before: Option<f64>| {
-        (now.zip(before)).map_or(f64::NAN, |(now, before)| {
+        now.zip(before).map_or(f64::NAN, |(now, before)| {
             (now - before) / quiet_from.elapsed().as_secs_f64()
         })
     };

@@ -79,14 +79,16 @@ async fn after_warm_up(
     }
     let before = totals(node);
     let slot = run().await?;
-    let each = (totals(node).into_iter().zip(before))
+    let per_record = totals(node)
+        .into_iter()
+        .zip(before)
         .map(|((name, total), (_, before))| (name, (total - before) / slot.records as f64));
     let tail = [
         ("p99_ms", slot.us(0.99) as f64 / 1e3),
         ("stolen_percent", slot.stolen_percent),
     ];
     let rate = (JOBS_PER_S, slot.records_per_s());
-    Ok([rate].into_iter().chain(each).chain(tail).collect())
+    Ok([rate].into_iter().chain(per_record).chain(tail).collect())
 }
 
 pub(super) async fn jobs(
@@ -138,10 +140,12 @@ impl Pace {
         caller: impl Caller + 'static,
         stop: &Stop,
     ) -> Result<Figures, RigError> {
-        let (Self { count, jobs, rate }, caller, cpu) = (self, Rc::new(caller), node.cpu().clone());
+        let Self { count, jobs, rate } = self;
+        let caller = Rc::new(caller);
+        let cpu = node.cpu().clone();
         let run = async || match rate {
             Some(rate) => {
-                drive::open_while(&caller, count, rate, |n| (n as u64) < jobs, (&cpu, stop)).await
+                drive::open_while(&caller, count, rate, |n| (n as u64) < jobs, &cpu, stop).await
             }
             None => drive::closed(&caller, count, Until::Calls(jobs), &cpu, stop).await,
         };

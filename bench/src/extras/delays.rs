@@ -47,7 +47,8 @@ async fn start(args: &ExtrasArgs, stop: &Stop) -> Result<(Measured, Stock), RigE
 
 /// Adds small records that are due within `spread_ms` from `first` on, in random order.
 async fn fill(stock: &Stock, records: u64, first: WallMs, spread_ms: u64) -> Result<(), RigError> {
-    let (mut random, plain) = (SmallRng::seed_from_u64(0), value(SMALL_BYTES));
+    let mut random = SmallRng::seed_from_u64(0);
+    let plain = value(SMALL_BYTES);
     for done in (0..records).step_by(BATCH as usize) {
         let batch = (0..BATCH.min(records - done)).map(|_| {
             FullRecord::new(plain.clone()).at(WallMs(first.0 + random.random_range(0..spread_ms)))
@@ -67,7 +68,8 @@ pub(super) async fn lateness(
     // A first such record opens the log and waits for Raft, which is not lateness.
     fill(&stock, 1, wall_ms(), 1).await?;
     stock.work_off(1, &[Settle::Ack]).await?;
-    let (began, mut random) = (Instant::now(), SmallRng::seed_from_u64(0));
+    let began = Instant::now();
+    let mut random = SmallRng::seed_from_u64(0);
     let produce = async {
         let mut dues_ms = Vec::new();
         for _ in 0..LATE_RECORDS {
@@ -84,7 +86,10 @@ pub(super) async fn lateness(
         while came_ms.len() < LATE_RECORDS {
             stock.go_on(began, "delayed records")?;
             let got = stock.park(PARK).await?;
-            came_ms.extend(got.iter().map(|one| (one.lease.offset, ms_since(began))));
+            came_ms.extend(
+                got.iter()
+                    .map(|delivery| (delivery.lease.offset, ms_since(began))),
+            );
         }
         came_ms.sort_by_key(|(offset, _)| *offset);
         Ok::<_, RigError>(came_ms)
@@ -165,7 +170,8 @@ fn too_soon() -> RigError {
 
 /// The mean time from the produce call of a ready record until it is delivered.
 async fn ready_ms(stock: &Stock, records: u32) -> Result<f64, RigError> {
-    let (ready, mut sum_ms) = ([Record::new("ready")], 0.0);
+    let ready = [Record::new("ready")];
+    let mut sum_ms = 0.0;
     for _ in 0..records {
         let began = Instant::now();
         stock.produce(&ready).await?;

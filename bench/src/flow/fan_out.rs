@@ -35,9 +35,10 @@ pub(super) async fn measure(args: &FlowArgs, stop: &Stop) -> Result<([Bar; 2], V
         cluster: Measured::start(&args.cluster, 1).await?,
         stop,
     };
-    let (turns, what) = (Turns::cold(args.pairs), "produce with a child");
+    let turns = Turns::cold(args.pairs);
+    let label = "produce with a child";
     let produced = turns
-        .of_pair(what, || run.with_child(), || run.twice())
+        .of_pair(label, || run.with_child(), || run.twice())
         .await?;
 
     let place = Place::new(&args.cluster.dir)?;
@@ -135,7 +136,8 @@ impl Run<'_> {
 
     /// Bytes a second since `began`, once the child has them.
     async fn caught_up(&self, bytes: u64, began: Instant) -> Result<f64, RigError> {
-        let (mut least, mut since) = (u64::MAX, Instant::now());
+        let mut least = u64::MAX;
+        let mut since = Instant::now();
         while !self.stop.wanted() {
             match children::lag(self.cluster.client(), TOPIC, CHILD).await {
                 Some(0) => return Ok(bytes as f64 / began.elapsed().as_secs_f64()),
@@ -153,7 +155,8 @@ impl Run<'_> {
     async fn with_child(&self) -> Result<f64, RigError> {
         self.fresh().await?;
         self.attach().await?;
-        let (caller, began) = (producer(&self.cluster, Marks::None).await?, Instant::now());
+        let caller = producer(&self.cluster, Marks::None).await?;
+        let began = Instant::now();
         let slot = produce(&caller, calls(self.args.bytes), &self.cluster, self.stop).await?;
         self.caught_up(slot.bytes, began).await
     }

@@ -43,19 +43,20 @@ pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
 
     let caller = Rc::new(cluster.producer(CALM, CONNECTIONS, (1, 1 << 10)).await?);
     let (before_consumers, tasks) = consume(cluster.servers(), CALM).await?;
-    let watched = (cluster.cpu(), stop);
-    let before = drive::open(&caller, CONNECTIONS, CALLS_PER_S, BEFORE, watched).await?;
+    let cpu = cluster.cpu();
+    let before = drive::open(&caller, CONNECTIONS, CALLS_PER_S, BEFORE, cpu, stop).await?;
     before_consumers.stopped.set(true);
     for task in tasks {
         task.await;
     }
 
     let (consumers, tasks) = consume(cluster.servers(), CALM).await?;
-    let (mover, is_over) = (Mover::new(cluster.servers(), stop).await?, Cell::new(false));
+    let mover = Mover::new(cluster.servers(), stop).await?;
+    let is_over = Cell::new(false);
     let load = async {
         let mut during = Vec::new();
         while !is_over.get() {
-            during.push(drive::open(&caller, CONNECTIONS, CALLS_PER_S, PART, watched).await?);
+            during.push(drive::open(&caller, CONNECTIONS, CALLS_PER_S, PART, cpu, stop).await?);
         }
         Ok(during)
     };
@@ -66,8 +67,8 @@ pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
     for task in tasks {
         task.await;
     }
-    let bytes: u64 = moves.iter().map(|one| one.bytes_done).sum();
-    let freezes: Vec<u64> = moves.iter().map(|one| one.freeze_us).collect();
+    let bytes: u64 = moves.iter().map(|finished| finished.bytes_done).sum();
+    let freezes: Vec<u64> = moves.iter().map(|finished| finished.freeze_us).collect();
     Ok(json!({
         "moves": moves.len(),
         "copies": mode(limit),

@@ -56,7 +56,10 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
     }
     let converges = |p: &&&Point| !p.sibling && p.ratio <= CONVERGES_UP_TO;
     bars.extend(ratios.iter().filter(converges).map(|p| {
-        let times: Vec<f64> = p.flipped().map(|one| one.freeze_us as f64 / 1e3).collect();
+        let times: Vec<f64> = p
+            .flipped()
+            .map(|finished| finished.freeze_us as f64 / 1e3)
+            .collect();
         let name = format!("freeze, W/B = {}", p.ratio);
         Bar::median(name, "ms", &times, Bound::AtMost(FREEZE_MAX_MS))
     }));
@@ -76,11 +79,11 @@ pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
     let mut bars = Vec::new();
     for point in points {
         let times = |ms: fn(&MoveView) -> f64| point.flipped().map(ms).collect::<Vec<_>>();
-        let freezes = times(|one| one.freeze_us as f64 / 1e3);
+        let freezes = times(|finished| finished.freeze_us as f64 / 1e3);
         if !point.throttled {
             let most = (point.size <= SMALL_MAX_BYTES).then_some(SMALL_MOVE_TRIPS_MAX);
             let name = format!("move of {} KiB", point.size >> 10);
-            bars.extend(link.timed(&name, &times(|one| one.elapsed_ms as f64), most));
+            bars.extend(link.timed(&name, &times(|finished| finished.elapsed_ms as f64), most));
             bars.extend(link.timed(&format!("freeze in a {name}"), &freezes, None));
             continue;
         }
@@ -103,7 +106,10 @@ pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
             ));
             let name = format!("moves that did not converge, W/B = {}", point.ratio);
             bars.push(count(&name, std::slice::from_ref(point), |p| {
-                p.moves.iter().filter(|one| !one.converged).count() as u64
+                p.moves
+                    .iter()
+                    .filter(|finished| !finished.converged)
+                    .count() as u64
             }));
         }
     }
@@ -133,8 +139,8 @@ fn over_bare(point: &Point) -> Option<Bar> {
     }
     let pairs = point.moves.iter().zip(&point.bare_us);
     let ratios: Vec<f64> = pairs
-        .filter(|(one, _)| one.freeze_us > 0)
-        .map(|(one, bare)| one.freeze_us as f64 / bare)
+        .filter(|(finished, _)| finished.freeze_us > 0)
+        .map(|(finished, bare)| finished.freeze_us as f64 / bare)
         .collect();
     let name = format!("freeze / same steps bare, W = 0, {}", mib(point.size));
     Some(Bar::paired(name, &ratios, Bound::AtMost(1.5)))
@@ -173,10 +179,10 @@ fn over_tail(at_rest: &Point, point: &Point) -> Bar {
     let pairs = at_rest.moves.iter().zip(&point.moves);
     let ratios: Vec<f64> = pairs
         .filter(|(a, b)| a.freeze_us > 0 && b.freeze_us > 0)
-        .map(|(rest, one)| {
-            let tail = one.tails.last().copied().unwrap_or(0) as f64;
+        .map(|(rest, moved)| {
+            let tail = moved.tails.last().copied().unwrap_or(0) as f64;
             let needed = tail / point.bandwidth as f64 * 1e6;
-            one.freeze_us as f64 / (rest.freeze_us as f64 + needed)
+            moved.freeze_us as f64 / (rest.freeze_us as f64 + needed)
         })
         .collect();
     let name = format!(
@@ -192,9 +198,9 @@ fn tails(points: &[&&Point]) -> Bar {
     let worst = points
         .iter()
         .flat_map(|p| p.flipped())
-        .map(|one| {
-            let tail = one.tails.last().copied().unwrap_or(0) as f64;
-            tail / lag_bound(one.bytes_per_s) as f64
+        .map(|finished| {
+            let tail = finished.tails.last().copied().unwrap_or(0) as f64;
+            tail / lag_bound(finished.bytes_per_s) as f64
         })
         .fold(0.0, f64::max);
     let name = "largest tail at the freeze / lag bound, W/B <= 0.9";

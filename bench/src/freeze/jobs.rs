@@ -99,7 +99,8 @@ pub(super) async fn measure(
     mover: &Mover,
     stop: &Stop,
 ) -> Result<Option<Compared>, RigError> {
-    let (leases, waiting) = (u64::from(args.leases), args.waiting);
+    let leases = u64::from(args.leases);
+    let waiting = args.waiting;
     if leases + waiting == 0 {
         return Ok(None);
     }
@@ -114,7 +115,8 @@ pub(super) async fn measure(
     let (with, held) = create("freeze-jobs", PUT_OFF).await?;
     let (without, done) = create("freeze-no-jobs", Settle::Ack).await?;
     without.settle(&done, Settle::Ack).await?;
-    let (mut stocks, mut next_offsets) = ([with, without], [waiting + leases; 2]);
+    let mut stocks = [with, without];
+    let mut next_offsets = [waiting + leases; 2];
     let flips = Turns::cold(args.moves as usize).of_two("freezes with jobs", async |side| {
         one_move(mover, &mut stocks[side], &mut next_offsets[side]).await
     });
@@ -145,7 +147,8 @@ async fn one_move(
     mover.servers.prefer(mover.addr(&owner));
     stock.client = mover.servers.next().clone();
     let bytes = mover.log_bytes(stock.topic).await?;
-    let (over, (taken, to_ack)) = (Cell::new(false), mpsc::unbounded());
+    let over = Cell::new(false);
+    let (taken, to_ack) = mpsc::unbounded();
     let moving = async {
         glommio::timer::sleep(MARGIN).await;
         let moved = mover.once(stock.topic, Route::Next, bytes, 0).await;
@@ -158,7 +161,9 @@ async fn one_move(
         take_each(stock, next_offset, &over, taken),
         ack_each(stock, to_ack)
     );
-    let ((ordered, moved), gaps, acks) = (moved?, gaps?, acks?);
+    let (ordered, moved) = moved?;
+    let gaps = gaps?;
+    let acks = acks?;
     check_flipped(&moved)?;
     stock.fill(gaps.len() as u64, SMALL_BYTES).await?;
     let catch_up = Duration::from_millis(moved.elapsed_ms)
@@ -186,7 +191,8 @@ async fn take_each(
     over: &Cell<bool>,
     taken: mpsc::UnboundedSender<Lease>,
 ) -> Result<Vec<Span>, RigError> {
-    let (mut gaps, mut last) = (Vec::new(), Instant::now());
+    let mut gaps = Vec::new();
+    let mut last = Instant::now();
     while !over.get() {
         let lease = stock.take(1).await?[0].lease;
         let now = Instant::now();
@@ -209,7 +215,8 @@ async fn ack_each(
     stock: &Stock,
     leases: mpsc::UnboundedReceiver<Lease>,
 ) -> Result<Vec<Span>, RigError> {
-    let (mut acks, mut batches) = (Vec::new(), leases.ready_chunks(stock::BATCH as usize));
+    let mut acks = Vec::new();
+    let mut batches = leases.ready_chunks(stock::BATCH as usize);
     while let Some(batch) = batches.next().await {
         let began = Instant::now();
         stock.settle(&batch, Settle::Ack).await?;

@@ -56,7 +56,8 @@ pub(crate) struct Partition<'a> {
 impl<'a> Partition<'a> {
     /// Nothing is made yet. `bandwidth` is the B that is set, 0 for none.
     pub(crate) fn new(
-        (mover, lines): (&'a Mover, &'a Lines),
+        mover: &'a Mover,
+        lines: &'a Lines,
         topic: String,
         size: u64,
         ratio: f64,
@@ -141,7 +142,8 @@ impl<'a> Partition<'a> {
     }
 
     fn writer(&self, load: &Rc<Load>, rate: u64) -> glommio::Task<()> {
-        let (load, servers) = (load.clone(), self.mover.servers.clone());
+        let load = load.clone();
+        let servers = self.mover.servers.clone();
         let mut lines = self.lines.clone();
         glommio::spawn_local(async move {
             if rate > 0 {
@@ -151,7 +153,8 @@ impl<'a> Partition<'a> {
     }
 
     fn consumer(&self, load: &Rc<Load>, rate: u64) -> glommio::Task<()> {
-        let (load, servers) = (load.clone(), self.mover.servers.clone());
+        let load = load.clone();
+        let servers = self.mover.servers.clone();
         glommio::spawn_local(async move {
             if rate > 0 {
                 load::consume(&load, &servers).await;
@@ -172,7 +175,8 @@ impl<'a> Partition<'a> {
             .await;
         }
         let failed = load.failed_calls.get();
-        let (began, before) = (Instant::now(), load.acked_bytes.get());
+        let began = Instant::now();
+        let before = load.acked_bytes.get();
         load.moving.set(true);
         let bytes = before.max(1);
         let moved = self

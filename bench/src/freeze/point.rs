@@ -84,15 +84,23 @@ impl Point {
 
     /// The moves that flipped.
     pub(crate) fn flipped(&self) -> impl Iterator<Item = &MoveView> {
-        self.moves.iter().filter(|one| one.outcome == "flipped")
+        self.moves
+            .iter()
+            .filter(|finished| finished.outcome == "flipped")
     }
 
     /// Medians of the tails: before the first pass, and behind each.
     pub(super) fn tails(&self) -> Vec<f64> {
-        let longest = self.flipped().map(|one| one.tails.len()).max().unwrap_or(0);
+        let longest = self
+            .flipped()
+            .map(|finished| finished.tails.len())
+            .max()
+            .unwrap_or(0);
         (0..longest.min(TAILS_SHOWN))
             .map(|at| {
-                let tails = self.flipped().filter_map(|one| one.tails.get(at).copied());
+                let tails = self
+                    .flipped()
+                    .filter_map(|finished| finished.tails.get(at).copied());
                 Spread::of(tails).p50 as f64
             })
             .collect()
@@ -122,7 +130,7 @@ impl Point {
             "reached_ratio": self.reached(),
             "bandwidth_bytes_per_s": self.bandwidth,
             "moves": MoveFigures::of(&self.moves),
-            "freezes_us": self.moves.iter().map(|one| one.freeze_us).collect::<Vec<_>>(),
+            "freezes_us": self.moves.iter().map(|finished| finished.freeze_us).collect::<Vec<_>>(),
             "bare_us": self.bare_us,
             "tails": self.tails(),
             "tails_model": self.model(),

@@ -205,7 +205,8 @@ mod tests {
     #[test]
     fn each_wrong_history_is_found() {
         // A delivery is its count, whether it is of a dead letter, and its time in seconds.
-        let (first, second) = ((1, false, 0), (1, false, 1));
+        let first = (1, false, 0);
+        let second = (1, false, 1);
         for (kind, deliveries, lost_duplicates_breaches) in [
             (
                 Kind::Postponed,
@@ -221,7 +222,8 @@ mod tests {
             (Kind::Held, &[first, second], (0, 1, 0)),
             (Kind::Cancelled, &[first], (0, 0, 1)),
         ] {
-            let (mut ledger, began) = (Ledger::default(), Instant::now());
+            let mut ledger = Ledger::default();
+            let began = Instant::now();
             let record = ledger.add(kind, 20).header("narad.reason", REASON);
             for &(count, is_dead, seconds) in deliveries {
                 ledger.delivered(

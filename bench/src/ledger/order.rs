@@ -42,10 +42,8 @@ impl Ledger {
     /// The key of a lane's next record. Keys come and go, so that long jobs do not bound the rate.
     pub fn next_key(&mut self, lane: usize) -> Vec<u8> {
         let records = self.order.records_of_lane.entry(lane).or_default();
-        let (round, nth) = (
-            *records / (KEYS_AT_ONCE * KEY_RECORDS),
-            *records % KEYS_AT_ONCE,
-        );
+        let round = *records / (KEYS_AT_ONCE * KEY_RECORDS);
+        let nth = *records % KEYS_AT_ONCE;
         *records += 1;
         format!("{lane}-{round}-{nth}").into()
     }
@@ -115,8 +113,8 @@ mod tests {
 
     #[test]
     fn a_key_has_several_records_and_one_lane() {
-        let (mut ledger, mut lanes_of_key) =
-            (Ledger::new("r1".into()), HashMap::<_, Vec<_>>::new());
+        let mut ledger = Ledger::new("r1".into());
+        let mut lanes_of_key = HashMap::<_, Vec<_>>::new();
         for lane in (0..2).cycle().take(4 * KEYS_AT_ONCE * KEY_RECORDS) {
             lanes_of_key
                 .entry(ledger.next_key(lane))

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn one_record_is_repeated_in_its_call_and_another_once_later() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let mut repeats = Repeats::default();
+        let now = Instant::now();
         let record = |number: &usize| FullRecord::new(number.to_string());
         (0..3).for_each(|number| repeats.acked(number, record(&number), now));
         let mut sent = |mut numbers: Vec<usize>, now| {

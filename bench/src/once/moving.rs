@@ -44,7 +44,8 @@ pub(super) async fn measure(
         mover.reclaimed().await;
         glommio::timer::sleep(REST).await;
         let done = mover.all(TOPICS[side]).await?;
-        let (moved, seen) = (&done.moves[0], Instant::now());
+        let moved = &done.moves[0];
+        let seen = Instant::now();
         if side == 0 {
             until_judged(&stocks[0], &moved.target, ids).await?;
         }
@@ -56,7 +57,7 @@ pub(super) async fn measure(
     });
     let sides = sides.await?;
     check_stored(&cluster, TOPICS[0], ids).await?;
-    let figure = |side: usize, nth: usize| each(&sides[side], |one| one[nth]);
+    let figure = |side: usize, nth: usize| each(&sides[side], |figures| figures[nth]);
     let name = format!("freeze with {ids} ids / without");
     let [with, without] = compare(
         bars,
@@ -101,15 +102,16 @@ async fn client_of(any: &Client, id: &str) -> Result<Client, RigError> {
     let members = call("asking for the members", any.members().await)?.members;
     let addr = members
         .into_iter()
-        .filter(|one| one.id == id)
-        .map(|one| one.addr);
+        .filter(|member| member.id == id)
+        .map(|member| member.addr);
     Ok(Client::with(Glommio, ClientOptions::new(addr.collect())))
 }
 
 /// Repeats the oldest and the newest id until the new owner answers them itself, without its
 /// ingress WAL.
 async fn until_judged(stock: &Stock, owner: &str, ids: u64) -> Result<(), RigError> {
-    let (began, client) = (Instant::now(), client_of(&stock.client, owner).await?);
+    let began = Instant::now();
+    let client = client_of(&stock.client, owner).await?;
     let repeats = [0, ids - 1].map(record);
     loop {
         let mut is_direct = true;

@@ -167,7 +167,8 @@ impl Workers {
 
     /// Producers at a bare loop that spreads their records over so many files.
     pub(crate) async fn of_bare_files(dir: &Path, files: usize, count: usize) -> io::Result<Self> {
-        let (mut logs, mut workers) = (Scattered::create(dir, files)?, Vec::new());
+        let mut logs = Scattered::create(dir, files)?;
+        let mut workers = Vec::new();
         let addr = bare::start_with(count, move |records| logs.append(records, RECORD_BYTES))?;
         for _ in 0..count {
             let stream = BufReader::new(Glommio.connect(&addr, CALL_DEADLINE).await?);
@@ -206,7 +207,8 @@ impl Workers {
     /// Workers of a peer, or of the bare loop.
     async fn connect(peer: Option<Kind>, addr: &str, count: usize) -> io::Result<Self> {
         // Each row has a queue of its own.
-        let (mut workers, queue) = (Vec::new(), format!("jobs{count}"));
+        let mut workers = Vec::new();
+        let queue = format!("jobs{count}");
         for number in 0..count {
             let stream = async {
                 Glommio
@@ -359,9 +361,9 @@ fn report(
                 &ratios(side),
                 lead,
             ));
-            let mut over_redis = |what: &str, figure: fn(&Slot) -> f64, bound| {
+            let mut over_redis = |label: &str, figure: fn(&Slot) -> f64, bound| {
                 let both = [side, 2].map(|side| each(&sides[side], figure));
-                compare(bars, &format!("{by}{what} / Redis's"), both, bound);
+                compare(bars, &format!("{by}{label} / Redis's"), both, bound);
             };
             if workers > 1 {
                 over_redis(name, Slot::records_per_s, LEAD_OVER_REDIS);

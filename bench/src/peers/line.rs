@@ -67,8 +67,9 @@ impl Line {
             .connect(addr, crate::limits::CALL_DEADLINE)
             .await?
             .split();
-        let (mut reader, mut line) = (BufReader::new(reader), String::new());
-        let one = match kind {
+        let mut reader = BufReader::new(reader);
+        let mut line = String::new();
+        let append = match kind {
             Kind::Redis(_) => [
                 format!("*5\r\n$4\r\nXADD\r\n$1\r\ns\r\n$1\r\n*\r\n$1\r\nv\r\n${bytes}\r\n")
                     .as_bytes(),
@@ -101,7 +102,7 @@ impl Line {
             let mut ready = queued.ready_chunks(super::TASKS_MAX);
             while let Some(ready) = ready.next().await {
                 let written = match &ready[..] {
-                    [one] => writer.write_all(one).await,
+                    [append] => writer.write_all(append).await,
                     many => writer.write_all(&many.concat()).await,
                 };
                 if written.is_err() {
@@ -123,7 +124,7 @@ impl Line {
         Ok(Self {
             requests,
             waiters,
-            request: one.repeat(records).into(),
+            request: append.repeat(records).into(),
             _tasks: [writing, reading],
         })
     }

@@ -69,7 +69,8 @@ impl Kind {
 
     /// The fastest settings for what it promises. RabbitMQ takes the next two ports too.
     fn commands(self, dir: &Path, port: u16) -> Vec<Command> {
-        let (mut command, text) = (Command::new(self.program()), port.to_string());
+        let mut command = Command::new(self.program());
+        let text = port.to_string();
         match self {
             Self::Redis(fsync) => command
                 .args(["--appendonly", "yes", "--appendfsync", fsync.setting()])
@@ -152,7 +153,8 @@ pub(super) fn narad_version(named: Option<&PathBuf>) -> Result<String, RigError>
 /// The version that RabbitMQ names in its greeting.
 fn greeted_version(addr: &str) -> std::io::Result<Vec<u8>> {
     const FIELD: &[u8] = b"\x07versionS\0\0\0";
-    let (mut stream, mut greeting) = (TcpStream::connect(addr)?, [0; 4_096]);
+    let mut stream = TcpStream::connect(addr)?;
+    let mut greeting = [0; 4_096];
     stream.set_read_timeout(Some(READY_WITHIN))?;
     stream.write_all(b"AMQP\0\0\x09\x01")?;
     let length = stream.read(&mut greeting)?;
@@ -166,10 +168,8 @@ fn greeted_version(addr: &str) -> std::io::Result<Vec<u8>> {
 
 /// The first on the path.
 fn rabbitmq_program() -> String {
-    let (name, path) = (
-        Kind::RabbitMq.program(),
-        std::env::var_os("PATH").unwrap_or_default(),
-    );
+    let name = Kind::RabbitMq.program();
+    let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).find(|dir| dir.join(name).exists());
     match found {
         Some(dir) if !dir.ends_with("sbin") => name.into(),

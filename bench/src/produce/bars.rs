@@ -65,8 +65,10 @@ pub async fn all(
             bars.push(small.gathered(bench, peak, figures).await?);
         }
     }
-    for shape in SHAPES.iter().filter(|shape| args.wants(shape.3)) {
-        bars.extend(against_disk(bench, *shape, figures).await?);
+    for (records, bytes, concurrent, name) in SHAPES {
+        if args.wants(name) {
+            bars.extend(against_disk(bench, records, bytes, concurrent, name, figures).await?);
+        }
     }
     Ok(bars)
 }
@@ -102,7 +104,8 @@ impl Small {
         bars: &mut Vec<Bar>,
         figures: &mut Map<String, Value>,
     ) -> Result<f64, RigError> {
-        let (until, stop) = (Until::Time(bench.args.slot()), bench.stop);
+        let until = Until::Time(bench.args.slot());
+        let stop = bench.stop;
         let echoes = async || {
             let own =
                 drive::closed(&self.own_echo, CLIENTS, until, &self.own_echo_cpu, stop).await?;
@@ -110,13 +113,15 @@ impl Small {
             Ok((own, echo))
         };
         let produce = || drive::closed(&self.produce, CLIENTS, until, bench.cluster.cpu(), stop);
-        let what = "64 clients, one record a call";
-        let (echoes, produces) = bench.turns().of_pair(what, echoes, produce).await?;
+        let label = "64 clients, one record a call";
+        let (echoes, produces) = bench.turns().of_pair(label, echoes, produce).await?;
         let (owns, echoes): (Vec<_>, Vec<_>) = echoes.into_iter().unzip();
         let rates = [&produces, &echoes].map(|side| each(side, Slot::calls_per_s));
         let peak = median(&rates[0]);
         compare(bars, RATE, rates, Bound::AtLeast(0.6));
-        let cpus: Vec<f64> = (produces.iter().zip(&echoes))
+        let cpus: Vec<f64> = produces
+            .iter()
+            .zip(&echoes)
             .filter_map(|(p, e)| Some(p.cpu_s_per_million()? / e.cpu_s_per_million()?))
             .collect();
         // Nodes that run elsewhere do not tell their processor time.
@@ -141,13 +146,11 @@ impl Small {
             TOPIC,
             RECORD_BYTES,
         ));
-        let (rate, time, watched) = (
-            peak * QUIET,
-            bench.args.slot() * 2,
-            (bench.cluster.cpu(), bench.stop),
-        );
-        let gathered = || drive::open(&shared, CLIENTS, rate, time, watched);
-        let own = || drive::open(&self.produce, CLIENTS, rate, time, watched);
+        let rate = peak * QUIET;
+        let time = bench.args.slot() * 2;
+        let cpu = bench.cluster.cpu();
+        let gathered = || drive::open(&shared, CLIENTS, rate, time, cpu, bench.stop);
+        let own = || drive::open(&self.produce, CLIENTS, rate, time, cpu, bench.stop);
         let (gathered, own) = bench.turns().of_pair(GATHERED, gathered, own).await?;
         figures.insert("gathered".into(), json!([slots(&gathered), slots(&own)]));
         let [gathered, own] = [gathered, own].map(|side| each(&side, |slot| slot.us(0.99) as f64));
@@ -163,10 +166,10 @@ impl Small {
     ) -> Result<Bar, RigError> {
         let rate = peak * QUIET;
         let time = bench.args.slot().max(Duration::from_millis(500)) * 2;
-        let watched = |cpu| (cpu, bench.stop);
+
         let bare = async || {
             let echo =
-                drive::open(&self.echo, CLIENTS, rate, time, watched(&self.echo_cpu)).await?;
+                drive::open(&self.echo, CLIENTS, rate, time, &self.echo_cpu, bench.stop).await?;
             Ok((echo, disk::durable_writes(bench.place.path(), time / 2)?))
         };
         let produce = || {
@@ -175,12 +178,14 @@ impl Small {
                 CLIENTS,
                 rate,
                 time,
-                watched(bench.cluster.cpu()),
+                bench.cluster.cpu(),
+                bench.stop,
             )
         };
-        let what = format!("times of calls at {rate:.0} calls/s");
-        let (bares, produces) = bench.turns().of_pair(&what, bare, produce).await?;
-        let (mut ratios, mut told) = (Vec::new(), Vec::new());
+        let label = format!("times of calls at {rate:.0} calls/s");
+        let (bares, produces) = bench.turns().of_pair(&label, bare, produce).await?;
+        let mut ratios = Vec::new();
+        let mut told = Vec::new();
         for ((echo, raw), produce) in bares.iter().zip(produces) {
             let allowed =
                 echo.us(0.99) as f64 + WRITES_BEYOND_ECHO * raw.value_at_quantile(0.99) as f64;
@@ -203,10 +208,14 @@ impl Small {
 
 async fn against_disk(
     bench: &Bench<'_>,
-    (records, bytes, concurrent, name): (usize, usize, usize, &'static str),
+    records: usize,
+    bytes: usize,
+    concurrent: usize,
+    name: &'static str,
     figures: &mut Map<String, Value>,
 ) -> Result<Option<Bar>, RigError> {
-    let (cluster, shape) = (bench.cluster, (records, bytes));
+    let cluster = bench.cluster;
+    let shape = (records, bytes);
     let calls = (bench.args.bytes / (records * bytes) as u64).max(1);
     let drive = async |caller: &Rc<ProduceCaller>, calls, cpu: &Cpu| {
         drive::closed(caller, concurrent, Until::Calls(calls), cpu, bench.stop).await
@@ -224,15 +233,14 @@ async fn against_disk(
         let bare = drive(&echo, calls, &Cpu::of(vec![bench.own_echo.pid()])).await?;
         Ok((bare, drive(&caller, calls, cluster.cpu()).await?))
     };
-    let (path, all) = (
-        bench.place.path().join("bandwidth"),
-        calls * (records * bytes) as u64,
-    );
+    let path = bench.place.path().join("bandwidth");
+    let all = calls * (records * bytes) as u64;
     let raw = async || Ok(disk::bandwidth(None, Some(&path), all, Aligned::new)?);
     let (raws, produces) = bench.turns().of_pair(name, raw, produce).await?;
     let (bares, produces): (Vec<_>, Vec<_>) = produces.into_iter().unzip();
     let [carried, stored] = [&bares, &produces].map(|side| each(side, Slot::bytes_per_s));
-    let (mut told, shares) = (slots(&produces), ratios(&stored, &raws));
+    let mut told = slots(&produces);
+    let shares = ratios(&stored, &raws);
     told["raw_bytes_per_s"] = json!(Pairs::of(&raws));
     told["share_of_raw"] = json!(Pairs::of(&shares));
     told["bare_calls_share_of_raw"] = json!(Pairs::of(&ratios(&carried, &raws)));

@@ -81,7 +81,8 @@ pub(super) async fn bars(
             body: body.into(),
             records: records as u64,
         });
-        let (cluster, until) = (bench.cluster, Until::Time(bench.args.slot()));
+        let cluster = bench.cluster;
+        let until = Until::Time(bench.args.slot());
         let rpc = Rc::new(
             cluster
                 .producer(TOPIC, connections, (records, RECORD_BYTES))

@@ -72,9 +72,8 @@ pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigErr
             let cpus: Option<Vec<f64>> = slots.iter().map(drive::Slot::cpu_s_per_million).collect();
             let rates = Pairs::of(&rates);
             let rate = rates.map_or(1.0, |r| r.median) / batch as f64 * TIMED_AT;
-            let watched = (cpu, bench.stop);
             let time = bench.args.slot() * 2;
-            let timed = drive::open(&caller, concurrent, rate, time, watched).await?;
+            let timed = drive::open(&caller, concurrent, rate, time, cpu, bench.stop).await?;
             rows.push(Row {
                 nodes,
                 concurrent,

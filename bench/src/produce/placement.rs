@@ -126,7 +126,7 @@ async fn bare_files(bench: &Bench<'_>) -> Result<Slot, RigError> {
 /// partition, and not to one.
 async fn bare_share(bench: &Bench<'_>, round_bytes: usize) -> Result<Option<Pairs>, RigError> {
     const ROUNDS: u64 = 20;
-    let [many, one] = Turns::USUAL
+    let [many, single] = Turns::USUAL
         .of_two("the bare disk with many files", async |side| {
             let files = [KEYED_PARTITIONS as usize, 1][side];
             Ok(scattered_seconds(
@@ -137,7 +137,7 @@ async fn bare_share(bench: &Bench<'_>, round_bytes: usize) -> Result<Option<Pair
             )?)
         })
         .await?;
-    Ok(Pairs::of(&ratios(&one, &many)))
+    Ok(Pairs::of(&ratios(&single, &many)))
 }
 
 /// Tasks share one producer, and wait for one record each.
@@ -146,15 +146,15 @@ pub(super) async fn spread(
     nodes: usize,
     figures: &mut Map<String, Value>,
 ) -> Result<Option<Bar>, RigError> {
-    let (name, cluster) = (
-        format!("spread without keys, cluster of {nodes}: largest deviation of a partition"),
-        bench.cluster,
-    );
+    let name = format!("spread without keys, cluster of {nodes}: largest deviation of a partition");
+    let cluster = bench.cluster;
     if !bench.args.wants(&name) {
         return Ok(None);
     }
     eprintln!("measuring: {name}");
-    let (mut runs, mut deviations, mut bytes_by_node) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut runs = Vec::new();
+    let mut deviations = Vec::new();
+    let mut bytes_by_node = BTreeMap::new();
     for _ in 0..PAIRS_MIN {
         cluster
             .fresh(TOPIC, super::PARTITIONS * nodes as u32)
@@ -178,10 +178,11 @@ pub(super) async fn spread(
         let off = topic
             .partitions
             .iter()
-            .map(|one| (one.hwm as f64 / mean - 1.0).abs());
+            .map(|partition| (partition.hwm as f64 / mean - 1.0).abs());
         deviations.push(off.fold(0.0, f64::max));
-        for one in topic.partitions {
-            *bytes_by_node.entry(one.owner).or_insert(0) += one.hwm * RECORD_BYTES as u64;
+        for partition in topic.partitions {
+            *bytes_by_node.entry(partition.owner).or_insert(0) +=
+                partition.hwm * RECORD_BYTES as u64;
         }
     }
     let told = json!({ "produce": slots(&runs), "bytes_by_node": bytes_by_node });

@@ -71,7 +71,8 @@ impl Pairs {
         sorted.sort_by(f64::total_cmp);
         let at = |share: f64| {
             let place = share * (sorted.len() - 1) as f64;
-            let (low, part) = (place.floor() as usize, place.fract());
+            let low = place.floor() as usize;
+            let part = place.fract();
             let high = (low + 1).min(sorted.len() - 1);
             sorted[low] * (1.0 - part) + sorted[high] * part
         };

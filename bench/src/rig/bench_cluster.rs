@@ -90,10 +90,8 @@ impl Measured {
     ) -> Result<(TempDir, Self), RigError> {
         let mut dir = temp_dir_in(&args.dir)?;
         dir.disable_cleanup(args.keep);
-        let (program, certs) = (
-            super::place::program(args.narad.as_ref()),
-            dir.path().join("certs"),
-        );
+        let program = super::place::program(args.narad.as_ref());
+        let certs = dir.path().join("certs");
         certificates(&program, &certs, &[&["node", "b1"]])?;
         let flags = [
             "--certs-dir",
@@ -176,7 +174,8 @@ impl Measured {
     pub(crate) fn grow(&mut self) -> Result<(), RigError> {
         let own = self.own.as_mut().expect("a cluster of its own");
         own.join()?;
-        (self.servers, self.cpu) = (own.servers(), Cpu::of(own.pids()));
+        self.servers = own.servers();
+        self.cpu = Cpu::of(own.pids());
         Ok(())
     }
 

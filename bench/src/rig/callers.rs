@@ -154,7 +154,8 @@ impl ProduceCaller {
     /// the client's work stays small.
     fn next_marks(&self) -> Vec<u8> {
         let first = self.sent.replace(self.sent.get() + self.batch.len() as u64);
-        let (numbers, mut bytes) = (first..self.sent.get(), Vec::new());
+        let numbers = first..self.sent.get();
+        let mut bytes = Vec::new();
         match self.marks {
             Marks::None => {}
             Marks::Keys(keys) => {
@@ -180,7 +181,8 @@ impl Caller for ProduceCaller {
         let marks = self.next_marks();
         let each_bytes = marks.len() / self.batch.len().max(1);
         let records = self.batch.iter().enumerate().map(|(nth, record)| {
-            let (mut record, mark) = (record.as_ref(), &marks[nth * each_bytes..][..each_bytes]);
+            let mut record = record.as_ref();
+            let mark = &marks[nth * each_bytes..][..each_bytes];
             match self.marks {
                 Marks::None => {}
                 Marks::Ids => record.extras = ExtrasRef(mark),

@@ -61,7 +61,8 @@ fn unnamed(dir: &Path, files: usize, space: Space, len: u64) -> io::Result<Vec<F
 /// Makes the file that the bare copies send.
 pub(crate) fn source_file(path: &Path, bytes: u64) -> io::Result<()> {
     let file = create(path, Space::Preallocated, bytes)?;
-    let (mut chunk, mut rng) = (Aligned::new(CHUNK_BYTES), SmallRng::seed_from_u64(0));
+    let mut chunk = Aligned::new(CHUNK_BYTES);
+    let mut rng = SmallRng::seed_from_u64(0);
     for at in (0..bytes).step_by(CHUNK_BYTES) {
         rng.fill_bytes(&mut chunk);
         file.write_all_at(&chunk, at)?;
@@ -88,8 +89,10 @@ pub(crate) fn bandwidth(
     let target = to
         .map(|to| create(to, Space::Preallocated, whole))
         .transpose()?;
-    let (mut ring, mut buffers, began) = (Ring::new()?, chunks(buffer), Instant::now());
-    ring.stream((source.as_ref(), target.as_ref()), whole, &mut buffers)?;
+    let mut ring = Ring::new()?;
+    let mut buffers = chunks(buffer);
+    let began = Instant::now();
+    ring.stream(source.as_ref(), target.as_ref(), whole, &mut buffers)?;
     ring.sync(&target)?;
     let bytes_per_s = whole as f64 / began.elapsed().as_secs_f64();
     to.map(std::fs::remove_file).transpose()?;
@@ -101,7 +104,9 @@ pub(crate) fn durable_writes(dir: &Path, time: Duration) -> io::Result<Histogram
     const LEN: u64 = 256 << 20;
     let path = dir.join("small");
     let file = create(&path, Space::Preallocated, LEN)?;
-    let (mut ring, page, mut times) = (Ring::new()?, Aligned::new(PAGE_BYTES), histogram());
+    let mut ring = Ring::new()?;
+    let page = Aligned::new(PAGE_BYTES);
+    let mut times = histogram();
     let began = Instant::now();
     for at in (0..LEN)
         .step_by(PAGE_BYTES)
@@ -124,14 +129,16 @@ pub(crate) fn scattered_seconds(
     round_bytes: usize,
     rounds: u64,
 ) -> io::Result<f64> {
-    let each = round_bytes / files;
-    let files = unnamed(dir, files, Space::Preallocated, rounds * each as u64)?;
-    let (mut ring, bytes, began) = (Ring::new()?, Aligned::new(each), Instant::now());
+    let file_bytes = round_bytes / files;
+    let files = unnamed(dir, files, Space::Preallocated, rounds * file_bytes as u64)?;
+    let mut ring = Ring::new()?;
+    let bytes = Aligned::new(file_bytes);
+    let began = Instant::now();
     for round in 0..rounds {
         ring.write(
             files
                 .iter()
-                .map(|file| (file, &*bytes, round * each as u64)),
+                .map(|file| (file, &*bytes, round * file_bytes as u64)),
         )?;
         ring.sync(&files)?;
     }
@@ -213,14 +220,20 @@ mod tests {
     #[test]
     fn a_stream_copies_every_byte_and_fails_at_a_short_file() {
         let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
         let len = 6 * CHUNK_BYTES + PAGE_BYTES;
         source_file(&from, len as u64).unwrap();
-        let files = [open(&from), create(&to, Space::Written, len as u64)].map(Result::unwrap);
-        let ends = (Some(&files[0]), Some(&files[1]));
+        let [source, target] =
+            [open(&from), create(&to, Space::Written, len as u64)].map(Result::unwrap);
         Ring::new()
             .unwrap()
-            .stream(ends, len as u64, &mut chunks(Aligned::huge))
+            .stream(
+                Some(&source),
+                Some(&target),
+                len as u64,
+                &mut chunks(Aligned::huge),
+            )
             .unwrap();
         assert!(std::fs::read(&to).unwrap() == std::fs::read(&from).unwrap()[..len]);
         assert!(bandwidth(Some(&from), None, 2 * len as u64, Aligned::new).is_err());

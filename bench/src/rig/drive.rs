@@ -117,9 +117,11 @@ impl Tally {
         seconds: f64,
         cpu: (Option<f64>, Option<f64>),
     ) -> Result<Slot, RigError> {
-        let (calls, failed) = (self.calls.get(), self.failed.get());
+        let calls = self.calls.get();
+        let failed = self.failed.get();
         if failed > 0 || calls == 0 {
-            let (calls, last) = (calls + failed, self.last.borrow());
+            let calls = calls + failed;
+            let last = self.last.borrow();
             let why = format!("{failed} of {calls} calls failed, the last one with: {last}");
             return Err(RigError::Failed(why));
         }
@@ -153,7 +155,9 @@ pub async fn closed<C: Caller + 'static>(
     let began = Instant::now();
     let mut tasks = Vec::with_capacity(concurrent);
     for at in 0..concurrent {
-        let (caller, tally, begun) = (caller.clone(), tally.clone(), begun.clone());
+        let caller = caller.clone();
+        let tally = tally.clone();
+        let begun = begun.clone();
         let stop = stop.clone();
         tasks.push(glommio::spawn_local(async move {
             loop {
@@ -188,10 +192,11 @@ pub async fn open<C: Caller + 'static>(
     connections: usize,
     rate: f64,
     time: Duration,
-    watched: (&Cpu, &Stop),
+    cpu: &Cpu,
+    stop: &Stop,
 ) -> Result<Slot, RigError> {
     let calls = (rate * time.as_secs_f64()).ceil().max(1.0) as usize;
-    open_while(caller, connections, rate, |n| n < calls, watched).await
+    open_while(caller, connections, rate, |n| n < calls, cpu, stop).await
 }
 
 /// Makes `rate` calls a second, over `connections` in turn, as long as `more` says so, which is
@@ -204,7 +209,8 @@ pub async fn open_while<C: Caller + 'static>(
     connections: usize,
     rate: f64,
     more: impl Fn(usize) -> bool,
-    (cpu, stop): (&Cpu, &Stop),
+    cpu: &Cpu,
+    stop: &Stop,
 ) -> Result<Slot, RigError> {
     let tally = Tally::new();
     let room = std::sync::Arc::new(Semaphore::new(OPEN_IN_FLIGHT));
@@ -220,7 +226,8 @@ pub async fn open_while<C: Caller + 'static>(
             break;
         }
         let permit = room.clone().acquire_owned().await;
-        let (caller, tally) = (caller.clone(), tally.clone());
+        let caller = caller.clone();
+        let tally = tally.clone();
         glommio::spawn_local(async move {
             let _permit = permit;
             let result = caller.call(n % connections).await;

@@ -52,12 +52,12 @@ pub(crate) struct Moved {
 }
 
 /// Fails unless a finished move has a new owner.
-pub(crate) fn check_flipped(one: &MoveView) -> Result<(), RigError> {
-    match one.outcome.as_str() {
+pub(crate) fn check_flipped(finished: &MoveView) -> Result<(), RigError> {
+    match finished.outcome.as_str() {
         "flipped" => Ok(()),
         outcome => Err(RigError::Failed(format!(
             "the move of {}/{} ended as {outcome:?}: {}",
-            one.topic, one.partition, one.last_error
+            finished.topic, finished.partition, finished.last_error
         ))),
     }
 }
@@ -72,9 +72,10 @@ pub(crate) struct Mover {
 impl Mover {
     /// Of a cluster that is up.
     pub(crate) async fn new(addresses: &[String], stop: &Stop) -> Result<Self, RigError> {
-        let (servers, stop) = (Rc::new(Servers::new(addresses)), stop.clone());
+        let servers = Rc::new(Servers::new(addresses));
+        let stop = stop.clone();
         let mut nodes = call("looking at the members", servers.next().members().await)?.members;
-        nodes.retain(|one| one.status == "alive" && !one.draining);
+        nodes.retain(|member| member.status == "alive" && !member.draining);
         if let count @ ..2 = nodes.len() {
             let why = format!("the cluster has {count} node(s); a move needs two that live");
             return Err(RigError::Failed(why));
@@ -112,7 +113,8 @@ impl Mover {
         &self,
         work: impl Future<Output = Result<T, RigError>>,
     ) -> Result<T, RigError> {
-        let (limit, paused) = (self.throttle(None).await?, self.pause(None).await?);
+        let limit = self.throttle(None).await?;
+        let paused = self.pause(None).await?;
         let result = self.take_over().and_then(|()| work).await;
         self.pause(Some(paused)).await?;
         self.throttle(Some(limit)).await?;
@@ -127,7 +129,7 @@ impl Mover {
         let hwm = view
             .partitions
             .iter()
-            .map(|one| one.known.then_some(one.hwm))
+            .map(|partition| partition.known.then_some(partition.hwm))
             .sum();
         Ok((partition.owner.clone(), hwm))
     }
@@ -140,15 +142,17 @@ impl Mover {
 
     /// Where clients should call to reach a node first.
     pub(crate) fn addr(&self, node: &str) -> Option<&str> {
-        let found = self.nodes.iter().find(|one| one.id == node);
-        found.map(|one| one.addr.as_str())
+        let found = self.nodes.iter().find(|member| member.id == node);
+        found.map(|member| member.addr.as_str())
     }
 
     /// The node that a route leads to from an owner; `None` when it leads to the owner itself.
     fn target(&self, owner: &str, route: Route, leader: &str) -> Option<&str> {
-        let at = self.nodes.iter().position(|one| one.id == owner);
+        let at = self.nodes.iter().position(|member| member.id == owner);
         let after = self.nodes.iter().cycle().skip(at.map_or(0, |at| at + 1));
-        let ids = after.take(self.nodes.len()).map(|one| one.id.as_str());
+        let ids = after
+            .take(self.nodes.len())
+            .map(|member| member.id.as_str());
         ids.filter(|id| *id != owner).find(|id| match route {
             Route::Next => true,
             Route::Follower => *id != leader,
@@ -164,9 +168,11 @@ impl Mover {
         partition: u32,
         target: &str,
     ) -> Result<(u64, Instant, bool), RigError> {
-        let (began, mut was_refused) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut was_refused = false;
         loop {
-            let (client, sent) = (self.servers.next(), Instant::now());
+            let client = self.servers.next();
+            let sent = Instant::now();
             match client
                 .move_to(topic, PartitionIndex(partition), target)
                 .await
@@ -194,15 +200,20 @@ impl Mover {
         let began = Instant::now();
         loop {
             let mut view = call("looking at the moves", self.servers.next().moves().await)?;
-            view.finished.retain(|one| ids.contains(&one.move_id));
-            let has_ended = |id: &u64| view.finished.iter().any(|one| one.move_id == *id);
+            view.finished
+                .retain(|finished| ids.contains(&finished.move_id));
+            let has_ended = |id: &u64| view.finished.iter().any(|finished| finished.move_id == *id);
             let Some(id) = ids.iter().find(|id| !has_ended(id)) else {
                 return Ok(view.finished);
             };
             self.stop.check()?;
             if began.elapsed() > within {
-                let running = view.moves.into_iter().find(|one| one.move_id == *id);
-                let (running, after_s) = (running.unwrap_or_default(), within.as_secs());
+                let running = view
+                    .moves
+                    .into_iter()
+                    .find(|running| running.move_id == *id);
+                let running = running.unwrap_or_default();
+                let after_s = within.as_secs();
                 return Err(RigError::Failed(format!(
                     "move {id} is still in phase '{}' after {after_s} s ({}); --keep leaves the nodes' logs",
                     running.phase, running.last_error
@@ -250,7 +261,9 @@ impl Mover {
     /// Moves each partition of a topic to the node after its owner, all at once.
     pub(crate) async fn all(&self, topic: &str) -> Result<Moved, RigError> {
         let view = self.servers.next().describe_topic(topic).await;
-        let (mut ids, mut began, mut waited) = (Vec::new(), None, 0);
+        let mut ids = Vec::new();
+        let mut began = None;
+        let mut waited = 0;
         for partition in call("looking at the topic", view)?.partitions {
             let target = self.target(&partition.owner, Route::Next, "");
             let target = target.expect("there are two nodes");

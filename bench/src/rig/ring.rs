@@ -136,15 +136,18 @@ impl Ring {
     /// buffer has one request in flight at any time.
     pub(crate) fn stream(
         &mut self,
-        (from, to): (Option<&File>, Option<&File>),
+        from: Option<&File>,
+        to: Option<&File>,
         len: u64,
         buffers: &mut [Aligned; DEPTH],
     ) -> io::Result<()> {
         let mut chunks = (0..len).step_by(CHUNK_BYTES);
         let part = |at: u64| (len - at).min(CHUNK_BYTES as u64) as usize;
         // The position of each buffer's chunk, and whether it is still to be written.
-        let (mut held, mut idle) = ([(0, false); DEPTH], Vec::from_iter(0..DEPTH));
-        let (mut flying, mut result) = (0, Ok(()));
+        let mut held = [(0, false); DEPTH];
+        let mut idle = Vec::from_iter(0..DEPTH);
+        let mut flying = 0;
+        let mut result = Ok(());
         loop {
             for slot in idle.drain(..).filter(|_| result.is_ok()) {
                 let (at, from) = match held[slot] {
@@ -200,7 +203,8 @@ impl Ring {
             // SAFETY: the caller's promise; every request is waited for below.
             unsafe { self.push(entry.clone(), number) };
         }
-        let (mut left, mut result) = (requests.len(), Ok(()));
+        let mut left = requests.len();
+        let mut result = Ok(());
         while left > 0 {
             wait(&self.0, left);
             for done in self.0.completion() {

@@ -44,7 +44,7 @@ pub(crate) fn settings() -> TopicSettingsView {
 }
 
 pub(crate) fn leases(deliveries: &[Delivery]) -> Vec<Lease> {
-    deliveries.iter().map(|one| one.lease).collect()
+    deliveries.iter().map(|delivery| delivery.lease).collect()
 }
 
 /// The sizes of the calls for so many records.
@@ -103,7 +103,8 @@ impl Stock {
             return Err(RigError::Stopped);
         }
         if began.elapsed() > WITHIN {
-            let (topic, seconds) = (self.topic, WITHIN.as_secs());
+            let topic = self.topic;
+            let seconds = WITHIN.as_secs();
             return Err(RigError::Failed(format!(
                 "{topic}: waited {seconds} s for {wanted}"
             )));
@@ -138,7 +139,8 @@ impl Stock {
 
     /// Leases exactly so many records.
     pub(crate) async fn take(&self, records: u64) -> Result<Vec<Delivery>, RigError> {
-        let (mut taken, began) = (Vec::new(), Instant::now());
+        let mut taken = Vec::new();
+        let began = Instant::now();
         while (taken.len() as u64) < records {
             self.go_on(began, "deliveries")?;
             let ask = ConsumeRequest {
@@ -194,7 +196,11 @@ impl Stock {
         let began = Instant::now();
         loop {
             let view = self.client.describe_topic(self.topic).await;
-            if view.is_ok_and(|view| view.partitions.iter().all(|one| one.known && is_so(one))) {
+            if view.is_ok_and(|view| {
+                view.partitions
+                    .iter()
+                    .all(|partition| partition.known && is_so(partition))
+            }) {
                 return Ok(());
             }
             self.go_on(began, wanted)?;

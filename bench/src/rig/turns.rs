@@ -47,14 +47,14 @@ impl Turns {
     /// The results of so many sides, by side and turn.
     pub(crate) async fn of_many<T>(
         self,
-        what: &str,
+        label: &str,
         sides: usize,
         mut measure: impl AsyncFnMut(usize) -> Result<T, RigError>,
     ) -> Result<Vec<Vec<T>>, RigError> {
         let mut results: Vec<_> = (0..sides).map(|_| Vec::new()).collect();
         for turn in 0..self.warm_ups + self.counted {
             let number = turn + 1 - self.warm_ups;
-            eprintln!("measuring: {what}, turn {number} of {}", self.counted);
+            eprintln!("measuring: {label}, turn {number} of {}", self.counted);
             for side in (turn..turn + sides).map(|at| at % sides) {
                 let result = measure(side).await?;
                 results[side].extend((turn >= self.warm_ups).then_some(result));
@@ -66,26 +66,27 @@ impl Turns {
     /// The results of the sides 0 and 1.
     pub(crate) async fn of_two<T>(
         self,
-        what: &str,
+        label: &str,
         measure: impl AsyncFnMut(usize) -> Result<T, RigError>,
     ) -> Result<[Vec<T>; 2], RigError> {
-        let mut results = self.of_many(what, 2, measure).await?;
+        let mut results = self.of_many(label, 2, measure).await?;
         Ok([results.remove(0), results.remove(0)])
     }
 
     /// As [`Self::of_two`], for sides that do different work.
     pub(crate) async fn of_pair<A, B>(
         self,
-        what: &str,
+        label: &str,
         mut one: impl AsyncFnMut() -> Result<A, RigError>,
         mut other: impl AsyncFnMut() -> Result<B, RigError>,
     ) -> Result<(Vec<A>, Vec<B>), RigError> {
-        let (mut ones, mut others) = (Vec::new(), Vec::new());
+        let mut ones = Vec::new();
+        let mut others = Vec::new();
         let measure = async |side| match side {
             0 => one().await.map(|result| ones.push(result)),
             _ => other().await.map(|result| others.push(result)),
         };
-        self.of_two(what, measure).await?;
+        self.of_two(label, measure).await?;
         Ok((
             ones.split_off(self.warm_ups),
             others.split_off(self.warm_ups),

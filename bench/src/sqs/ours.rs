@@ -59,13 +59,16 @@ impl Ours {
         &self,
         route: &str,
         body: Bytes,
-        what: &str,
+        label: &str,
         count: usize,
     ) -> Result<(), WireError> {
         let outcomes: Vec<Outcome> = lines(&self.call("POST", route, body).await?)?;
         expect_count(
-            what,
-            outcomes.iter().filter(|one| one.error.is_none()).count(),
+            label,
+            outcomes
+                .iter()
+                .filter(|result| result.error.is_none())
+                .count(),
             count,
         )
     }
@@ -88,7 +91,7 @@ impl Side for Ours {
         let answer = self.call(method, &route, Bytes::new()).await?;
         let leased = lines::<Leased<'_>>(&answer)?.into_iter();
         leased
-            .map(|one| handle_of(one.payload, one.receipt_handle))
+            .map(|message| handle_of(message.payload, message.receipt_handle))
             .collect()
     }
 

@@ -92,7 +92,8 @@ impl Signed {
     }
 
     fn authorization(&self, time: &str, headers: &[(&str, &[u8])], body: &[u8]) -> String {
-        let (day, mut key) = (&time[..8], self.day_key.borrow_mut());
+        let day = &time[..8];
+        let mut key = self.day_key.borrow_mut();
         if !key.scope().starts_with(day) {
             *key = DayKey::new(
                 &self.key.secret.0,
@@ -147,7 +148,7 @@ impl Side for Signed {
         let answer = self.call("AmazonSQS.ReceiveMessage", body).await?;
         let messages = read(&answer)?.messages.into_iter();
         messages
-            .map(|one| handle_of(one.body, one.receipt_handle))
+            .map(|message| handle_of(message.body, message.receipt_handle))
             .collect()
     }
 

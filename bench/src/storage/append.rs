@@ -95,14 +95,14 @@ pub(super) async fn bandwidth(
     let log = place.log(&Options::default()).await?;
     let path = place.dir().join("raw");
     let len = (pairs + 1) * shape.turn_bytes;
-    let (file, mut ring) = (
-        disk::create(&path, Space::Preallocated, len as u64)?,
-        Ring::new()?,
-    );
+    let file = disk::create(&path, Space::Preallocated, len as u64)?;
+    let mut ring = Ring::new()?;
     let buffers: Vec<_> = (0..shape.depth)
         .map(|_| Aligned::new(shape.batch))
         .collect();
-    let (mut positions, mut seed, before) = ((0..).step_by(shape.batch), 0, log.stats());
+    let mut positions = (0..).step_by(shape.batch);
+    let mut seed = 0;
+    let before = log.stats();
     let raw = async || {
         let watch = Watch::start();
         for _ in 0..shape.turn_bytes / (shape.batch * shape.depth) {
@@ -189,10 +189,8 @@ pub(super) async fn single(
 ) -> Result<Bar, RigError> {
     let log = place.log(&Options::default()).await?;
     let path = place.dir().join("raw");
-    let (file, mut ring) = (
-        disk::create(&path, Space::Written, SINGLE_SPACE_BYTES)?,
-        Ring::new()?,
-    );
+    let file = disk::create(&path, Space::Written, SINGLE_SPACE_BYTES)?;
+    let mut ring = Ring::new()?;
     // The log's own size of such a write, in whole blocks: found, not assumed.
     let before = log.stats();
     log.append(records(0, 1, RECORD_BYTES), None).await?;
@@ -202,7 +200,8 @@ pub(super) async fn single(
     log.append(records(0, 1, RECORD_BYTES), None).await?;
     let len = log.stats().written_bytes - second.written_bytes;
     assert!(len > 0 && len < first_block, "an append writes its blocks");
-    let (buffer, mut at) = (Aligned::new(len as usize), 0);
+    let buffer = Aligned::new(len as usize);
+    let mut at = 0;
     let raw = async || {
         one_by_one(0..SINGLE_APPENDS, async |_| {
             ring.write([(&file, &*buffer, at)])?;
@@ -240,7 +239,7 @@ pub(super) async fn single(
     );
     place.remove(log).await?;
     std::fs::remove_file(&path)?;
-    let [ours, raw] = [ours, raw].map(|side| each(&side, |one| one.each_us));
+    let [ours, raw] = [ours, raw].map(|side| each(&side, |sample| sample.each_us));
     Ok(Bar::paired(name, &ratios(&ours, &raw), LATENCY))
 }
 
@@ -249,7 +248,8 @@ async fn one_by_one<T>(
     items: impl IntoIterator<Item = T>,
     mut write: impl AsyncFnMut(T) -> Result<(), RigError>,
 ) -> Result<Sample, RigError> {
-    let (mut times, watch) = (Vec::with_capacity(SINGLE_APPENDS), Watch::start());
+    let mut times = Vec::with_capacity(SINGLE_APPENDS);
+    let watch = Watch::start();
     for item in items {
         let began = Instant::now();
         write(item).await?;
@@ -280,7 +280,8 @@ pub(super) async fn shared(
         let before = log.stats();
         let began = Instant::now();
         let appenders = ready.into_iter().map(|records| {
-            let (log, done) = (log.clone(), done.clone());
+            let log = log.clone();
+            let done = done.clone();
             async move {
                 for record in records {
                     log.append(vec![record], None).await?;

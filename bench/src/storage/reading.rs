@@ -41,18 +41,21 @@ pub(super) async fn sequential(
     }
     log.close().await?;
     let (log, _) = Log::open(place.dir(), copy, &Options::default()).await?;
-    let (mut files, mut ring, mut buffers) = (Vec::new(), Ring::new()?, chunks(Aligned::new));
+    let mut files = Vec::new();
+    let mut ring = Ring::new()?;
+    let mut buffers = chunks(Aligned::new);
     for (path, len) in log.durable_files() {
         files.push((disk::open(&path)?, len));
     }
     let raw = async || {
         let watch = Watch::start();
         for (file, len) in &files {
-            ring.stream((Some(file), None), *len, &mut buffers)?;
+            ring.stream(Some(file), None, *len, &mut buffers)?;
         }
         Ok(watch.stop(files.iter().map(|(_, len)| len).sum()))
     };
-    let (name, read) = ("sequential read", async || read_all(log.clone()).await);
+    let name = "sequential read";
+    let read = async || read_all(log.clone()).await;
     let (raw, ours) = Turns::warm(pairs).of_pair(name, raw, read).await?;
     figures.insert(name.into(), json!({"sides": sides(&ours, &raw)}));
     place.remove(log).await?;
@@ -80,7 +83,9 @@ pub(crate) async fn with_appending(place: &Place) -> Result<f64, RigError> {
 
 async fn read_all(log: Log) -> Result<Sample, RigError> {
     let watch = Watch::start();
-    let (mut next, mut seen, mut bytes) = (Offset(0), 0, 0);
+    let mut next = Offset(0);
+    let mut seen = 0;
+    let mut bytes = 0;
     loop {
         let batch = log.read(next, READ_RECORDS, READ_BYTES).await?;
         if batch.next == next {

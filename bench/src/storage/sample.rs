@@ -55,8 +55,8 @@ pub(crate) fn sides(log: &[Sample], raw: &[Sample]) -> Value {
     json!({
         "log_mib_s": median(&each(log, Sample::mib_per_s)),
         "raw_mib_s": median(&each(raw, Sample::mib_per_s)),
-        "log_us": median(&each(log, |one| one.each_us)),
-        "raw_us": median(&each(raw, |one| one.each_us)),
+        "log_us": median(&each(log, |sample| sample.each_us)),
+        "raw_us": median(&each(raw, |sample| sample.each_us)),
         "log_cpu_s_gib": median(&each(log, Sample::cpu_s_per_gib)),
         "raw_cpu_s_gib": median(&each(raw, Sample::cpu_s_per_gib)),
     })

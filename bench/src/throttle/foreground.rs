@@ -122,13 +122,14 @@ impl Running {
         stop: &Stop,
     ) -> Result<Times, RigError> {
         self.load.begin();
-        let watched = (cluster.cpu(), stop);
+        let cpu = cluster.cpu();
         let produce = drive::open_while(
             &self.load,
             CONNECTIONS,
             self.rate,
             |n| n == 0 || more(),
-            watched,
+            cpu,
+            stop,
         )
         .await?;
         let delivery = self.load.all_delivered(produce.records, stop).await?;
@@ -226,7 +227,8 @@ impl Foreground {
     }
 
     async fn round(&self, link: &Link) -> Result<(), WireError> {
-        let (addr, node) = (Rc::from(""), link.node());
+        let addr = Rc::from("");
+        let node = link.node();
         let got = calls::consume(
             &Glommio,
             node,
@@ -242,7 +244,7 @@ impl Foreground {
         for delivery in &got {
             self.note(&delivery.record.value);
         }
-        let leases: Vec<Lease> = got.iter().map(|one| one.lease).collect();
+        let leases: Vec<Lease> = got.iter().map(|delivery| delivery.lease).collect();
         let ack = Settle::Ack;
         for settled in
             calls::settle(&Glommio, node, CALL_DEADLINE, FOREGROUND, &leases, ack).await?

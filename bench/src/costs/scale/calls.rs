@@ -166,8 +166,8 @@ impl Subject {
         figure: &'static str,
         ask: impl Fn() -> F,
     ) -> Result<(&'static str, f64), RigError> {
-        let one = async |_| call(figure, ask().await.map(drop));
-        Ok((figure, self.side.cpu_us(CALLS, AT_ONCE, one).await?.0))
+        let ask_once = async |_| call(figure, ask().await.map(drop));
+        Ok((figure, self.side.cpu_us(CALLS, AT_ONCE, ask_once).await?.0))
     }
 
     /// Leases, extends and acks the ready jobs, one in each call.

@@ -39,7 +39,7 @@ impl Outage {
 
         let has_voters = async || {
             let members = client.members().await.unwrap_or_default().members;
-            members.len() == NODES && members.iter().all(|one| one.role != "learner")
+            members.len() == NODES && members.iter().all(|member| member.role != "learner")
         };
         wait_until("all nodes vote", stop, has_voters).await?;
 
@@ -75,13 +75,15 @@ impl Outage {
 
     async fn is_noticed(&self) -> bool {
         let members = self.client.members().await.unwrap_or_default().members;
-        (members.iter()).any(|one| one.id == self.dead_node && one.status == "dead")
+        members
+            .iter()
+            .any(|member| member.id == self.dead_node && member.status == "dead")
     }
 
     async fn healthy_produce_cpu_us(&self) -> Result<f64, RigError> {
-        let one =
+        let produce_once =
             async |_| produce(&self.client, &self.healthy_topic, self.healthy_partition).await;
-        Ok(self.side.cpu_us(PRODUCES, 1, one).await?.0)
+        Ok(self.side.cpu_us(PRODUCES, 1, produce_once).await?.0)
     }
 }
 

@@ -85,7 +85,7 @@ impl Side {
         &self,
         count: usize,
         at_once: usize,
-        one: impl AsyncFn(usize) -> Result<T, RigError>,
+        operation: impl AsyncFn(usize) -> Result<T, RigError>,
     ) -> Result<(f64, Vec<T>), RigError> {
         let used_us = || self.first_node_cpu.seconds().unwrap_or(f64::NAN) * 1e6;
         let before_us = used_us();
@@ -96,7 +96,7 @@ impl Side {
             // It begins with one, since several slow calls together would pass their deadline.
             let together = answers.len().clamp(1, at_once);
             let numbers = (answers.len()..count).take(together);
-            answers.extend(try_join_all(numbers.map(|nth| one(nth))).await?);
+            answers.extend(try_join_all(numbers.map(|nth| operation(nth))).await?);
         }
 
         Ok(((used_us() - before_us) / answers.len() as f64, answers))
@@ -112,8 +112,13 @@ impl Drop for Side {
 }
 
 pub(super) fn partitions_of(topic: &TopicView, owner: &str) -> Vec<PartitionIndex> {
-    let owned = topic.partitions.iter().filter(|one| one.owner == owner);
-    owned.map(|one| PartitionIndex(one.index)).collect()
+    let owned = topic
+        .partitions
+        .iter()
+        .filter(|partition| partition.owner == owner);
+    owned
+        .map(|partition| PartitionIndex(partition.index))
+        .collect()
 }
 
 pub(super) fn first_partition_of(

@@ -96,7 +96,7 @@ mod tests {
         let all = listing(5).since(&listing(2), |_| true);
         assert_eq!((all.bytes, all.segments), (600, 6));
 
-        let one = listing(5).since(&listing(2), |local| local == "a:1");
-        assert_eq!((one.bytes, one.segments), (300, 3));
+        let of_port = listing(5).since(&listing(2), |local| local == "a:1");
+        assert_eq!((of_port.bytes, of_port.segments), (300, 3));
     }
 }

@@ -44,13 +44,13 @@ async fn idle_rate(
 }
 
 /// The bar is of the first figure: the large side's over the small side's.
-fn findings(what: &str, sizes: [usize; 2], figures: [Figures; 2], most: f64) -> Findings {
+fn findings(label: &str, sizes: [usize; 2], figures: [Figures; 2], most: f64) -> Findings {
     let [few, many] = sizes;
     let (figure, small) = figures[0][0];
     let (_, large) = figures[1][0];
-    let name = format!("{figure}: {many} {what} / {few}");
+    let name = format!("{figure}: {many} {label} / {few}");
 
-    let names = sizes.map(|size| format!("{size} {what}"));
+    let names = sizes.map(|size| format!("{size} {label}"));
     Findings {
         sides: names
             .into_iter()
@@ -143,8 +143,11 @@ async fn messages_of_member(side: &mut Side) -> Result<Figures, RigError> {
         "asking for the members",
         side.cluster.client().members().await,
     )?;
-    let followers = view.members.iter().filter(|one| one.id != view.leader);
-    let addrs: Vec<_> = followers.map(|one| one.addr.as_str()).collect();
+    let followers = view
+        .members
+        .iter()
+        .filter(|member| member.id != view.leader);
+    let addrs: Vec<_> = followers.map(|member| member.addr.as_str()).collect();
 
     let all_per_s = idle_rate(side, |local| addrs.contains(&local), |all| all.segments).await?;
     let each_per_min = 60.0 * all_per_s / addrs.len() as f64;

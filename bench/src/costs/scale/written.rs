@@ -89,7 +89,7 @@ pub(super) async fn measure(args: &ClusterArgs, stop: &Stop) -> Result<Findings,
     let totals = || [written_bytes(pid), cpu.seconds()].map(|total| total.unwrap_or(f64::NAN));
     let [before_bytes, before_s] = totals();
     let more = |begun| begun < JOBS_OF_TOPIC * TOPICS;
-    let slot = drive::open_while(&rotation, 1, JOBS_PER_S, more, (cpu, stop)).await?;
+    let slot = drive::open_while(&rotation, 1, JOBS_PER_S, more, cpu, stop).await?;
     let [after_bytes, after_s] = totals();
 
     let job_bytes = (after_bytes - before_bytes) / slot.records as f64;

@@ -47,7 +47,8 @@ fn long(bytes: &[u8]) -> Vec<u8> {
 
 impl Worker {
     pub(super) async fn open(stream: Stream, queue: &str) -> io::Result<Self> {
-        let (queue, none) = (short(queue), long(b""));
+        let queue = short(queue);
+        let none = long(b"");
         let persistent = [
             &[0, 60, 0, 0][..],
             &(BODY.len() as u64).to_be_bytes(),
@@ -125,7 +126,8 @@ impl Worker {
         self.stream
             .write_all(&[&self.take[..], &self.produce].concat())
             .await?;
-        let (mut is_confirmed, mut has_job) = (false, false);
+        let mut is_confirmed = false;
+        let mut has_job = false;
         while !(is_confirmed && has_job) {
             match self.read().await? {
                 METHOD_FRAME if self.frame.starts_with(&ACK) => is_confirmed = true,

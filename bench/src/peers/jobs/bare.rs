@@ -53,7 +53,8 @@ fn serve(streams: &[TcpStream], mut store: impl FnMut(usize) -> io::Result<()>) 
         stream.set_nodelay(true)?;
         fds.push(PollFd::new(stream.as_fd(), PollFlags::POLLIN));
     }
-    let (mut request, mut producers) = ([0; 2 * BODY.len()], Vec::new());
+    let mut request = [0; 2 * BODY.len()];
+    let mut producers = Vec::new();
     loop {
         poll(&mut fds, PollTimeout::NONE)?;
         let ready = streams.iter().zip(&fds);

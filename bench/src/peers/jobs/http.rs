@@ -34,7 +34,8 @@ impl Worker {
             true => name,
             false => format!("&consumer={name}"),
         };
-        let (path, len) = (format!("/v1/topics/{TOPIC}/produce"), BODY.len());
+        let path = format!("/v1/topics/{TOPIC}/produce");
+        let len = BODY.len();
         let head = format!("POST {path} HTTP/1.1\r\nHost: narad\r\nContent-Length: {len}\r\n\r\n");
         let mut take = Vec::new();
         write_take(&mut take, &named, "");

@@ -79,7 +79,8 @@ impl Worker {
     }
 
     async fn prepare(&mut self) -> io::Result<()> {
-        let (queue, number) = (self.queue.clone(), self.number);
+        let queue = self.queue.clone();
+        let number = self.number;
         if self.kind == Kind::Nats {
             let hello = format!("CONNECT {{\"verbose\":false}}\r\nSUB in.{number} 1\r\n");
             self.stream.write_all(hello.as_bytes()).await?;

@@ -90,15 +90,20 @@ impl WaitingWorkers {
         partition: PartitionIndex,
         jobs: usize,
     ) -> Result<Duration, WireError> {
-        let (topic, members) = (client.describe_topic(TOPIC).await?, client.members().await?);
+        let topic = client.describe_topic(TOPIC).await?;
+        let members = client.members().await?;
         let owner = &topic.partitions[partition.0 as usize].owner;
-        let owner = members.members.into_iter().find(|one| one.id == *owner);
+        let owner = members
+            .members
+            .into_iter()
+            .find(|member| member.id == *owner);
         let owner = Client::new(vec![
             owner.ok_or_else(|| wrong("an owner is no member"))?.addr,
         ]);
         owner.info().await?;
         let records = vec![Record::new(BODY.to_vec()); jobs];
-        let (_hold, began) = (self.arrivals.hold.write().await, Instant::now());
+        let _hold = self.arrivals.hold.write().await;
+        let began = Instant::now();
         for stored in owner.produce_once(TOPIC, &records, Some(partition)).await? {
             stored?;
         }
