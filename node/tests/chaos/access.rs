@@ -86,9 +86,9 @@ async fn add(client: &Client, name: &str, grants: &[&str]) -> Result<Secret, Wir
 /// that it never uses.
 pub(crate) async fn change_users(client: &Client, recorder: &Recorder) -> Result<(), WireError> {
     let spare = ["create:spare".to_owned()];
-    let done = |what, ended: Option<Secret>| {
+    let done = |label, ended: Option<Secret>| {
         let mut history = recorder.get();
-        history.count(format!("users: {what}"), 1);
+        history.count(format!("users: {label}"), 1);
         history.ended_logins.extend(ended);
     };
     let first = add(client, GUEST_NAME, &["consume:*"]).await?;

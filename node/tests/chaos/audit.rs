@@ -17,17 +17,20 @@ fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Result<(), String>
     if holds { Ok(()) } else { Err(violation()) }
 }
 
-fn at_rest(one: &PartitionView) -> Result<(), String> {
-    ensure(one.known && one.failure.is_empty(), || {
-        format!("not served: {one:?}")
+fn at_rest(partition: &PartitionView) -> Result<(), String> {
+    ensure(partition.known && partition.failure.is_empty(), || {
+        format!("not served: {partition:?}")
     })?;
-    ensure(one.target.is_empty() && one.handoff_id == 0, || {
-        format!("move left over: {one:?}")
+    ensure(
+        partition.target.is_empty() && partition.handoff_id == 0,
+        || format!("move left over: {partition:?}"),
+    )?;
+    ensure(partition.backlog.in_flight == 0, || {
+        format!("lease left over: {partition:?}")
     })?;
-    ensure(one.backlog.in_flight == 0, || {
-        format!("lease left over: {one:?}")
-    })?;
-    ensure(one.frontier == one.hwm, || format!("not consumed: {one:?}"))
+    ensure(partition.frontier == partition.hwm, || {
+        format!("not consumed: {partition:?}")
+    })
 }
 
 /// Whether a node at rest may have this, by the parts of its path.
@@ -158,10 +161,11 @@ impl World {
         let (view, moves) =
             self.ask(async |client| Ok((client.members().await?, client.moves().await?.moves)))?;
         ensure(moves.is_empty(), || format!("move left over: {moves:?}"))?;
-        for one in &view.members {
-            ensure(one.status == "alive" && one.undispatched == Some(0), || {
-                format!("not dispatched: {one:?}")
-            })?;
+        for member in &view.members {
+            ensure(
+                member.status == "alive" && member.undispatched == Some(0),
+                || format!("not dispatched: {member:?}"),
+            )?;
         }
         self.agreed()?
             .iter()
@@ -170,14 +174,17 @@ impl World {
                 note_frontiers(&self.load.recorder, topic);
                 topic.partitions.iter().try_for_each(at_rest)?;
                 ensure(
-                    topic.children.iter().all(|one| one.lag_records == 0),
+                    topic.children.iter().all(|child| child.lag_records == 0),
                     || format!("child behind: {:?}", topic.children),
                 )?;
-                let is_empty = topic.partitions.iter().all(|one| one.start == one.hwm);
+                let is_empty = topic
+                    .partitions
+                    .iter()
+                    .all(|partition| partition.start == partition.hwm);
                 ensure(is_empty || !topic.all_settings.delete_acked, || {
                     format!("acked and not deleted: {:?}", topic.partitions)
                 })?;
-                let has_expired = topic.partitions.iter().all(|one| one.start > 0);
+                let has_expired = topic.partitions.iter().all(|partition| partition.start > 0);
                 ensure(has_expired || topic.settings.retention_ms == 0, || {
                     format!("nothing expired: {:?}", topic.partitions)
                 })
@@ -191,9 +198,13 @@ impl World {
             only_known(&machine.data(), &[], flipped)?;
             for copy in list(&machine.data().join("partitions")) {
                 let owned = topics.iter().any(|topic| {
-                    topic.partitions.iter().any(|one| {
-                        one.owner == machine.id()
-                            && name(&copy) == format!("t{}-p{}-e{}", topic.id, one.index, one.epoch)
+                    topic.partitions.iter().any(|partition| {
+                        partition.owner == machine.id()
+                            && name(&copy)
+                                == format!(
+                                    "t{}-p{}-e{}",
+                                    topic.id, partition.index, partition.epoch
+                                )
                     })
                 });
                 ensure(owned, || format!("copy left over: {}", copy.display()))?;
@@ -211,24 +222,24 @@ impl World {
         let moves = self.ask(async |client| {
             let mut moves = 0;
             for topic in &self.load.topics {
-                for (one, first) in client
+                for (partition, first) in client
                     .describe_topic(&topic.name)
                     .await?
                     .partitions
                     .iter()
                     .zip(&topic.partitions)
                 {
-                    moves += one.epoch - first.epoch;
+                    moves += partition.epoch - first.epoch;
                     let mut replay = client.replay(
                         &topic.name,
-                        PartitionIndex(one.index),
+                        PartitionIndex(partition.index),
                         Offset(0),
-                        Some(Offset(one.hwm)),
+                        Some(Offset(partition.hwm)),
                     );
                     while let Some(batch) = replay.next_full().await? {
                         let mut history = self.load.recorder.get();
                         for got in batch.records {
-                            let place = ((topic.id, one.index), got.offset.0);
+                            let place = ((topic.id, partition.index), got.offset.0);
                             if let Some(id) = history.identify(place, &got.record) {
                                 history.stored.insert(place, id);
                             }
@@ -279,11 +290,11 @@ fn same_owners(views: &[Vec<TopicView>]) -> Result<(), String> {
         .map(|view| {
             view.iter()
                 .flat_map(|topic| &topic.partitions)
-                .map(|one| (&one.owner, one.epoch))
+                .map(|partition| (&partition.owner, partition.epoch))
                 .collect()
         })
         .collect();
-    ensure(owners.iter().all(|one| *one == owners[0]), || {
+    ensure(owners.iter().all(|owner| *owner == owners[0]), || {
         format!("two owners: {owners:?}")
     })
 }
@@ -295,23 +306,26 @@ fn what_is_not_at_rest_is_named() {
         ..PartitionView::default()
     };
     let changed = |change: fn(&mut PartitionView)| {
-        let mut one = good.clone();
-        change(&mut one);
-        one
+        let mut partition = good.clone();
+        change(&mut partition);
+        partition
     };
     assert_eq!(at_rest(&good), Ok(()));
-    for (one, kind) in [
-        (changed(|one| one.known = false), "not served"),
-        (changed(|one| one.target = "n2".into()), "move"),
-        (changed(|one| one.handoff_id = 1), "move"),
-        (changed(|one| one.backlog.in_flight = 1), "lease"),
-        (changed(|one| one.hwm = 1), "not consumed"),
+    for (partition, kind) in [
+        (changed(|partition| partition.known = false), "not served"),
+        (changed(|partition| partition.target = "n2".into()), "move"),
+        (changed(|partition| partition.handoff_id = 1), "move"),
+        (
+            changed(|partition| partition.backlog.in_flight = 1),
+            "lease",
+        ),
+        (changed(|partition| partition.hwm = 1), "not consumed"),
     ] {
-        assert!(at_rest(&one).unwrap_err().starts_with(kind));
+        assert!(at_rest(&partition).unwrap_err().starts_with(kind));
     }
-    let views = [changed(|one| one.owner = "n2".into()), good].map(|one| {
+    let views = [changed(|partition| partition.owner = "n2".into()), good].map(|partition| {
         vec![TopicView {
-            partitions: vec![one],
+            partitions: vec![partition],
             ..TopicView::default()
         }]
     });

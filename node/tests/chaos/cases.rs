@@ -114,14 +114,19 @@ fn pause_planner(mut world: World) -> World {
 /// The load draws its records at random, and a busy machine takes few of them.
 fn has_every_kind(world: &World) -> Result<(), String> {
     let history = world.load.recorder.get();
-    let taken = || history.sent.iter().filter(|one| one.acknowledged.is_some());
+    let taken = || {
+        history
+            .sent
+            .iter()
+            .filter(|sent| sent.acknowledged.is_some())
+    };
     let counts = [
-        taken().filter(|one| one.extras.headers > 0).count(),
-        taken().filter(|one| one.extras.delay_ms > 0).count(),
+        taken().filter(|sent| sent.extras.headers > 0).count(),
+        taken().filter(|sent| sent.extras.delay_ms > 0).count(),
         history
             .answers
             .iter()
-            .filter(|one| one.is_duplicate)
+            .filter(|answer| answer.is_duplicate)
             .count(),
     ];
     // Several, since a fault may destroy some.
@@ -140,7 +145,7 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
-        for (is_expected, what) in [
+        for (is_expected, counter) in [
             (true, "moves: completed"),
             (true, "records: deliveries with headers"),
             (true, "records: deliveries after a delay"),
@@ -157,8 +162,8 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
             ),
         ] {
             let mut counts = verdict.counts.iter();
-            let is_counted = counts.any(|(name, count)| name.starts_with(what) && *count > 0);
-            assert_eq!(is_counted, is_expected, "{what}");
+            let is_counted = counts.any(|(name, count)| name.starts_with(counter) && *count > 0);
+            assert_eq!(is_counted, is_expected, "{counter}");
         }
     });
 }
@@ -266,14 +271,14 @@ fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
         world.aim = Some(SQS_QUEUE);
         play_all(&mut world, &[("install", 500, &[(Delay, Target)])]);
         world.order(Action::Resume).unwrap();
-        for what in [sqs::SENT, sqs::DELETED] {
-            wait_for(what, || {
+        for counter in [sqs::SENT, sqs::DELETED] {
+            wait_for(counter, || {
                 world
                     .load
                     .recorder
                     .get()
                     .counts
-                    .get(what)
+                    .get(counter)
                     .copied()
                     .filter(|count| *count >= 20)
             });
@@ -281,8 +286,8 @@ fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
-        for what in [ENDED, WAITED, TRIMMED] {
-            assert!(verdict.counts.contains_key(what), "{what}");
+        for counter in [ENDED, WAITED, TRIMMED] {
+            assert!(verdict.counts.contains_key(counter), "{counter}");
         }
     });
 }
@@ -302,9 +307,10 @@ fn move_all(world: &mut World) {
         .until(|world| world.ask(async |client| client.describe_topics().await))
         .unwrap()
     {
-        for one in &topic.partitions {
-            let owner = ids.iter().position(|id| *id == one.owner).unwrap();
-            let (index, next) = (PartitionIndex(one.index), &ids[(owner + 1) % ids.len()]);
+        for partition in &topic.partitions {
+            let owner = ids.iter().position(|id| *id == partition.owner).unwrap();
+            let index = PartitionIndex(partition.index);
+            let next = &ids[(owner + 1) % ids.len()];
             world
                 .until(|world| {
                     let ordered =
@@ -379,7 +385,7 @@ fn a_drive_that_ignores_flushes_is_found_out() {
         assert!(
             found
                 .iter()
-                .any(|one| one.starts_with(&format!("lost: {id} "))),
+                .any(|violation| violation.starts_with(&format!("lost: {id} "))),
             "{found:?}"
         );
     });
@@ -412,7 +418,7 @@ fn leftovers_damage_and_deaths_are_found_out() {
         let found = world.finish().violations;
         for kind in ["node ended", "damage", "lost", "frontier ahead of acks"] {
             assert!(
-                found.iter().any(|one| one.starts_with(kind)),
+                found.iter().any(|violation| violation.starts_with(kind)),
                 "{kind}: {found:?}"
             );
         }
@@ -435,9 +441,9 @@ mod long {
             play_all(&mut world, &[("serve", 500, &[(Kill, Source)])]);
             world.await_compaction().unwrap();
             play_all(&mut world, &[("source_report", 0, &[(Blackout, Source)])]);
-            for what in [TOLD, CANCELLED, REJECTED] {
-                wait_for(what, || {
-                    (world.load.recorder.get().counts.get(what) > Some(&0)).then_some(())
+            for counter in [TOLD, CANCELLED, REJECTED] {
+                wait_for(counter, || {
+                    (world.load.recorder.get().counts.get(counter) > Some(&0)).then_some(())
                 });
             }
             let verdict = world.finish();
@@ -485,8 +491,8 @@ mod long {
             let verdict = world.finish();
             eprint!("{}", report::figures(&verdict.counts));
             verdict.assert_clean();
-            for what in [DUPLICATE, IN_ORDER, IN_TURN] {
-                assert!(verdict.counts.contains_key(what), "{what}");
+            for counter in [DUPLICATE, IN_ORDER, IN_TURN] {
+                assert!(verdict.counts.contains_key(counter), "{counter}");
             }
         });
     }

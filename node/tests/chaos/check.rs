@@ -37,16 +37,16 @@ pub(crate) fn check(history: &mut History) {
     .concat()
     {
         match finding {
-            Ok(what) => history.count(what, 1),
-            Err(what) => history.violations.push(what),
+            Ok(counter) => history.count(counter, 1),
+            Err(violation) => history.violations.push(violation),
         }
     }
     let lost = history
         .violations
         .iter()
-        .filter(|one| one.starts_with("lost"))
+        .filter(|violation| violation.starts_with("lost"))
         .count();
-    for (what, count) in [
+    for (counter, count) in [
         ("records: lost", lost),
         (
             "records: acknowledged",
@@ -62,7 +62,7 @@ pub(crate) fn check(history: &mut History) {
             history.acks.iter().filter(|ack| ack.confirmed).count(),
         ),
     ] {
-        history.count(what, count as u64);
+        history.count(counter, count as u64);
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn promoted(history: &History, key: Key, then: Span) -> bool {
     history
         .excuses
         .iter()
-        .any(|one| one.reason == PROMOTION && one.key == key && one.acks.overlaps(then))
+        .any(|excuse| excuse.reason == PROMOTION && excuse.key == key && excuse.acks.overlaps(then))
 }
 
 /// In its topic and in that one's child, every acknowledged record was delivered until a consumer
@@ -165,12 +165,12 @@ pub(crate) fn journeys(history: &History) -> BTreeMap<(Place, Id), Span> {
         .iter()
         .enumerate()
         .filter_map(|(id, sent)| Some((sent.committed?, id, sent.acknowledged?)));
-    let answered = history.answers.iter().filter(|one| !one.is_duplicate);
-    let answered = answered.filter_map(|one| Some((one.place?, one.id, one.at)));
+    let answered = history.answers.iter().filter(|answer| !answer.is_duplicate);
+    let answered = answered.filter_map(|answer| Some((answer.place?, answer.id, answer.at)));
     let delivered = history
         .deliveries
         .iter()
-        .map(|one| (one.place, one.id, one.call.1));
+        .map(|delivery| (delivery.place, delivery.id, delivery.call.1));
     let stored = history
         .stored
         .iter()

@@ -31,7 +31,8 @@ pub(crate) struct Frame {
 }
 
 pub(crate) fn frames(file: &[u8]) -> Vec<Frame> {
-    let (mut at, mut found) = (0, Vec::new());
+    let mut at = 0;
+    let mut found = Vec::new();
     while let Some(header) = file.get(at..at + HEADER_BYTES) {
         let number = |field: Range<usize>| {
             header[field]
@@ -108,7 +109,8 @@ pub(crate) fn flip(
 }
 
 pub(crate) fn flip_at(path: &Path, at: usize, bit: u8, recorder: &Recorder) -> Option<()> {
-    let (bytes, dir) = (fs::read(path).ok()?, path.parent()?);
+    let bytes = fs::read(path).ok()?;
+    let dir = path.parent()?;
     let frames = frames(&bytes);
     if let Some(hit) = frames.iter().position(|frame| frame.bytes.contains(&at)) {
         // Nothing says that the last group was ever whole: the rest of it goes as a torn tail.

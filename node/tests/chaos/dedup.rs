@@ -38,28 +38,30 @@ pub(crate) fn stored_again(history: &History, id: Id, places: &[(Place, Span)]) 
 /// A `duplicate` answer names a place that holds the record, and no two answers say that they have
 /// stored it there.
 pub(crate) fn duplicates(history: &History) -> Vec<Finding> {
-    let (mut found, mut stored) = (Vec::new(), BTreeSet::new());
-    for one in &history.answers {
-        let (Some(place), sent) = (one.place, &history.sent[one.id]) else {
+    let mut found = Vec::new();
+    let mut stored = BTreeSet::new();
+    for answer in &history.answers {
+        let sent = &history.sent[answer.id];
+        let Some(place) = answer.place else {
             continue;
         };
-        let kind = match one.is_duplicate {
-            false if stored.insert((one.id, place)) => continue,
+        let kind = match answer.is_duplicate {
+            false if stored.insert((answer.id, place)) => continue,
             false => "repeat not marked",
             true if !sent.extras.has_id => {
-                found.push(Err(format!("duplicate without an id: {one:?}")));
+                found.push(Err(format!("duplicate without an id: {answer:?}")));
                 continue;
             }
-            true if history.stored.get(&place) == Some(&one.id) => {
+            true if history.stored.get(&place) == Some(&answer.id) => {
                 found.push(Ok(DUPLICATE.into()));
                 continue;
             }
             true => "duplicate of nothing",
         };
         found.push(
-            forgotten(history, one.id, place, Span(sent.at, one.at))
+            forgotten(history, answer.id, place, Span(sent.at, answer.at))
                 .map(|reason| format!("repeats: first copy gone, {reason}"))
-                .ok_or_else(|| format!("{kind}: {one:?} {sent:?}")),
+                .ok_or_else(|| format!("{kind}: {answer:?} {sent:?}")),
         );
     }
     found

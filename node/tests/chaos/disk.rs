@@ -114,10 +114,8 @@ impl fuser::Filesystem for Drive {
             return reply.error(Errno::EIO);
         }
         for (start, cached) in &state.cache {
-            let (from, to) = (
-                at.max(*start),
-                (at + u64::from(len)).min(start + cached.len() as u64),
-            );
+            let from = at.max(*start);
+            let to = (at + u64::from(len)).min(start + cached.len() as u64);
             if from < to {
                 bytes[(from - at) as usize..(to - at) as usize]
                     .copy_from_slice(&cached[(from - start) as usize..(to - start) as usize]);
@@ -213,7 +211,8 @@ pub(crate) fn mount_kinds(dirs: impl Iterator<Item = (PathBuf, Kind)>) -> Vec<Di
 
 impl Disk {
     fn new(dir: PathBuf, kind: Kind) -> Self {
-        let (path, served) = (dir.with_extension("img"), dir.with_extension("drive"));
+        let path = dir.with_extension("img");
+        let served = dir.with_extension("drive");
         fs::create_dir(&dir).unwrap();
         File::create(&served).unwrap();
         let image = File::create_new(&path).unwrap();

@@ -93,7 +93,8 @@ impl World {
         };
         say(format_args!("a spell of {shape:?}"));
         self.network.shape(shape);
-        let (began, result) = (now(), work(self));
+        let began = now();
+        let result = work(self);
         self.network.shape(Shape::default());
         say("the spell is over");
         let mut history = self.load.recorder.get();
@@ -106,7 +107,7 @@ impl World {
     }
 
     fn cast(&mut self, step: &str) -> Option<Cast> {
-        let mut names = Vec::from_iter(self.load.topics.iter().map(|one| one.name.as_str()));
+        let mut names = Vec::from_iter(self.load.topics.iter().map(|topic| topic.name.as_str()));
         // A detour may append, which only the load's topics allow.
         if detour(step).is_empty() && !self.load.recorder.get().waiting.is_empty() {
             names.push(WAITING);
@@ -134,18 +135,18 @@ impl World {
         let partition = topic
             .partitions
             .iter()
-            .filter(|one| one.target.is_empty() && may_give(&one.owner))
+            .filter(|partition| partition.target.is_empty() && may_give(&partition.owner))
             .choose(&mut self.rng)?;
         let targets = view
             .members
             .iter()
-            .filter(|one| one.id != partition.owner && !one.draining && one.status == "alive")
-            .filter(|one| may_take(&one.id));
-        let (source, target, leader) = (
-            host(&partition.owner)?,
-            host(&targets.choose(&mut self.rng)?.id)?,
-            host(&view.leader)?,
-        );
+            .filter(|member| {
+                member.id != partition.owner && !member.draining && member.status == "alive"
+            })
+            .filter(|member| may_take(&member.id));
+        let source = host(&partition.owner)?;
+        let target = host(&targets.choose(&mut self.rng)?.id)?;
+        let leader = host(&view.leader)?;
         let other = (0..self.machines.len())
             .filter(|host| ![source, target, leader].contains(host))
             .choose(&mut self.rng);
@@ -160,7 +161,8 @@ impl World {
         let steps = self.steps.watch(cast.key);
         let ids = cast.hosts.map(|host| self.machines[host].id());
         self.ask(async |client| {
-            let (index, target) = (PartitionIndex(cast.key.1), &ids[Role::Target as usize]);
+            let index = PartitionIndex(cast.key.1);
+            let target = &ids[Role::Target as usize];
             match client.move_to(&cast.topic, index, target).await {
                 // A busy machine may carry the order out after the client has given up.
                 Err(error) if error.outcome_unknown() && step != ANY_TIME => Ok(()),
@@ -196,7 +198,9 @@ impl World {
             match nudge {
                 Nudge::Fail => held.fail(),
                 Nudge::WaitMs(ms) => sleep_ms(ms),
-                Nudge::Append => drop(self.append(cast.host(Role::Source), cast.key, 200_000)),
+                Nudge::Append => {
+                    let _ = self.append(cast.host(Role::Source), cast.key, 200_000);
+                }
                 Nudge::Inject(fault, role) => self.inject(fault, cast.host(role), cast)?,
                 Nudge::Restart(role) => {
                     self.machines[cast.host(role)].kill();
@@ -240,7 +244,8 @@ impl World {
     }
 
     fn inject(&mut self, fault: Fault, host: usize, cast: &Cast) -> Option<()> {
-        let (hosts, rng) = (self.machines.len(), &mut self.rng);
+        let hosts = self.machines.len();
+        let rng = &mut self.rng;
         let machine = &mut self.machines[host];
         machine.trouble_begins();
         machine.trouble.disk |= matches!(

@@ -95,8 +95,8 @@ pub(crate) fn skew_us(history: &History, then: Span) -> Time {
 /// No consumer receives a record before it is due.
 pub(crate) fn due_times(history: &History) -> Vec<Finding> {
     let mut found = Vec::new();
-    for one in &history.deliveries {
-        let sent = &history.sent[one.id];
+    for delivery in &history.deliveries {
+        let sent = &history.sent[delivery.id];
         if sent.extras.headers > 0 {
             found.push(Ok("records: deliveries with headers".into()));
         }
@@ -104,12 +104,12 @@ pub(crate) fn due_times(history: &History) -> Vec<Finding> {
             found.push(Ok("records: deliveries with a dedup id".into()));
         }
         if sent.extras.delay_ms > 0 {
-            found.push(match sent.due().saturating_sub(one.call.1) {
+            found.push(match sent.due().saturating_sub(delivery.call.1) {
                 0 => Ok("records: deliveries after a delay".into()),
-                early_us if early_us <= skew_us(history, Span(sent.at, one.call.1)) => {
+                early_us if early_us <= skew_us(history, Span(sent.at, delivery.call.1)) => {
                     Ok("records: early by no more than a clock was wrong".into())
                 }
-                early_us => Err(format!("early: by {early_us} us: {one:?} {sent:?}")),
+                early_us => Err(format!("early: by {early_us} us: {delivery:?} {sent:?}")),
             });
         }
     }

@@ -47,7 +47,7 @@ fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
                     let members = world.ask(async |client| client.members().await)?.members;
                     members
                         .iter()
-                        .all(|one| one.role == "voter" || one.role == "leader")
+                        .all(|member| member.role == "voter" || member.role == "leader")
                         .then_some(())
                         .ok_or("not all vote".into())
                 })
@@ -101,7 +101,12 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
         world.load.recorder.get().dismissed.insert(id.clone());
         let life = |world: &World| {
             let view = world.ask(async |client| client.members().await).ok()?;
-            Some(view.members.iter().find(|one| one.id == id)?.incarnation)
+            Some(
+                view.members
+                    .iter()
+                    .find(|member| member.id == id)?
+                    .incarnation,
+            )
         };
         let before = wait_for("it is a member", || life(&world));
         world.machines[3].kill();
@@ -110,7 +115,7 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
             let view = world.ask(async |client| client.members().await).ok()?;
             view.members
                 .iter()
-                .any(|one| one.id == id && one.status == "dead")
+                .any(|member| member.id == id && member.status == "dead")
                 .then_some(())
         });
         // It registers, but the leader cannot send it the log.
@@ -167,7 +172,10 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
                 .ok()
         });
         let [leaving, coming] = [0, 1].map(|host| {
-            let owned = topic.partitions.iter().find(|one| one.owner == ids[host]);
+            let owned = topic
+                .partitions
+                .iter()
+                .find(|partition| partition.owner == ids[host]);
             (topic.id, owned.unwrap().index)
         });
         let order = |(_, index), host: usize| {
@@ -216,7 +224,8 @@ fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
         let mut world = World::new(dir, 1, 1);
         setup::block_on(async {
             let client = patient();
-            let (name, settings) = ("saved", Default::default());
+            let name = "saved";
+            let settings = Default::default();
             client.create_topic(name, 1, None, &settings).await?;
             let records = vec![Record::new(b"job".to_vec()); 2];
             client.produce_once(name, &records, None).await?;
@@ -253,7 +262,8 @@ fn nothing_is_read_for_consumers_that_gave_up_behind_a_slow_read() {
     };
     sandboxed(|dir| {
         let mut world = World::new(dir, 1, 1);
-        let (topic, settings) = ("slow", Default::default());
+        let topic = "slow";
+        let settings = Default::default();
         setup::block_on(async {
             let client = patient();
             client
@@ -311,12 +321,14 @@ mod long {
     fn an_answer_that_a_cut_has_held_back_brings_no_lease_that_is_over() {
         sandboxed(|dir| {
             let mut world = without_planner(dir, 2);
-            let (load, topic) = (&world.load, &world.load.topics[0]);
-            let (relay, owner) = (0, 1);
+            let load = &world.load;
+            let topic = &world.load.topics[0];
+            let relay = 0;
+            let owner = 1;
             let far = topic
                 .partitions
                 .iter()
-                .find(|one| one.owner == world.machines[owner].id());
+                .find(|partition| partition.owner == world.machines[owner].id());
             let take_for = async |client: &setup::Client, ms: u64| {
                 let end = now() + ms * 1_000;
                 while now() < end {
@@ -342,7 +354,7 @@ mod long {
                             &direct,
                             &load.recorder,
                             topic,
-                            far.map(|one| one.index),
+                            far.map(|partition| partition.index),
                             &mut ids,
                         )
                         .await;

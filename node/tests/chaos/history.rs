@@ -221,7 +221,7 @@ impl History {
     /// Which record a node has shown; a violation if nobody sent it like that.
     pub(crate) fn identify(&mut self, place: Place, got: &FullRecord) -> Option<Id> {
         let ((topic, _), _) = place;
-        let belongs = |sent| self.topics_of(sent).any(|one| one == topic);
+        let belongs = |sent| self.topics_of(sent).any(|name| name == topic);
         let Some(id) = id_at(&got.value).filter(|id| self.sent.get(*id).is_some_and(belongs))
         else {
             self.violations.push(format!("invented: at {place:?}"));
@@ -263,19 +263,19 @@ impl History {
 
     /// The new owner `node` had given up the handover of a partition at that time.
     pub(crate) fn unanswered(&mut self, key: Key, node: &str, at: Time) {
-        let flip = self.excuses.iter_mut().rfind(|one| {
-            [ANSWERED, UNANSWERED].contains(&one.reason)
-                && one.key == key
-                && one.node != node
-                && one.event <= at
+        let flip = self.excuses.iter_mut().rfind(|excuse| {
+            [ANSWERED, UNANSWERED].contains(&excuse.reason)
+                && excuse.key == key
+                && excuse.node != node
+                && excuse.event <= at
         });
         if let Some(flip) = flip {
             flip.reason = UNANSWERED;
         }
     }
 
-    pub(crate) fn count(&mut self, what: impl Into<String>, times: u64) {
-        *self.counts.entry(what.into()).or_default() += times;
+    pub(crate) fn count(&mut self, counter: impl Into<String>, times: u64) {
+        *self.counts.entry(counter.into()).or_default() += times;
     }
 }
 
@@ -289,9 +289,9 @@ impl Recorder {
 }
 
 /// A line of the test's own log, with both the history's time and that of the nodes' logs.
-pub(crate) fn say(what: impl std::fmt::Display) {
+pub(crate) fn say(message: impl std::fmt::Display) {
     eprintln!(
-        "{} {:>10} {what}",
+        "{} {:>10} {message}",
         humantime::format_rfc3339_millis(std::time::SystemTime::now()),
         now()
     );

@@ -49,8 +49,10 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
     let _ = client.delete_topic(WAITING).await;
     let mut settings = Settings::default();
     client.ensure_topic(DEAD, 1, &settings).await?;
-    (settings.max_deliveries, settings.dead_letter) = (100, DEAD.into());
-    (settings.delete_acked, settings.dedup_until_done) = (true, true);
+    settings.max_deliveries = 100;
+    settings.dead_letter = DEAD.into();
+    settings.delete_acked = true;
+    settings.dedup_until_done = true;
     settings.visibility_ms = HOUR_MS.into();
     client
         .create_topic_with(WAITING, 1, None, &settings)
@@ -82,10 +84,10 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
         }
         left = left.saturating_sub(got.len());
         let mut fillers = Vec::new();
-        for one in got {
-            match number_of(&one.record) {
-                Some(number) => jobs[number].lease = Some(one.lease),
-                None => fillers.push(one.lease),
+        for delivery in got {
+            match number_of(&delivery.record) {
+                Some(number) => jobs[number].lease = Some(delivery.lease),
+                None => fillers.push(delivery.lease),
             }
         }
         for acked in client.settle_once(WAITING, &fillers, Settle::Ack).await? {
@@ -149,7 +151,8 @@ async fn end_all(
     recorder: &Recorder,
     seen: &RefCell<BTreeSet<usize>>,
 ) -> Result<(), WireError> {
-    let (jobs, mut postponed) = (recorder.get().waiting.clone(), BTreeSet::new());
+    let jobs = recorder.get().waiting.clone();
+    let mut postponed = BTreeSet::new();
     for (number, job) in jobs.iter().enumerate() {
         match job.lease {
             None => cancel(client, recorder, number).await?,
@@ -160,7 +163,8 @@ async fn end_all(
         }
     }
     let mut options = WorkerOptions::new(16);
-    (options.until_empty, options.visibility_ms) = (true, 10_000);
+    options.until_empty = true;
+    options.visibility_ms = 10_000;
     let handler = async |task: Task| {
         if let Some(number) =
             number_of(&task.record).filter(|number| seen.borrow_mut().insert(*number))
@@ -199,24 +203,27 @@ impl World {
 
     pub(crate) fn await_compaction(&mut self) -> Result<(), String> {
         self.until(|world| {
-            let one = &world
+            let partition = &world
                 .ask(async |client| client.describe_topic(WAITING).await)?
                 .partitions[0];
-            let is_small = one.known && one.bytes < (JOBS * FILLERS * FILLER_BYTES * 3 / 4) as u64;
+            let is_small =
+                partition.known && partition.bytes < (JOBS * FILLERS * FILLER_BYTES * 3 / 4) as u64;
             is_small
                 .then_some(())
-                .ok_or(format!("not compacted: {one:?}"))
+                .ok_or(format!("not compacted: {partition:?}"))
         })
     }
 
     /// Checks the jobs, and deletes their topics.
     pub(crate) fn audit_waiting_jobs(&mut self) -> Result<(), String> {
-        let (recorder, seen) = (self.load.recorder.clone(), RefCell::default());
+        let recorder = self.load.recorder.clone();
+        let seen = RefCell::default();
         if recorder.get().waiting.is_empty() {
             return Ok(());
         }
         self.machines.iter().for_each(Machine::note_unanswered);
-        let (mut is_damaged, mut events) = (false, BTreeSet::new());
+        let mut is_damaged = false;
+        let mut events = BTreeSet::new();
         for name in [WAITING, DEAD] {
             let key = (
                 self.until(|world| world.ask(async |client| client.describe_topic(name).await))?
@@ -225,8 +232,8 @@ impl World {
             );
             let history = recorder.get();
             is_damaged |= history.holes.iter().any(|hole| hole.0 == key);
-            let excuses = history.excuses.iter().filter(|one| one.key == key);
-            events.extend(excuses.map(|one| one.reason));
+            let excuses = history.excuses.iter().filter(|excuse| excuse.key == key);
+            events.extend(excuses.map(|excuse| excuse.reason));
         }
         let is_excused = is_damaged || events.contains(PROMOTION);
         if !is_excused {

@@ -168,7 +168,7 @@ fn a_thousand_consumers_wait_and_each_gets_its_record() {
             });
             let offsets: std::collections::BTreeSet<_> = got
                 .into_iter()
-                .map(|one| one.unwrap()[0].lease.offset)
+                .map(|result| result.unwrap()[0].lease.offset)
                 .collect();
             assert_eq!(offsets.len(), clients.len());
         })
@@ -339,7 +339,7 @@ fn what_is_too_large_is_refused_in_words() {
             setup::block_on(async { patient(node).produce_once("loud", &large, None).await });
         assert_eq!(
             refused
-                .and_then(|mut each| Ok(each.remove(0)?))
+                .and_then(|mut results| Ok(results.remove(0)?))
                 .unwrap_err()
                 .code(),
             Some(ErrorCode::TooLarge)
@@ -423,12 +423,15 @@ mod long {
     fn readers_whose_calls_have_all_begun_before_the_first_answer() {
         first_bears("far", 2, 512, |nodes| {
             setup::block_on(async {
-                let (front, owner) = (&nodes[0], &nodes[1]);
+                let front = &nodes[0];
+                let owner = &nodes[1];
                 let client = patient(front);
                 let settings = Default::default();
                 let topic = client.create_topic("far", 2, None, &settings).await;
                 let owners = topic.unwrap().partitions.into_iter();
-                let far = (0..).zip(owners).find(|(_, one)| one.owner == "n2");
+                let far = (0..)
+                    .zip(owners)
+                    .find(|(_, partition)| partition.owner == "n2");
                 let far = PartitionIndex(far.unwrap().0);
                 readers(owner, "far", far).await;
                 let clients = readers(front, "loud", PartitionIndex(0)).await;

@@ -133,7 +133,8 @@ impl Drop for Running {
 impl Load {
     pub(crate) fn start(&self, job: Job, seed: u64) -> Running {
         let go_on = Arc::new(AtomicBool::new(true));
-        let (load, flag) = (self.clone(), go_on.clone());
+        let load = self.clone();
+        let flag = go_on.clone();
         // Two a topic: one goes on while the other waits for a silent node.
         let clients = if job.is_admin() {
             1
@@ -230,11 +231,12 @@ impl Load {
         } else {
             let got = client.consume_once_full(&topic.name, ask).await;
             let got = noted(&self.recorder, got).ok()?.into_iter();
-            got.map(|one| (one.record, one.lease, String::new()))
+            got.map(|delivery| (delivery.record, delivery.lease, String::new()))
                 .collect()
         };
         let call = Span(began, now());
-        let (mut held, mut history) = (Vec::new(), self.recorder.get());
+        let mut held = Vec::new();
+        let mut history = self.recorder.get();
         for (record, lease, handle) in got {
             let place = ((topic.id, lease.partition.0), lease.offset.0);
             if let Some(id) = history.identify(place, &record) {
@@ -285,7 +287,10 @@ impl Load {
                 let is_here = |(_, lease, _): &Held| {
                     view.partitions[lease.partition.0 as usize].owner == here
                 };
-                let owns_none = view.partitions.iter().all(|one| one.owner != here);
+                let owns_none = view
+                    .partitions
+                    .iter()
+                    .all(|partition| partition.owner != here);
                 (owns_none || held.iter().any(is_here)).then_some(())
             };
             wait_for(
@@ -367,7 +372,8 @@ impl Load {
     }
 
     async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
-        let (is_sqs, began) = (topic.name == SQS_QUEUE, now());
+        let is_sqs = topic.name == SQS_QUEUE;
+        let began = now();
         // Half of the nacks are postpones. One that an old member makes `unsupported` is just not
         // confirmed.
         let postpone_ms = match how {
@@ -387,17 +393,23 @@ impl Load {
         };
         let mut history = self.recorder.get();
         for (nth, &(index, ..)) in held.iter().enumerate() {
-            let one = &mut history.deliveries[index];
-            let (id, place, sqs_receive) = (one.id, one.place, is_sqs.then_some(one.call));
+            let delivery = &mut history.deliveries[index];
+            let id = delivery.id;
+            let place = delivery.place;
+            let sqs_receive = is_sqs.then_some(delivery.call);
             // SQS confirms a delete with an outdated handle too, and does nothing.
-            let may_be_outdated = is_sqs && one.free.0 <= now() + ROUNDING_US;
+            let may_be_outdated = is_sqs && delivery.free.0 <= now() + ROUNDING_US;
             let confirmed = results.get(nth) == Some(&true) && !may_be_outdated;
             let free = match how {
-                Settle::Ack => one.free,
+                Settle::Ack => delivery.free,
                 Settle::Nack { delay_ms } => (after_ms(began, delay_ms), "given back"),
                 Settle::Extend { visibility_ms } => (after_ms(began, visibility_ms), RAN_OUT),
             };
-            one.free = if confirmed { free } else { free.min(one.free) };
+            delivery.free = if confirmed {
+                free
+            } else {
+                free.min(delivery.free)
+            };
             if is_sqs && matches!(how, Settle::Ack) {
                 history.count(sqs::DELETED, confirmed.into());
             }
@@ -422,14 +434,17 @@ impl Load {
 /// Also notes where the logs of a topic that deletes records begin.
 pub(crate) fn note_frontiers(recorder: &Recorder, topic: &TopicView) {
     let mut history = recorder.get();
-    for one in &topic.partitions {
-        let key = (topic.id, one.index);
-        history.frontiers.push((now(), (key, one.frontier)));
+    for partition in &topic.partitions {
+        let key = (topic.id, partition.index);
+        history.frontiers.push((now(), (key, partition.frontier)));
         if topic.all_settings.delete_acked {
-            history.trims.push((now(), (key, one.start)));
+            history.trims.push((now(), (key, partition.start)));
         }
         if topic.settings.retention_ms > 0 {
-            history.starts.entry((key, one.start)).or_insert_with(now);
+            history
+                .starts
+                .entry((key, partition.start))
+                .or_insert_with(now);
         }
     }
 }

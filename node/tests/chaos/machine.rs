@@ -147,12 +147,14 @@ impl Machine {
             ("NARAD_CLOCK_FILE".into(), self.clock()),
         ];
         node.start();
-        (self.node, self.stopping) = (Some(node), false);
+        self.node = Some(node);
+        self.stopping = false;
     }
 
     fn ended(&mut self, status: ExitStatus) {
         self.node = None;
-        let (id, log) = (self.id(), self.log());
+        let id = self.id();
+        let log = self.log();
         let last = log.lines().rev().take(3).collect::<Vec<_>>().join(" / ");
         let dismissed = self.recorder.get().dismissed.contains(&id);
         let why = match status.code() {

@@ -16,17 +16,19 @@ pub(crate) const IN_TURN: &str = "order: pairs of a log delivered one at a time"
 /// A call with an unknown outcome may have stored any of its records, so those of one batch that
 /// was sent again have no order but the log's.
 fn precedes(history: &History, first: Id, next: Id) -> bool {
-    let (one, other) = (&history.sent[first], &history.sent[next]);
+    let earlier = &history.sent[first];
+    let later = &history.sent[next];
     first < next
-        && one
+        && earlier
             .acknowledged
-            .is_some_and(|at| one.is_taken_at_once || at <= other.at)
+            .is_some_and(|at| earlier.is_taken_at_once || at <= later.at)
 }
 
 /// Why an acknowledged record may come after later ones of its key.
 fn why_late(history: &History, id: Id, acks: &[&Ack]) -> Option<&'static str> {
     let sent = &history.sent[id];
-    let (place, taken) = (sent.committed?, Span(sent.at, sent.acknowledged?));
+    let place = sent.committed?;
+    let taken = Span(sent.at, sent.acknowledged?);
     let is_replaced = history.stored.get(&place) != Some(&id) && promoted(history, place.0, taken);
     let is_repeated = sent.extras.has_id && sent.last_call > taken.1;
     let is_acked_there = acks.iter().any(|ack| ack.place == place);
@@ -47,7 +49,12 @@ fn why_late(history: &History, id: Id, acks: &[&Ack]) -> Option<&'static str> {
 /// When a record is first received, an ack was sent for each one of its key that was acknowledged
 /// before it.
 pub(crate) fn order(history: &History) -> Vec<Finding> {
-    let received = grouped(history.deliveries.iter().map(|one| (one.id, one.call.1)));
+    let received = grouped(
+        history
+            .deliveries
+            .iter()
+            .map(|delivery| (delivery.id, delivery.call.1)),
+    );
     let first_received = |id| received.get(&id)?.iter().copied().min();
     let acks = grouped(history.acks.iter().map(|ack| (ack.id, ack)));
     let all = history.sent.iter().enumerate();
@@ -70,9 +77,10 @@ pub(crate) fn order(history: &History) -> Vec<Finding> {
                 true => "key not done",
                 false => "out of order",
             };
-            let [one, other] = [first, next].map(|id| &history.sent[id]);
+            let earlier = &history.sent[first];
+            let later = &history.sent[next];
             Some(Err(format!(
-                "{kind}: {next} came at {at}, before an ack of {first}: {other:?} {one:?}"
+                "{kind}: {next} came at {at}, before an ack of {first}: {later:?} {earlier:?}"
             )))
         })
         .collect()
@@ -82,7 +90,8 @@ pub(crate) fn order(history: &History) -> Vec<Finding> {
 /// unknown outcome stored.
 pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
     let received = history.deliveries.iter();
-    let received = grouped(received.map(|one| ((one.place, one.id), one.call.1)));
+    let received =
+        grouped(received.map(|delivery| ((delivery.place, delivery.id), delivery.call.1)));
     let acks = history.acks.iter();
     let acks = grouped(acks.map(|ack| ((ack.place, ack.id), ack.call.0)));
     let earliest = |times: Option<&Vec<Time>>| times?.iter().copied().min();
@@ -93,7 +102,8 @@ pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
     keys.values()
         .flat_map(|copies| copies.windows(2))
         .filter_map(|pair| {
-            let (first, next) = (pair[0], pair[1]);
+            let first = pair[0];
+            let next = pair[1];
             if first.0.0 != next.0.0 {
                 return Some(Err(format!("key in two partitions: {pair:?}")));
             }
@@ -113,8 +123,8 @@ pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
 pub(crate) fn marks(history: &History) -> Vec<Finding> {
     let answers = history.answers.iter();
     let in_wal = answers
-        .filter(|one| one.place.is_none() && history.sent[one.id].order_key.is_some())
-        .map(|one| Err(format!("ordered through a WAL: {one:?}")));
+        .filter(|answer| answer.place.is_none() && history.sent[answer.id].order_key.is_some())
+        .map(|answer| Err(format!("ordered through a WAL: {answer:?}")));
     let salvaged = history.salvaged.iter().map(|(id, place)| {
         let sent = &history.sent[*id];
         match promoted(history, place.0, Span(sent.at, Time::MAX)) {

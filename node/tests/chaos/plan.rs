@@ -224,7 +224,9 @@ pub(crate) struct Episode {
 pub(crate) fn options(seed: u64, old_program: Option<String>, is_always_old: bool) -> Options {
     // Not the numbers that the episodes get.
     let rng = &mut StdRng::seed_from_u64(!seed);
-    let (child, retention, users): (_, _, bool) = (rng.random(), rng.random(), rng.random());
+    let child = rng.random();
+    let retention = rng.random();
+    let users: bool = rng.random();
     let is_old = rng.random_ratio(1, 4) || is_always_old;
     let old_program = old_program.filter(|_| is_old);
     Options {

@@ -33,7 +33,10 @@ fn ask(node: &Node, words: &str) -> Option<String> {
     ))
     .output()
     .unwrap();
-    (output.status.success()).then(|| String::from_utf8(output.stdout).unwrap())
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8(output.stdout).unwrap())
 }
 
 /// Produces one record at a time, and returns their names.
@@ -68,7 +71,8 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
         wait_for("the topic is made", || {
             ask(node, "topic create t --partitions 2")
         });
-        let (mut acked, mut rng) = (Vec::new(), StdRng::seed_from_u64(1));
+        let mut acked = Vec::new();
+        let mut rng = StdRng::seed_from_u64(1);
         for (round, survival) in [0.0, 0.5].into_iter().enumerate() {
             // One partition alone gets no help from another's syncs. Then two write at once, and
             // share flushes.
@@ -76,7 +80,11 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
                 let node = &*node;
                 let spawn = |at| threads.spawn(move || produce(node, &disk.dir, round, at));
                 let producers: Vec<_> = (0..=round).map(spawn).collect();
-                acked.extend(producers.into_iter().flat_map(|one| one.join().unwrap()));
+                acked.extend(
+                    producers
+                        .into_iter()
+                        .flat_map(|producer| producer.join().unwrap()),
+                );
             });
             node.signal(Signal::SIGSTOP);
             disk.set(Health::Dead);

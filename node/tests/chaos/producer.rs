@@ -49,7 +49,7 @@ impl Producer {
         let partition = topic
             .partitions
             .choose(rng)
-            .map(|one| one.index)
+            .map(|partition| partition.index)
             .filter(|_| !topic.all_settings.ordered && rng.random_ratio(1, 2));
         produce(client, recorder, topic, partition, &mut self.unanswered).await;
         self.unanswered.is_empty()
@@ -67,7 +67,8 @@ impl Producer {
             let sent = &mut history.sent[id];
             sent.extras = Extras::draw(has_ids && rng.random_ratio(3, 4), self.delay_max_ms, rng);
             if topic.name == SQS_QUEUE {
-                (sent.extras.headers, sent.extras.at) = (0, None);
+                sent.extras.headers = 0;
+                sent.extras.at = None;
             }
             let key = self.made / KEY_RECORDS + rng.random_range(0..KEYS);
             sent.order_key = topic.all_settings.ordered.then_some(key);
@@ -116,31 +117,37 @@ pub(crate) async fn produce(
     let records: Vec<_> = ids.iter().map(|id| recorder.get().record(*id)).collect();
     ids.iter()
         .for_each(|id| recorder.get().sent[*id].attempts += 1);
-    let has_ids = records.iter().any(|one| one.extras.dedup_id().is_some());
-    let (partition, began) = (partition.filter(|_| !has_ids), now());
+    let has_ids = records
+        .iter()
+        .any(|record| record.extras.dedup_id().is_some());
+    let partition = partition.filter(|_| !has_ids);
+    let began = now();
     // SQS names no partition, and tells no place.
     let results: Vec<_> = if topic.name == SQS_QUEUE && partition.is_none() {
         let taken = sqs::send(client, &records).await;
-        recorder
-            .get()
-            .count(sqs::SENT, taken.iter().filter(|one| **one).count() as u64);
+        recorder.get().count(
+            sqs::SENT,
+            taken.iter().filter(|is_taken| **is_taken).count() as u64,
+        );
         let outcome = |is_taken: bool| is_taken.then_some((Produced::Accepted, false)).ok_or(None);
         taken.into_iter().map(outcome).collect()
     } else {
         let sending =
             client.produce_once_full(&topic.name, &records, partition.map(PartitionIndex));
-        let each: Vec<_> = match sending.await {
-            Ok(each) => each.into_iter().map(|one| Ok(one?)).collect(),
+        let results: Vec<_> = match sending.await {
+            Ok(results) => results.into_iter().map(|result| Ok(result?)).collect(),
             Err(error) => vec![Err(error); ids.len()],
         };
-        each.into_iter()
-            .map(|one| noted(recorder, one).map_err(|error| error.code()))
-            .map(|one| one.map(|stored| (stored.place, stored.is_duplicate)))
+        results
+            .into_iter()
+            .map(|result| noted(recorder, result).map_err(|error| error.code()))
+            .map(|result| result.map(|stored| (stored.place, stored.is_duplicate)))
             .collect()
     };
     let mut results = results.into_iter();
     ids.retain(|&id| {
-        let (history, at) = (&mut *recorder.get(), now());
+        let history = &mut *recorder.get();
+        let at = now();
         let sent = &mut history.sent[id];
         sent.last_call = at;
         let (place, is_duplicate) = match results.next().unwrap() {
@@ -157,7 +164,8 @@ pub(crate) async fn produce(
             Produced::Accepted => None,
         };
         if sent.acknowledged.is_none() {
-            (sent.acknowledged, sent.committed) = (Some(at), place);
+            sent.acknowledged = Some(at);
+            sent.committed = place;
             sent.is_taken_at_once = sent.attempts == 1;
         }
         history.answers.push(Answer {

@@ -17,12 +17,13 @@ pub(crate) fn redeliveries(history: &History) -> Vec<Finding> {
         history
             .deliveries
             .iter()
-            .map(|one| ((one.id, one.place), one)),
+            .map(|delivery| ((delivery.id, delivery.place), delivery)),
     );
     let pairs = deliveries.values().flat_map(|all| all.windows(2));
     pairs
         .map(|pair| {
-            let (first, again) = (pair[0], pair[1]);
+            let first = pair[0];
+            let again = pair[1];
             let acks = acks.get(&(again.id, again.place));
             match acks.and_then(|acks| acks.iter().rfind(|ack| ack.call.1 < again.call.0)) {
                 Some(ack) => after_ack(history, ack, again),
@@ -38,17 +39,16 @@ fn cause(
     again: &Delivered,
     covers: impl Fn(&Excuse) -> bool,
 ) -> Result<&'static str, &'static str> {
-    let events = history
-        .excuses
-        .iter()
-        .filter(|one| one.key == again.place.0 && one.event <= again.call.1 && covers(one));
-    let mut reasons = events.map(|one| one.reason);
+    let events = history.excuses.iter().filter(|excuse| {
+        excuse.key == again.place.0 && excuse.event <= again.call.1 && covers(excuse)
+    });
+    let mut reasons = events.map(|excuse| excuse.reason);
     let excuse = reasons.clone().rfind(|reason| !NO_EXCUSE.contains(reason));
     excuse.ok_or_else(|| reasons.next_back().unwrap_or("no event"))
 }
 
 fn after_ack(history: &History, ack: &Ack, again: &Delivered) -> Finding {
-    cause(history, again, |one| one.acks.overlaps(ack.call))
+    cause(history, again, |excuse| excuse.acks.overlaps(ack.call))
         // SQS also confirms a delete whose lease the owner no longer has.
         .or_else(|blamed| lease_lost(history, ack.sqs_receive.ok_or(blamed)?, again))
         .map(|reason| format!("delivered again: after its ack, {reason}"))
@@ -59,9 +59,9 @@ fn before_ack(history: &History, first: &Delivered, again: &Delivered) -> Findin
     // Answers may overtake each other.
     let in_time = [(first, again), (again, first)]
         .into_iter()
-        .find(|(one, next)| one.free.0 <= next.call.1 + ROUNDING_US);
-    if let Some((one, _)) = in_time {
-        return Ok(format!("delivered again: {}", one.free.1));
+        .find(|(earlier, next)| earlier.free.0 <= next.call.1 + ROUNDING_US);
+    if let Some((earlier, _)) = in_time {
+        return Ok(format!("delivered again: {}", earlier.free.1));
     }
     lease_lost(history, first.call, again)
         .map(|reason| format!("delivered again: before its time, {reason}"))
@@ -74,12 +74,10 @@ fn lease_lost(
     call: Span,
     again: &Delivered,
 ) -> Result<&'static str, &'static str> {
-    let (between, receipt) = (
-        Span(call.0, again.call.1),
-        Span(call.0, call.1 + RECEIPT_US),
-    );
-    match cause(history, again, |one| {
-        one.event >= call.0 || one.acks.overlaps(call)
+    let between = Span(call.0, again.call.1);
+    let receipt = Span(call.0, call.1 + RECEIPT_US);
+    match cause(history, again, |excuse| {
+        excuse.event >= call.0 || excuse.acks.overlaps(call)
     }) {
         Err(_) if receipt.overlaps_any(&history.breaks) => Ok("leased while connections broke"),
         Err(_) if between.overlaps_any(&history.leaps) => Ok("a wrong clock"),
@@ -93,7 +91,7 @@ pub(crate) fn held_across(history: &History) -> Vec<Finding> {
         history
             .deliveries
             .iter()
-            .map(|one| ((one.id, one.place), one)),
+            .map(|delivery| ((delivery.id, delivery.place), delivery)),
     );
     let mut found = Vec::new();
     for ack in history.acks.iter().filter(|ack| ack.confirmed) {
@@ -104,8 +102,8 @@ pub(crate) fn held_across(history: &History) -> Vec<Finding> {
         let events = history
             .excuses
             .iter()
-            .filter(|one| one.key == ack.place.0 && held.contains(&one.event));
-        let reasons: BTreeSet<_> = events.map(|one| one.reason).collect();
+            .filter(|excuse| excuse.key == ack.place.0 && held.contains(&excuse.event));
+        let reasons: BTreeSet<_> = events.map(|excuse| excuse.reason).collect();
         found.extend(
             reasons
                 .iter()

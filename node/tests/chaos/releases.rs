@@ -43,8 +43,8 @@ impl World {
             };
             let spell = plan::spell(&mut self.rng);
             let is_played = self.in_spell(spell, |world| world.play(&episode))?;
-            let what = "episodes with a move to or from an old node";
-            self.load.recorder.get().count(what, is_played.into());
+            let counter = "episodes with a move to or from an old node";
+            self.load.recorder.get().count(counter, is_played.into());
         }
         self.party = None;
         Ok(())
@@ -73,7 +73,10 @@ impl World {
         // A move that began before the upgrade may end without a handover.
         self.until(|world| {
             let moves = world.ask(async |client| client.moves().await)?.moves;
-            (moves.is_empty().then_some(())).ok_or(format!("stuck: {moves:?}"))
+            moves
+                .is_empty()
+                .then_some(())
+                .ok_or(format!("stuck: {moves:?}"))
         })?;
         let mut history = self.load.recorder.get();
         history.upgrade = Some(upgrade);

@@ -16,8 +16,8 @@ pub(crate) fn add(dir: &Path, round: &Counts) {
     let mut counts: Counts = fs::read(&path)
         .map(|bytes| serde_json::from_slice(&bytes).unwrap())
         .unwrap_or_default();
-    for (what, count) in round {
-        *counts.entry(what.clone()).or_default() += count;
+    for (counter, count) in round {
+        *counts.entry(counter.clone()).or_default() += count;
     }
     fs::write(path, serde_json::to_vec_pretty(&counts).unwrap()).unwrap();
     fs::write(
@@ -30,8 +30,8 @@ pub(crate) fn add(dir: &Path, round: &Counts) {
 pub(crate) fn figures(counts: &Counts) -> String {
     counts
         .iter()
-        .filter(|(what, _)| !what.starts_with('@'))
-        .map(|(what, count)| format!("{count:>9}  {what}\n"))
+        .filter(|(counter, _)| !counter.starts_with('@'))
+        .map(|(counter, count)| format!("{count:>9}  {counter}\n"))
         .collect()
 }
 
@@ -40,7 +40,8 @@ fn coverage(counts: &Counts) -> String {
     let mut text = String::from(
         "Faults by step, on source/target/leader/other. '.': not reached; '-': not possible.\n",
     );
-    let (mut reached, mut possible) = (0, 0);
+    let mut reached = 0;
+    let mut possible = 0;
     for faults in FAULTS.chunks(7) {
         let mut table = comfy_table::Table::new();
         table.load_preset(comfy_table::presets::NOTHING).set_header(

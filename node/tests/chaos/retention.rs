@@ -57,7 +57,8 @@ pub(crate) fn ages(history: &History) -> Vec<Finding> {
     journeys(history)
         .into_iter()
         .filter_map(|((place, id), journey)| {
-            let (at, sent) = (deleted_by(history, place)?, &history.sent[id]);
+            let at = deleted_by(history, place)?;
+            let sent = &history.sent[id];
             // The place may have gone to another record.
             let replaced = history.destroyed.contains(&id) || promoted(history, place.0, journey);
             (!replaced && !is_old(history, id, at)).then(|| {

@@ -56,7 +56,8 @@ impl Options {
 
     /// They live through a round. A child also gets records of its own.
     pub(crate) fn topics(&self) -> impl Iterator<Item = Topic> {
-        let (is_full, has_usual) = (!self.is_light, !(self.is_light && self.upkeep));
+        let is_full = !self.is_light;
+        let has_usual = !(self.is_light && self.upkeep);
         [
             (has_usual, "orders", if is_full { 5 } else { 3 }, None, 0),
             (is_full || self.child, "mail", 2, None, 0),

@@ -22,7 +22,10 @@ async fn call(client: &Client, action: &str, mut request: Value) -> Option<Value
     let config = ureq::Agent::config_builder()
         .proxy(None)
         .timeout_global(Some(client.options().deadline));
-    let post = (config.build().new_agent().post(url))
+    let post = config
+        .build()
+        .new_agent()
+        .post(url)
         .content_type("application/x-amz-json-1.0")
         .header("X-Amz-Target", format!("AmazonSQS.{action}"));
     let exchange = move || post.send(request.to_string())?.body_mut().read_to_vec();
@@ -38,7 +41,7 @@ async fn batch(client: &Client, action: &str, mut entries: Vec<Value>) -> Vec<bo
     let answer = call(client, action, json!({ "Entries": entries })).await;
     let answer = answer.unwrap_or_default();
     let good = || answer["Successful"].as_array().into_iter().flatten();
-    let is_good = |entry: &Value| good().any(|one| one["Id"] == entry["Id"]);
+    let is_good = |entry: &Value| good().any(|successful| successful["Id"] == entry["Id"]);
     entries.iter().map(is_good).collect()
 }
 
@@ -96,7 +99,9 @@ pub(crate) async fn settle(
     handles: impl Iterator<Item = &String>,
     how: Settle,
 ) -> Vec<bool> {
-    let mut entries: Vec<_> = handles.map(|one| json!({ "ReceiptHandle": one })).collect();
+    let mut entries: Vec<_> = handles
+        .map(|handle| json!({ "ReceiptHandle": handle }))
+        .collect();
     let (Settle::Nack { delay_ms: ms } | Settle::Extend { visibility_ms: ms }) = how else {
         return batch(client, "DeleteMessageBatch", entries).await;
     };

@@ -36,7 +36,8 @@ pub(crate) fn socket(node: &str) -> String {
 
 impl Steps {
     pub(crate) fn listen(&self, node: String, recorder: Recorder) {
-        let (steps, listener) = (self.clone(), UnixListener::bind(socket(&node)).unwrap());
+        let steps = self.clone();
+        let listener = UnixListener::bind(socket(&node)).unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 steps.hear(&node, stream, &recorder);
@@ -59,7 +60,8 @@ impl Steps {
             return;
         };
         let key = (topic.parse().unwrap(), partition.parse().unwrap());
-        let (mut state, mut history) = (self.0.lock().unwrap(), recorder.get());
+        let mut state = self.0.lock().unwrap();
+        let mut history = recorder.get();
         if let [source, move_id] = *of {
             let (began, frozen) = state.moves.entry(move_id.into()).or_insert((now(), now()));
             let excuse = |reason, from| Excuse {
@@ -81,7 +83,7 @@ impl Steps {
             for excuse in history
                 .excuses
                 .iter_mut()
-                .filter(|one| one.key == key && one.node == node)
+                .filter(|excuse| excuse.key == key && excuse.node == node)
             {
                 excuse.acks.1 = excuse.acks.1.min(now());
             }

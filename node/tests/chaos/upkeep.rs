@@ -37,14 +37,15 @@ impl Load {
         let topic = self
             .topics
             .iter()
-            .find(|one| one.name == PURGED)
+            .find(|topic| topic.name == PURGED)
             .unwrap()
             .id;
         // What a frontier has passed by now, this order cannot excuse.
         if let Ok(view) = client.describe_topic(PURGED).await {
             note_frontiers(&self.recorder, &view);
         }
-        let (client, began) = (setup::with_deadline(client, setup::ORDER_DEADLINE), now());
+        let client = setup::with_deadline(client, setup::ORDER_DEADLINE);
+        let began = now();
         let unreached = if action == Action::Purge {
             let answer = client.purge_topic(PURGED, false).await;
             answer.map(|view| view.unreached)
@@ -86,7 +87,7 @@ impl Load {
 
 fn orders(history: &History, action: Action, topic: u64) -> impl Iterator<Item = &Order> {
     let all = history.orders.iter();
-    all.filter(move |one| one.action == action && one.topic == topic)
+    all.filter(move |command| command.action == action && command.topic == topic)
 }
 
 /// Whether a purge may have ended a record by `at`. `None` is a record whose place nobody has
@@ -99,28 +100,28 @@ pub(crate) fn may_be_purged(history: &History, topic: u64, id: Option<Id>, at: T
 /// What was acknowledged before a purge is not delivered after it. A crash is no excuse: a purge is
 /// saved first.
 pub(crate) fn purges(history: &History) -> Vec<Finding> {
-    let judge = |one: &Delivered| {
-        let sent = &history.sent[one.id];
+    let judge = |delivery: &Delivered| {
+        let sent = &history.sent[delivery.id];
         let taken = Span(sent.at, sent.acknowledged?);
         let purge = orders(history, Action::Purge, sent.topic)
             .filter(|purge| purge.is_whole && taken.1 < purge.call.0)
-            .filter(|purge| purge.call.1 + ROUNDING_US < one.call.0)
+            .filter(|purge| purge.call.1 + ROUNDING_US < delivery.call.0)
             .last()?;
         let forgotten = history.excuses.iter().find(|excuse| {
             [UNANSWERED, PROMOTION].contains(&excuse.reason)
-                && excuse.key == one.place.0
+                && excuse.key == delivery.place.0
                 && excuse.acks.overlaps(purge.call)
         });
         // A call that its producer or a node has given up may still store a copy.
         let has_stray_copy = sent.attempts > 1 || taken.overlaps_any(&history.breaks);
-        let is_stray = has_stray_copy && sent.committed != Some(one.place);
+        let is_stray = has_stray_copy && sent.committed != Some(delivery.place);
         let reason = forgotten
             .map(|excuse| excuse.reason)
             .or(is_stray.then_some("a copy that came late"));
         Some(
             reason
                 .map(|reason| format!("records: delivered after a purge, {reason}"))
-                .ok_or_else(|| format!("delivered after a purge: {one:?} {purge:?} {sent:?}")),
+                .ok_or_else(|| format!("delivered after a purge: {delivery:?} {purge:?} {sent:?}")),
         )
     };
     history.deliveries.iter().filter_map(judge).collect()
@@ -138,17 +139,17 @@ fn pause_over(history: &History, topic: u64, then: Span) -> Option<&Order> {
 
 /// Nothing is leased from the answer to a pause until a resume is sent.
 pub(crate) fn pauses(history: &History) -> Vec<Finding> {
-    let judge = |one: &Delivered| {
-        let sent = &history.sent[one.id];
+    let judge = |delivery: &Delivered| {
+        let sent = &history.sent[delivery.id];
         // A node may relay a lease that it got for an earlier call, but none that is older than its
         // record.
-        let relayed = Span(one.call.0.saturating_sub(RECEIPT_US), one.call.1);
+        let relayed = Span(delivery.call.0.saturating_sub(RECEIPT_US), delivery.call.1);
         let leased = match relayed.overlaps_any(&history.breaks) {
             true => Span(sent.at, relayed.1),
             false => Span(sent.at.max(relayed.0), relayed.1),
         };
         match pause_over(history, sent.topic, leased) {
-            Some(pause) => Some(Err(format!("delivered in a pause: {one:?} {pause:?}"))),
+            Some(pause) => Some(Err(format!("delivered in a pause: {delivery:?} {pause:?}"))),
             None => pause_over(history, sent.topic, Span(sent.at, sent.acknowledged?))
                 .map(|_| Ok(WAITED.into())),
         }

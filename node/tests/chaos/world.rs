@@ -66,7 +66,8 @@ impl World {
         }
         let disks = disk::mount_all((1..=hosts).map(|n| dir.join(format!("n{n}"))));
         let network = Network::try_new(hosts, seed).unwrap();
-        let (steps, recorder) = (Steps::default(), Recorder::default());
+        let steps = Steps::default();
+        let recorder = Recorder::default();
         let machines = disks
             .into_iter()
             .enumerate()
@@ -107,7 +108,12 @@ impl World {
         }
         for topic in options.topics() {
             let view = world.until(|world| world.create(&topic)).unwrap();
-            if let Some(parent) = world.load.topics.iter().find(|one| one.name == view.parent) {
+            if let Some(parent) = world
+                .load
+                .topics
+                .iter()
+                .find(|topic| topic.name == view.parent)
+            {
                 world
                     .load
                     .recorder
@@ -132,7 +138,8 @@ impl World {
     }
 
     fn create(&self, topic: &Topic) -> Result<TopicView, String> {
-        let (name, partitions) = (topic.name, topic.partitions);
+        let name = topic.name;
+        let partitions = topic.partitions;
         let settings = TopicSettingsView {
             retention_ms: topic.retention_ms,
             ..setup::topic_settings()
@@ -168,7 +175,12 @@ impl World {
         self.load
             .topics
             .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|one| (topic.id, one.index)))
+            .flat_map(|topic| {
+                topic
+                    .partitions
+                    .iter()
+                    .map(|partition| (topic.id, partition.index))
+            })
             .collect()
     }
 

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 /// The text in each wide encoding, with and without a byte order mark.
 fn wide(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let forms = [text.to_owned(), format!("\u{feff}{text}")].map(|text| {
-        let (short, long) = (|| text.encode_utf16(), || text.chars().map(u32::from));
+        let short = || text.encode_utf16();
+        let long = || text.chars().map(u32::from);
         [
             ("UTF-16LE", short().flat_map(u16::to_le_bytes).collect()),
             ("UTF-16BE", short().flat_map(u16::to_be_bytes).collect()),
@@ -227,10 +228,8 @@ fn a_file_of_settings_is_read_whole_or_named() {
 #[test]
 fn wide_contexts_and_secrets_are_named() {
     let (cluster, server) = founding(1, &[]);
-    let (secret, contexts) = (
-        cluster.dir.join("secret"),
-        cluster.dir.join("narad/contexts.toml"),
-    );
+    let secret = cluster.dir.join("secret");
+    let contexts = cluster.dir.join("narad/contexts.toml");
     std::fs::create_dir(cluster.dir.join("narad")).unwrap();
     for (name, bytes) in wide("# correct horse\r\n") {
         std::fs::write(&secret, &bytes).unwrap();

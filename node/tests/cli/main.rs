@@ -127,13 +127,15 @@ fn topics_live_and_die() {
 
 /// Rows are written at their place, one by one.
 fn watching_fits_a_small_window(server: &str) {
-    let (rows, columns) = (3, 30);
+    let rows = 3;
+    let columns = 30;
     let (mut seen, inner) = window(rows, columns);
     let mut child = narad(server, &["cluster", "members", "--watch"])
         .stdout(inner)
         .spawn()
         .expect("narad runs");
-    let (mut shown, mut part) = (String::new(), [0; 4_096]);
+    let mut shown = String::new();
+    let mut part = [0; 4_096];
     while !shown.contains("more rows") {
         let count = seen.read(&mut part).expect("the command shows more");
         shown.push_str(&String::from_utf8_lossy(&part[..count]));
@@ -394,7 +396,8 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
     let (mut cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     produce(&server, "t", "kept\n");
-    let (dir, port) = (cluster.nodes[0].dir.clone(), cluster.nodes[0].port);
+    let dir = cluster.nodes[0].dir.clone();
+    let port = cluster.nodes[0].port;
     let refused = |id: &str, dir: &std::path::Path, port: u16, says: &str| {
         let mut node = Node::new(env!("CARGO_BIN_EXE_narad"), id, dir, port);
         node.set("--peers", &format!("{id}={}", node.addr()));

@@ -13,7 +13,7 @@ fn repository() -> &'static Path {
 fn anchor(heading: &str) -> String {
     let kept = heading
         .chars()
-        .filter(|one| one.is_alphanumeric() || [' ', '-', '_'].contains(one));
+        .filter(|character| character.is_alphanumeric() || [' ', '-', '_'].contains(character));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
@@ -25,7 +25,8 @@ struct Page {
 
 fn parse(path: &Path) -> Page {
     let text = std::fs::read_to_string(path).unwrap();
-    let (mut page, mut heading) = (Page::default(), String::new());
+    let mut page = Page::default();
+    let mut heading = String::new();
     for event in Parser::new_ext(&text, Options::ENABLE_TABLES) {
         match event {
             Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
@@ -49,7 +50,11 @@ fn is_alive(root: &Path, page: &Path, link: &str) -> bool {
     };
     target.canonicalize().is_ok_and(|target| {
         target.starts_with(root.canonicalize().unwrap())
-            && (anchor.is_empty() || parse(&target).anchors.iter().any(|one| one == anchor))
+            && (anchor.is_empty()
+                || parse(&target)
+                    .anchors
+                    .iter()
+                    .any(|defined| defined == anchor))
     })
 }
 
@@ -98,7 +103,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         .collect();
     assert_eq!(dead_links(dir.path(), &pages), [""; 0]);
     let links =
-        |pages: &[PathBuf]| -> usize { pages.iter().map(|one| parse(one).links.len()).sum() };
+        |pages: &[PathBuf]| -> usize { pages.iter().map(|page| parse(page).links.len()).sum() };
     let sources = repository_pages();
     assert_eq!(
         (pages.len(), links(&pages)),

@@ -40,7 +40,8 @@ pub(crate) fn window(rows: u16, columns: u16) -> (File, File) {
         ws_xpixel: 0,
         ws_ypixel: 0,
     };
-    let (mut seen, mut inner) = (-1, -1);
+    let mut seen = -1;
+    let mut inner = -1;
     // SAFETY: both descriptors are written before they are used, name and modes may be null.
     let made = unsafe {
         nix::libc::openpty(

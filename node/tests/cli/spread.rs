@@ -10,7 +10,9 @@ fn counts(server: &str, topic: &str) -> Vec<u64> {
     let view: Value =
         serde_json::from_str(&ok(server, &["--json", "topic", "describe", topic])).unwrap();
     let partitions = view["partitions"].as_array().unwrap().iter();
-    partitions.map(|one| one["hwm"].as_u64().unwrap()).collect()
+    partitions
+        .map(|partition| partition["hwm"].as_u64().unwrap())
+        .collect()
 }
 
 #[test]
@@ -50,7 +52,9 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
     ok(&server, &["topic", "create", "t", "--partitions", "4"]);
     // By chance, one node would get fewer than two of so many less than once in a billion tests.
     let produce_one = || ok(&server, &["produce", "t", "--count", "1", "--size", "1"]);
-    (0..40).for_each(|_| drop(produce_one()));
+    for _ in 0..40 {
+        produce_one();
+    }
     let spread = counts(&server, "t");
     assert!(spread.iter().all(|count| *count > 0), "{spread:?}");
 
@@ -64,6 +68,8 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
         &other.addr(),
         &["topic", "create", "t", "--partitions", "1"],
     );
-    (0..10).for_each(|_| drop(produce_one()));
+    for _ in 0..10 {
+        produce_one();
+    }
     assert_eq!(counts(&other.addr(), "t"), [0]);
 }

@@ -29,8 +29,8 @@ struct Queue {
     server: String,
 }
 
-fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
-    crate::support::wait_for(what, || is_so().then_some(()));
+fn wait_for(label: &str, mut is_so: impl FnMut() -> bool) {
+    crate::support::wait_for(label, || is_so().then_some(()));
 }
 
 /// Is killed when its test fails.
@@ -70,7 +70,7 @@ impl Queue {
 
     fn produce_json(&self, records: &[Value]) {
         let file = self.cluster.dir.join("records");
-        let lines: String = records.iter().map(|one| format!("{one}\n")).collect();
+        let lines: String = records.iter().map(|record| format!("{record}\n")).collect();
         std::fs::write(&file, lines).unwrap();
         let args = [
             "produce",
@@ -146,8 +146,13 @@ impl Queue {
     /// Takes so many records; each as its value and its count of deliveries.
     fn take(&self, count: usize) -> Vec<String> {
         let lines = json_lines(&self.ok(&format!("consume t --json --follow --count {count}")));
-        let shown =
-            |one: &Value| format!("{}{}", one["value"].as_str().unwrap(), one["deliveries"]);
+        let shown = |record: &Value| {
+            format!(
+                "{}{}",
+                record["value"].as_str().unwrap(),
+                record["deliveries"]
+            )
+        };
         lines.iter().map(shown).collect()
     }
 
@@ -200,8 +205,8 @@ fn a_command_gets_the_value_as_input_and_the_rest_as_variables() {
         let all = queue.bytes(&format!("env{offset}"));
         let ours = all
             .split(|byte| *byte == 0)
-            .filter_map(|one| one.strip_prefix(b"NARAD_"));
-        let mut got = Vec::from_iter(ours.map(|one| one.escape_ascii().to_string()));
+            .filter_map(|variable| variable.strip_prefix(b"NARAD_"));
+        let mut got = Vec::from_iter(ours.map(|variable| variable.escape_ascii().to_string()));
         let names = [
             "HE",
             "KEY",
@@ -211,7 +216,7 @@ fn a_command_gets_the_value_as_input_and_the_rest_as_variables() {
             "OFFSET",
             "DELIVERIES",
         ];
-        got.retain(|one| names.iter().any(|name| one.starts_with(name)));
+        got.retain(|variable| names.iter().any(|name| variable.starts_with(name)));
         let place = format!("OFFSET={offset}");
         let mut wanted = [own, &["TOPIC=t", "PARTITION=0", &place, "DELIVERIES=1"]].concat();
         got.sort();
@@ -239,10 +244,16 @@ fn a_failure_is_retried_and_its_dead_letter_says_why() {
     assert_eq!(queue.totals(), [1, 9, 0]);
     assert!(queue.text("errors").contains("first\nno such customer\n"));
     let dead = json_lines(&queue.ok("consume dead --json --follow --count 4"));
-    let why = |one: &Value| one["headers"]["narad.reason"].as_str().unwrap().to_owned();
+    let why = |record: &Value| {
+        record["headers"]["narad.reason"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
     let mut reasons = Vec::from_iter(dead.iter().map(why));
     reasons.sort();
-    let (signal, long) = ("killed by signal 15 (SIGTERM)", "x".repeat(512));
+    let signal = "killed by signal 15 (SIGTERM)";
+    let long = "x".repeat(512);
     assert_eq!(reasons, ["exit code 3", signal, "no such customer", &long]);
 }
 

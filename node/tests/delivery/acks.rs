@@ -33,7 +33,7 @@ async fn consume(
         let codes = answer
             .get_acked()?
             .iter()
-            .map(|one| match one.which().unwrap() {
+            .map(|outcome| match outcome.which().unwrap() {
                 Which::Ok(()) => ErrorCode::Ok,
                 Which::Error(fault) => read_fault(fault.unwrap()).unwrap().code,
             });
@@ -61,7 +61,8 @@ fn a_consume_acks_the_leases_of_its_node_first_and_says_what_became_of_each() {
             .remove(0)
             .owner;
         let at = ids.iter().position(|id| *id == owner).unwrap();
-        let (own, other) = (&addrs[at], &addrs[(at + 1) % 3]);
+        let own = &addrs[at];
+        let other = &addrs[(at + 1) % 3];
         let client = Client::new(vec![own.clone()]);
         let records = ["a", "b", "c"].map(text);
         client

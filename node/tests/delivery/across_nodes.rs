@@ -30,7 +30,8 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
             .collect();
         assert!(owners.len() >= 2, "partitions on several nodes: {owners:?}");
         let mut wanted = BTreeSet::new();
-        let (mut committed, mut accepted) = (0, 0);
+        let mut committed = 0;
+        let mut accepted = 0;
         for (n, addr) in to.iter().enumerate() {
             let at = Client::new(vec![addr.clone()]);
             for partition in 0..6 {
@@ -54,9 +55,10 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
         assert!(committed > 0 && accepted > 0, "{committed} {accepted}");
         wanted
     });
-    let (one, other) = (addrs[0].clone(), addrs[1].clone());
+    let first_addr = addrs[0].clone();
+    let other = addrs[1].clone();
     let expected = wanted.clone();
-    with_client(vec![one], async move |client| {
+    with_client(vec![first_addr], async move |client| {
         let seen = drain(&client, "orders", &expected).await;
         assert_eq!(seen.keys().cloned().collect::<BTreeSet<_>>(), expected);
         // Each in the partition that its producer named, and only once.
@@ -68,7 +70,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
             let values: Vec<String> = batch
                 .records
                 .iter()
-                .map(|one| String::from_utf8(one.record.value.clone()).unwrap())
+                .map(|stored| String::from_utf8(stored.record.value.clone()).unwrap())
                 .collect();
             assert_eq!(values.len(), 3, "{values:?}");
             assert!(
@@ -224,7 +226,9 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
             vec![Record::new(vec![7; 1 << 20]); 4],
             vec![Record::new(vec![9; 408]); 10_000],
         ];
-        let (mut committed, mut accepted, mut sent) = (0, 0, 0);
+        let mut committed = 0;
+        let mut accepted = 0;
+        let mut sent = 0;
         for addr in &to {
             let at = Client::new(vec![addr.clone()]);
             for batch in &batches {

@@ -19,7 +19,7 @@ const SCATTERED: [&str; 2] = ["--shards=8", "--move-connections=false"];
 const LONG_MS: u32 = 60_000;
 
 async fn produce(client: &Client, topic: &str, partition: u32, values: &[String]) {
-    let records: Vec<_> = values.iter().map(|one| text(one).key("k")).collect();
+    let records: Vec<_> = values.iter().map(|value| text(value).key("k")).collect();
     let stored = client.produce_once(topic, &records, Some(PartitionIndex(partition)));
     assert!(stored.await.unwrap().iter().all(Result::is_ok));
 }
@@ -88,7 +88,9 @@ fn waiting_consumers_get_records_in_the_order_of_their_arrival_on_any_shard() {
     with_client(addrs.clone(), async move |client| {
         topic(&client, "t", 1, TopicSettingsView::default()).await;
         let consumers = [(); 24].map(|()| Client::new(addrs.clone()));
-        let (addr, mut nodes, mut polls) = (addrs[0].as_str().into(), Vec::new(), Vec::new());
+        let addr = addrs[0].as_str().into();
+        let mut nodes = Vec::new();
+        let mut polls = Vec::new();
         for consumer in &consumers {
             nodes.push(consumer.connect(&addrs[0], PATIENCE).await.unwrap());
         }
@@ -139,20 +141,22 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
     with_client(vec![addrs[0].clone()], async move |client| {
         let consumers = [(); CONSUMERS].map(|()| Client::new(vec![addrs[0].clone()]));
         let all_wait = |name| {
-            join_all((consumers.iter()).map(move |one| one.consume_once(name, ask(1, LONG_MS))))
+            join_all(
+                consumers
+                    .iter()
+                    .map(move |consumer| consumer.consume_once(name, ask(1, LONG_MS))),
+            )
         };
         let until_waiting = async || join_all(consumers.iter().map(Client::info)).await;
         for name in ["burst", "idle"] {
             topic(&client, name, 3, TopicSettingsView::default()).await;
         }
-        let (me, described) = (
-            client.info().await.unwrap().id,
-            client.describe_topic("burst").await.unwrap(),
-        );
+        let me = client.info().await.unwrap().id;
+        let described = client.describe_topic("burst").await.unwrap();
         let far = described
             .partitions
             .iter()
-            .find(|one| one.owner != me)
+            .find(|partition| partition.owner != me)
             .unwrap();
         let values: Vec<_> = (0..CONSUMERS).map(|n| n.to_string()).collect();
         let burst = async {
@@ -162,7 +166,7 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
         let got = join(all_wait("burst"), burst).await.0;
         let got: BTreeSet<_> = got
             .iter()
-            .map(|one| value(&one.as_ref().unwrap()[0]))
+            .map(|result| value(&result.as_ref().unwrap()[0]))
             .collect();
         assert_eq!(got, BTreeSet::from_iter(values));
         let delete = async {

@@ -25,7 +25,8 @@ fn moves(node: &Node) -> u64 {
 }
 
 async fn produce(node: &node::Client, partition: u32) -> Result<(), WireError> {
-    let (record, named) = (text("a job"), Some(PartitionIndex(partition)));
+    let record = text("a job");
+    let named = Some(PartitionIndex(partition));
     for _ in 0..CALLS {
         let records = std::iter::once(record.as_ref());
         calls::produce(&Glommio, node, PATIENCE, "t", records, named)
@@ -50,7 +51,8 @@ async fn link(addr: &str, is_library: bool) -> Link {
 /// Produces to one partition after another, until connections have moved so often. Returns the last
 /// partition.
 async fn produce_until_moved(link: &Link, node: &Node, count: u64) -> u32 {
-    let (wanted, until) = (moves(node) + count, Instant::now() + PATIENCE);
+    let wanted = moves(node) + count;
+    let until = Instant::now() + PATIENCE;
     for partition in (0..PARTITIONS).cycle() {
         produce(link.node(), partition).await.unwrap();
         assert!(Instant::now() < until, "it does not move");
@@ -65,7 +67,8 @@ async fn produce_until_moved(link: &Link, node: &Node, count: u64) -> u32 {
 fn an_rpc_connection_keeps_its_leases_when_it_moves_and_then_needs_no_messages() {
     let (cluster, addrs) = one_node("relocation-rpc", &["--shards=4"]);
     with_client(addrs.clone(), async move |client| {
-        let (node, addr) = (&cluster.nodes[0], addrs[0].as_str().into());
+        let node = &cluster.nodes[0];
+        let addr = addrs[0].as_str().into();
         let settings = TopicSettingsView {
             visibility_ms: 600_000,
             ..TopicSettingsView::default()
@@ -111,7 +114,8 @@ fn an_http_connection_takes_half_a_request_along() {
     let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap());
     const START: &str = "POST /v1/topics/t/prod";
     stream.get_mut().write_all(START.as_bytes()).unwrap();
-    let (until, mut sent) = (Instant::now() + PATIENCE, 0);
+    let until = Instant::now() + PATIENCE;
+    let mut sent = 0;
     while moves(node) < 3 {
         assert!(Instant::now() < until, "it does not move");
         let partition = sent / CALLS % PARTITIONS as usize;
@@ -141,12 +145,14 @@ fn an_http_connection_takes_half_a_request_along() {
 fn a_shard_whose_memory_fills_sends_its_guests_back() {
     let (cluster, addrs) = one_node("relocation-back", &["--shards=2", "--memory=372MiB"]);
     with_client(addrs.clone(), async move |client| {
-        let (node, addr) = (&cluster.nodes[0], addrs[0].as_str().into());
+        let node = &cluster.nodes[0];
+        let addr = addrs[0].as_str().into();
         topic(&client, "t", 1, Default::default()).await;
         topic(&client, "empty", 1, Default::default()).await;
         let mut guests = Vec::new();
         while guests.len() < 2 {
-            let (link, before) = (link(&addrs[0], false).await, moves(node));
+            let link = link(&addrs[0], false).await;
+            let before = moves(node);
             produce(link.node(), 0).await.unwrap();
             // Half of all connections begin on the partition's shard.
             guests.extend((moves(node) > before).then_some(link));

@@ -62,7 +62,8 @@ async fn produce_mib(client: &Client, first: u64) -> Result<(), Option<ErrorCode
 #[test]
 fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
     let (cluster, addrs) = one_node("disk-idle", &[]);
-    let (pid, data) = (cluster.nodes[0].pid(), cluster.nodes[0].dir.clone());
+    let pid = cluster.nodes[0].pid();
+    let data = cluster.nodes[0].dir.clone();
     with_client(addrs.clone(), async |client| {
         let settings = TopicSettingsView {
             retention_bytes: 24 * MIB,
@@ -133,9 +134,9 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
             // One record a frame.
             let mut value = format!("{n:010}").into_bytes();
             value.resize(64 << 10, b'.');
-            let one = [Record::new(value)];
+            let batch = [Record::new(value)];
             let placed = client
-                .produce_once("jobs", &one, Some(PartitionIndex(0)))
+                .produce_once("jobs", &batch, Some(PartitionIndex(0)))
                 .await;
             assert!(placed.unwrap().iter().all(Result::is_ok));
         }
@@ -167,12 +168,13 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
 
     let wanted: Vec<u64> = (0..count).filter(|n| *n != gone).collect();
     let seen = with_client(addrs, async move |client| {
-        let (mut seen, until) = (Vec::<u64>::new(), Instant::now() + PATIENCE);
+        let mut seen = Vec::<u64>::new();
+        let until = Instant::now() + PATIENCE;
         while seen.len() < wanted.len() {
             assert!(Instant::now() < until, "{seen:?}");
             let got = client.consume_once("jobs", ask(16, 1_000)).await.unwrap();
-            let numbers = got.iter().map(|one| {
-                String::from_utf8_lossy(&one.record.value[..10])
+            let numbers = got.iter().map(|delivery| {
+                String::from_utf8_lossy(&delivery.record.value[..10])
                     .parse::<u64>()
                     .unwrap()
             });
@@ -218,9 +220,9 @@ fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
         while next < acked {
             assert!(Instant::now() < until, "{next} of {acked} came");
             let got = client.consume_once("jobs", ask(16, 1_000)).await.unwrap();
-            for one in &got {
+            for delivery in &got {
                 let wanted = format!("{next:010}");
-                assert!(one.record.value.starts_with(wanted.as_bytes()));
+                assert!(delivery.record.value.starts_with(wanted.as_bytes()));
                 next += 1;
             }
             let acks = client.settle_once("jobs", &leases(&got), Settle::Ack).await;
@@ -272,8 +274,8 @@ fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered
             })
             .collect();
         let placed = client.produce_once("jobs", &keyed, None).await.unwrap();
-        for one in placed {
-            one.expect("the next place takes it");
+        for result in placed {
+            result.expect("the next place takes it");
         }
     });
     let recovered = || cluster.nodes[0].log().contains("a stopped log is closed");

@@ -29,9 +29,9 @@ fn one_record_each(addrs: Vec<String>, count: u32) {
         let client = &client;
         let mut appends = futures::stream::iter(0..count)
             .map(|partition| async move {
-                let one = [Record::new(vec![b'.'; 1024])];
+                let batch = [Record::new(vec![b'.'; 1024])];
                 let to = Some(PartitionIndex(partition));
-                let placed = client.produce_once("idle", &one, to).await;
+                let placed = client.produce_once("idle", &batch, to).await;
                 placed.expect("it is taken").iter().all(Result::is_ok)
             })
             .buffer_unordered(AT_ONCE);
@@ -191,7 +191,8 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
 /// Every partition has something to do, and the process may open fewer files than they have.
 #[test]
 fn more_busy_partitions_than_open_files() {
-    let (count, most) = (500, 800);
+    let count = 500;
+    let most = 800;
     let (mut cluster, addrs) = one_node("many-files", &[]);
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());

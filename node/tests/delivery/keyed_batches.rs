@@ -65,7 +65,7 @@ async fn stored(client: &Client, partition: u32) -> Vec<FullRecord> {
         if read.is_empty() {
             return records;
         }
-        records.extend(read.into_iter().map(|one| one.record));
+        records.extend(read.into_iter().map(|stored| stored.record));
     }
 }
 
@@ -86,7 +86,8 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
             };
             let home = partition_for_key(record.key.as_ref().unwrap(), PARTITIONS);
             assert_eq!(partition, home);
-            let (partition, offset) = (partition.0 as usize, offset.0 as usize);
+            let partition = partition.0 as usize;
+            let offset = offset.0 as usize;
             let found = &logs[partition][offset];
             assert_eq!(
                 (&found.value, &found.extras),

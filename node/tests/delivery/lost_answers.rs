@@ -108,9 +108,9 @@ async fn take_over(client: &Client, topic: &str, mut wanted: BTreeSet<String>) {
         let Ok(got) = client.consume_once(topic, ask(100, 500)).await else {
             continue;
         };
-        for one in &got {
-            wanted.remove(&value(one));
-            assert_eq!(one.deliveries, 1, "what did not arrive does not count");
+        for delivery in &got {
+            wanted.remove(&value(delivery));
+            assert_eq!(delivery.deliveries, 1, "what did not arrive does not count");
         }
         if !got.is_empty() {
             let acked = client.settle_once(topic, &leases(&got), Settle::Ack).await;
@@ -223,8 +223,8 @@ async fn finish_only(wire: &Wire, visibility_ms: u32) -> (Vec<Lease>, receipt::C
     request.get().set_visibility_ms(visibility_ms);
     let answer = request.send().promise.await.unwrap();
     let answer = answer.get().unwrap();
-    let leases = answer.get_records().unwrap().iter().map(|one| {
-        let lease = one.get_lease().unwrap();
+    let leases = answer.get_records().unwrap().iter().map(|delivery| {
+        let lease = delivery.get_lease().unwrap();
         Lease {
             partition: PartitionIndex(lease.get_partition()),
             offset: Offset(lease.get_offset()),
@@ -257,7 +257,8 @@ fn a_receipt_that_is_never_released_holds_only_leases_that_run() {
         };
         topic(&client, "jobs", 1, settings).await;
         fill(&client, "jobs", "job", JOBS).await;
-        let (worker, other) = (wire(&addrs[0]).await, wire(&addrs[0]).await);
+        let worker = wire(&addrs[0]).await;
+        let other = wire(&addrs[0]).await;
         let mut receipts = Vec::new();
 
         // Leases that are settled over another connection fill the bound of 8 MiB, and no more.
@@ -311,7 +312,8 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
         .filter(|index| cluster.nodes[*index].id != owner)
         .collect();
     let between = cluster.nodes[others[0]].addr();
-    let (owner_addr, between_addr) = (at_owner.clone(), between.clone());
+    let owner_addr = at_owner.clone();
+    let between_addr = between.clone();
     with_client(vec![at_owner.clone()], async move |_| {
         let client = Client::new(vec![owner_addr]);
         fill(&client, "jobs", "client", 50).await;
@@ -325,8 +327,8 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
         while !wanted_again.is_empty() {
             assert!(Instant::now() < until, "nobody gets {wanted_again:?}");
             let got = client.consume_once("jobs", ask(100, 500)).await.unwrap();
-            for one in &got {
-                wanted_again.remove(&value(one));
+            for delivery in &got {
+                wanted_again.remove(&value(delivery));
             }
             if !got.is_empty() {
                 let acked = client.settle_once("jobs", &leases(&got), Settle::Ack).await;

@@ -40,7 +40,8 @@ fn a_poll_of_a_deleted_topic_ends_before_a_shorter_one_of_another() {
         wait_polled(node, topic);
         poll
     };
-    let (shorter, deleted) = (poll("other", 50_000), poll("jobs", 60_000));
+    let shorter = poll("other", 50_000);
+    let deleted = poll("jobs", 60_000);
     assert!(node.http("DELETE", "/v1/topics/jobs").unwrap().0 < 300);
     assert_eq!(deleted.join().unwrap(), None);
     with_client(vec![node.addr()], async |client| {

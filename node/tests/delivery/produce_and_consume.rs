@@ -56,9 +56,9 @@ fn what_is_produced_is_consumed_once_acked_and_replayed() {
                     .replay_once("orders", replay_from(partition.0, from.0, 7))
                     .await
                     .expect("a replay");
-                for one in &batch.records {
-                    let value = String::from_utf8(one.record.value.clone()).unwrap();
-                    replayed.insert((partition, one.offset), value);
+                for stored in &batch.records {
+                    let value = String::from_utf8(stored.record.value.clone()).unwrap();
+                    replayed.insert((partition, stored.offset), value);
                 }
                 if batch.is_done(Offset(u64::MAX)) {
                     break;
@@ -247,7 +247,8 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
                         let client = Client::new(to);
                         let parked = client.consume_once("jobs", ask(1, 60_000));
                         let gone = glommio::timer::sleep(Duration::from_millis(300));
-                        let (parked, gone) = (std::pin::pin!(parked), std::pin::pin!(gone));
+                        let parked = std::pin::pin!(parked);
+                        let gone = std::pin::pin!(gone);
                         // Its executor, and with it the connection, ends here.
                         futures::future::select(parked, gone).await;
                     });
@@ -266,8 +267,8 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
                     "{name} stays with a consumer that is gone"
                 );
                 let got = client.consume_once("jobs", ask(1, 1_000)).await.unwrap();
-                if let Some(one) = got.first() {
-                    assert_eq!(value(one), name);
+                if let Some(delivery) = got.first() {
+                    assert_eq!(value(delivery), name);
                     let acked = client.settle_once("jobs", &leases(&got), Settle::Ack).await;
                     acked.unwrap()[0].as_ref().unwrap();
                     break;

@@ -54,12 +54,12 @@ impl Stage {
                 fill(&client, partition, per_s * backlog_s / PARTITIONS as usize).await;
             }
         });
-        let (answers, is_over) = (
-            Arc::<Mutex<Vec<_>>>::default(),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let answers = Arc::<Mutex<Vec<_>>>::default();
+        let is_over = Arc::new(AtomicBool::new(false));
         let start_worker = |index| {
-            let (mut addrs, answers, is_over) = (addrs.clone(), answers.clone(), is_over.clone());
+            let mut addrs = addrs.clone();
+            let answers = answers.clone();
+            let is_over = is_over.clone();
             addrs.rotate_left(index % 3);
             let work = async move |client: Client| {
                 while !is_over.load(Ordering::Relaxed) {
@@ -68,7 +68,8 @@ impl Stage {
                         .consume_once("t", ask(100, 1_000))
                         .await
                         .unwrap_or_default();
-                    let (between, records) = (asked..Instant::now(), got.len());
+                    let between = asked..Instant::now();
+                    let records = got.len();
                     if records > 0 {
                         answers.lock().unwrap().push(Answer { between, records });
                         // A lost ack only means that the record comes again.
@@ -92,7 +93,7 @@ impl Stage {
             .lock()
             .unwrap()
             .iter()
-            .map(|one| one.records)
+            .map(|answer| answer.records)
             .sum()
     }
 
@@ -136,19 +137,23 @@ impl Stage {
             .into_iter()
             .for_each(|worker| worker.join().unwrap());
         let mut answers = self.answers.lock().unwrap();
-        answers.sort_by_key(|one| one.between.end);
+        answers.sort_by_key(|answer| answer.between.end);
         let burst = (self.per_s / 10).max(PARTITIONS as usize);
         let mut most_ahead = f64::MIN;
-        for (first, from) in answers.iter().map(|one| one.between.start).enumerate() {
-            let earliest = answers[..first].partition_point(|one| one.between.end < from);
+        for (first, from) in answers
+            .iter()
+            .map(|answer| answer.between.start)
+            .enumerate()
+        {
+            let earliest = answers[..first].partition_point(|answer| answer.between.end < from);
             let mut records = 0;
-            for one in answers[earliest..]
+            for answer in answers[earliest..]
                 .iter()
-                .filter(|one| one.between.start >= from)
+                .filter(|answer| answer.between.start >= from)
             {
-                records += one.records;
+                records += answer.records;
                 // Nodes count time in whole ms.
-                let time = one.between.end - from + Duration::from_millis(1);
+                let time = answer.between.end - from + Duration::from_millis(1);
                 let ahead = records as f64 - self.per_s as f64 * time.as_secs_f64();
                 assert!(ahead <= burst as f64, "{records} deliveries in {time:?}");
                 most_ahead = most_ahead.max(ahead);
@@ -223,7 +228,8 @@ mod long {
         let mut stage = Stage::start(&format!("rate-long-{per_s}"), per_s, backlog_s);
         let measure = |stage: &Stage, when: &str| {
             stage.await_deliveries_of(2_000);
-            let (began, before) = (Instant::now(), stage.delivered());
+            let began = Instant::now();
+            let before = stage.delivered();
             std::thread::sleep(measured);
             let part =
                 (stage.delivered() - before) as f64 / began.elapsed().as_secs_f64() / per_s as f64;

@@ -53,7 +53,8 @@ fn records_that_cannot_be_read_are_an_error_at_every_node_and_hold_no_others_bac
     let owner = partition(first, "ordered", 0)["owner"].clone();
     let here = |index: &usize| partition(first, "plain", *index)["owner"] == owner;
     let (own, others): (Vec<_>, Vec<_>) = (0..4).partition(here);
-    let (broken, healthy) = (own[0], [own[1], others[0]]);
+    let broken = own[0];
+    let healthy = [own[1], others[0]];
     fill(first, "plain", &format!("partition={broken}"), ["a"]);
     fill(first, "ordered", "", ["a"]);
     wait_for("it is stored", || {
@@ -126,8 +127,12 @@ fn records_that_an_order_has_ended_are_not_counted_and_a_block_names_its_cause()
         "topic create t --partitions 1 --ordered --max-leases 2 --dead-letter dead --max-deliveries 9",
     );
     let blocked = || {
-        let one = partition(node, "t", 0);
-        json!([one["blocked"], one["behind_key"], one["blocked_by"]])
+        let partition = partition(node, "t", 0);
+        json!([
+            partition["blocked"],
+            partition["behind_key"],
+            partition["blocked_by"]
+        ])
     };
     fill(node, "t", "", ["k"; 4]);
     lease(node, "t");

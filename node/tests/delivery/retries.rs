@@ -78,9 +78,12 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             topic.partitions[0].backlog.delayed == 3
         })
         .await;
-        let one = &waiting.partitions[0];
-        assert_eq!((one.ready(), one.backlog.oldest_ready_ms), (0, 0));
-        assert!((1_800_000..=4_500_000).contains(&one.backlog.delayed_for_ms));
+        let partition = &waiting.partitions[0];
+        assert_eq!(
+            (partition.ready(), partition.backlog.oldest_ready_ms),
+            (0, 0)
+        );
+        assert!((1_800_000..=4_500_000).contains(&partition.backlog.delayed_for_ms));
         let late = client.settle_once("t", &ended[1..], Settle::Ack).await;
         assert_eq!(late.unwrap(), [Ok(())]);
         alter("").await.unwrap();
@@ -156,14 +159,14 @@ fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
         let mut done = 0;
         while done < 32 {
             let batch = consumer.next().await.unwrap();
-            let is_suspect = batch.iter().any(|one| value(one) == "suspect");
+            let is_suspect = batch.iter().any(|delivery| value(delivery) == "suspect");
             assert_eq!(consumer.runs_alone(), is_suspect);
             if is_suspect {
                 let in_flight = |topic: &TopicView| {
                     topic
                         .partitions
                         .iter()
-                        .map(|one| one.backlog.in_flight)
+                        .map(|partition| partition.backlog.in_flight)
                         .sum::<u64>()
                 };
                 wait_until(&client, "t", |topic| in_flight(topic) == 1).await;
@@ -171,7 +174,7 @@ fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
             assert!(
                 batch
                     .iter()
-                    .all(|one| one.deliveries == 1 + u32::from(is_suspect))
+                    .all(|delivery| delivery.deliveries == 1 + u32::from(is_suspect))
             );
             consumer.ack(&batch).await;
             done += batch.len();

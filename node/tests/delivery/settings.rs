@@ -112,7 +112,7 @@ fn a_replay_begins_at_a_time() {
                 max_bytes: 1 << 20,
             };
             let batch = client.replay_once("times", ask).await.unwrap();
-            batch.records.first().map(|one| one.offset.0)
+            batch.records.first().map(|stored| stored.offset.0)
         };
         assert_eq!(replay(0, 0).await, Some(0));
         assert_eq!(replay(0, 1_007_004).await, Some(74));
@@ -186,8 +186,8 @@ async fn found(client: &Client) -> BTreeMap<u64, usize> {
     for partition in (0..3).map(PartitionIndex) {
         let mut replay = client.replay("whole", partition, Offset(0), None);
         while let Some(batch) = replay.next().await.unwrap() {
-            for one in &batch.records {
-                let value = String::from_utf8_lossy(&one.record.value);
+            for stored in &batch.records {
+                let value = String::from_utf8_lossy(&stored.record.value);
                 if let Some(Ok(call)) = value.split(' ').next().map(str::parse) {
                     *found.entry(call).or_insert(0) += 1;
                 }

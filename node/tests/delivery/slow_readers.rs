@@ -25,7 +25,8 @@ fn vanish(socket: RawFd) {
         len: 1,
         filter: &raw mut drop_all,
     };
-    let (from, len) = ((&raw const program).cast(), size_of_val(&program) as u32);
+    let from = (&raw const program).cast();
+    let len = size_of_val(&program) as u32;
     // SAFETY: the kernel copies the program, which outlives the call.
     let code =
         unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, from, len) };
@@ -35,7 +36,8 @@ fn vanish(socket: RawFd) {
 /// A connection without keep-alive probes, which the node has answered once.
 async fn connect(addr: &str) -> (Link, RawFd, u16) {
     let stream = glommio::net::TcpStream::connect(addr).await.unwrap();
-    let (socket, port) = (stream.as_raw_fd(), stream.local_addr().unwrap().port());
+    let socket = stream.as_raw_fd();
+    let port = stream.local_addr().unwrap().port();
     let (link, driver) = Link::over(Glommio, Socket::from(stream));
     glommio::spawn_local(driver).detach();
     link.node().info_request().send().promise.await.unwrap();
@@ -66,7 +68,9 @@ fn a_busy_reader_outlasts_peers_that_vanish_idle_or_with_unread_answers() {
             request.get().set_visibility_ms(600_000);
             request.send().promise
         };
-        let (busy, _full, _unacknowledged) = (poll(0), poll(1), poll(2));
+        let busy = poll(0);
+        let _full = poll(1);
+        let _unacknowledged = poll(2);
         // Calls are read in order, so the polls are parked behind these answers.
         for (link, _, port) in &links {
             assert!(is_open(node.port, *port));

@@ -22,7 +22,7 @@ fn stage(test: &str) -> Cluster {
         wait_for("every founder", || {
             cluster.nodes[0]
                 .member(&id)
-                .filter(|one| one["status"] == "alive")
+                .filter(|member| member["status"] == "alive")
         });
     }
 
@@ -68,7 +68,10 @@ fn partitions_of(cluster: &Cluster, node: usize) -> Vec<u32> {
         let mut owned = Vec::new();
         for number in 0..TOPICS {
             let described = client.describe_topic(&name(number)).await.unwrap();
-            let partition = described.partitions.iter().find(|one| one.owner == id);
+            let partition = described
+                .partitions
+                .iter()
+                .find(|partition| partition.owner == id);
             owned.push(partition.expect("each node owns one").index);
         }
         owned

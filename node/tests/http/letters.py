@@ -21,5 +21,30 @@ def kill(node: Node, topic: str, dead: str, count: int, reason: str = "no luck")
     until(lambda: node.stored(dead) == before + count)
 
 
+def walk(node: Node, topic: str, **query: Any) -> list[Any]:
+    """All pages of a list. One that has missed a slow node is asked for again."""
+
+    def ask() -> Any:
+        page = node.get(f"{topic}/jobs", page_token=pages[-1]["next_page_token"] if pages else "", **query)
+        return None if page["unreached"] else page
+
+    pages: list[Any] = []
+    while not pages or pages[-1]["next_page_token"]:
+        assert len(pages) < 1_000, "the pages do not end"
+        pages.append(until(ask))
+    return pages
+
+
+def reject(node: Node, topic: str, dead: str, count: int, **failure: str) -> None:
+    """Rejects so many records, each with these fields in its line, and waits for their dead letters."""
+    before, left = node.stored(dead), count
+    while left:
+        leased = lines(node.http.post(f"{topic}/leases", params={"max": min(left, 1_000), "wait": "30s"}))
+        body = ndjson({"receipt_handle": job["receipt_handle"], **failure} for job in leased)
+        assert lines(node.http.post(f"{topic}/rejects", content=body)) == [{"ok": True}] * len(leased)
+        left -= len(leased)
+    until(lambda: node.stored(dead) == before + count)
+
+
 def source(node: Node, name: str, dead: str, partitions: int = 1, **settings: Any) -> str:
     return node.create(name, partitions, max_deliveries=1, dead_letter=dead.rsplit("/")[-1], **settings)

@@ -56,6 +56,11 @@ def cell(page: Page, table: str, row: str, column: str) -> Locator:
     return page.locator(f"#{table} tr", has_text=row).locator(f'td[data-label="{column}"]')
 
 
+def press(page: Page, name: str) -> None:
+    """Presses a button of the topic's dialog."""
+    page.locator("#topic").get_by_role("button", name=name).press("Enter")
+
+
 def answer(page: Page, verb: str) -> None:
     """Presses a button of the confirmation."""
     page.locator("#ask").get_by_role("button", name=verb, exact=True).click()

@@ -60,13 +60,28 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             for column in "Oldest due", "Oldest lease":
                 expect(cell(page, "topics", "orders", column).first).to_have_text(re.compile(r"^[\d.]+ (ms|s|min)"))
             expect(page.locator("#topics")).to_contain_text("fed by orders after 30 min; 1,200 delayed there")
+            banner = re.compile(r"^orders/0 is moving from n1 to n2: .+ of [\d.]+ MiB copied")
+            expect(page.locator("#moving")).to_have_text(banner)
+            page.evaluate("scrollTo(0, 0)")
+            expect(page.locator("#moving")).to_be_in_viewport()
             look(page, "moving")
+            page.get_by_role("link", name="reminders").click()
+            expect(page.locator("#topic-moving")).to_have_text(banner)
+            expect(page.locator("#topic-moving")).to_be_in_viewport()
+            look(page, "moving-topic")
+            page.keyboard.press("Escape")
             page.get_by_role("button", name="Throttle").click()
             page.get_by_label("Limit").select_option("unlimited")
             answer(page, "Set")
             expect(cell(page, "moves", "orders/0", "Phase")).to_contain_text("done")
             expect(cell(page, "moves", "orders/0", "Freeze")).to_have_text(re.compile(r"\d m?s"))
             expect(cell(page, "moves", "orders/0", "Passes")).to_have_text(re.compile(r"^[1-9]"))
+            expect(page.locator("#moving")).to_be_hidden()
+            [empty] = node.get(node.create("empty"))["partitions"]
+            node.narad("cluster", "move", "empty/0", "--to", "n1" if empty["owner"] == "n2" else "n2")
+            expect(cell(page, "moves", "empty/0", "Phase")).to_contain_text("done")
+            expect(cell(page, "moves", "empty/0", "Bottleneck")).to_have_text("–")
+            node.http.delete("/v1/topics/empty").raise_for_status()
         expect(page.locator("#topics")).to_contain_text("1 of 1 partition unavailable")
         expect(page.locator("#summary")).to_contain_text("≥ 0")
         node.process.kill()
@@ -77,7 +92,7 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             expect(page.get_by_role("alert")).to_be_hidden()
 
 
-def test_newest_records_stay_text_and_are_not_taken(browser: Browser, node: Node, topic: str, name: str) -> None:
+def test_last_stored_records_stay_text_and_are_not_taken(browser: Browser, node: Node, topic: str, name: str) -> None:
     for _ in range(2):
         node.fill(topic, [{"payload": "x" * 1_000_000}] * 3)
     node.fill(topic, [{"payload": "/wA=", "payload_encoding": "base64"}, {"key": MARKUP, "payload": MARKUP}])
@@ -88,7 +103,7 @@ def test_newest_records_stay_text_and_are_not_taken(browser: Browser, node: Node
         expect(link).to_be_visible()
         for key in "Tab", "Tab", "Enter":
             page.keyboard.press(key)
-        page.get_by_role("button", name="Newest").press("Enter")
+        page.get_by_role("button", name="Last stored").press("Enter")
         expect(page.locator("#records pre")).to_have_text([MARKUP, "/wA=", "x" * 2_000 + "…"])
         expect(page.locator("#records code")).to_have_text(MARKUP)
         expect(page.locator("img, b")).to_have_count(0)
@@ -179,7 +194,7 @@ def test_an_older_node_lacks_only_its_sections(browser: Browser, node: Node, top
         expect(page.locator("#consumers")).to_have_text("This node's release cannot do this yet. Upgrade it.")
         expect(page.locator("#records")).to_contain_text("The cluster cannot do this yet: n2 is older")
         expect(page.locator("#planner")).to_contain_text("Rebalancing is on. The throttle is not known.")
-        page.get_by_role("button", name="Newest").click()
+        page.get_by_role("button", name="Last stored").click()
         expect(page.locator("#records pre")).to_have_text("still readable")
         expect(page.locator("#trouble")).to_be_hidden()
 
@@ -243,7 +258,9 @@ def test_a_retry_shows_why_it_failed(browser: Browser, node: Node, name: str) ->
         expect(page.locator("#records .reason")).to_have_text([MARKUP])
         expect(page.locator("img, b")).to_have_count(0)
         expect(page.locator("article")).to_contain_text(["Delayed (retry)", "Delayed (retry)", "Delayed (scheduled)"])
-        expect(page.locator("#lists button")).to_have_text(["Ready 0", "In flight 0", "Delayed 3", "Newest"])
+        expect(page.locator("#lists button")).to_have_text(
+            ["Ready 0", "In flight 0", "Delayed 3", "All unfinished", "Last stored"]
+        )
         expect(page.locator("#topic-charts")).to_contain_text("unfinished 3")
         expect(page.locator("#notices")).to_contain_text("2 deliveries have failed")
         look(page, "retry")

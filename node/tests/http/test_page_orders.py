@@ -9,11 +9,7 @@ from playwright.sync_api import Browser, Page, expect
 from contract import lines
 from letters import jobs, kill, source
 from nodes import Node, until
-from pages import MARKUP, answer, cell, look, tab
-
-
-def press(page: Page, name: str) -> None:
-    page.locator("#topic").get_by_role("button", name=name).press("Enter")
+from pages import MARKUP, answer, cell, look, press, tab
 
 
 @pytest.fixture
@@ -36,12 +32,28 @@ def test_an_order_spares_a_topic_that_was_made_anew(browser: Browser, node: Node
     node.fill(topic, [{"payload": "old"}])
     with tab(browser, node) as page:
         page.goto(f"/#/{name}")
-        press(page, "Discard record 0 ")
+        expect(page.locator("#records pre")).to_have_text("old")
         node.http.delete(topic).raise_for_status()
-        node.fill(node.create(name), [{"payload": "new"}])
+        node.fill(node.create(name), [{"payload": "new"}] * 2)
+        # The figures are now those of the new topic, but the listed record is not.
+        expect(page.locator("#list-waiting")).to_have_text("Ready 2")
+        press(page, "Discard record 0 ")
         page.locator("#confirm").click()
         expect(page.locator("#ask-outcome")).to_contain_text("created again")
-    assert node.http.get(f"{topic}/consume?wait=30s").json()["payload"] == "new"
+    assert [job["offset"] for job in jobs(node, topic)] == [0, 1]
+
+
+def test_the_last_stored_records_have_their_actions(browser: Browser, node: Node, topic: str, name: str) -> None:
+    node.fill(topic, [{"payload": payload} for payload in ("held", "retry", "done", "ready")])
+    _, retry, done = lines(node.http.post(f"{topic}/leases?max=3&wait=30s"))
+    node.http.post(f"{topic}/nacks?delay=1h", json=retry).raise_for_status()
+    node.http.post(f"{topic}/acks", json=done).raise_for_status()
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}")
+        press(page, "Last stored")
+        expect(page.locator("#records pre")).to_have_text(["ready", "done", "retry", "held"])
+        for card, actions in enumerate((["Discard"], [], ["Give back", "Discard"], ["Give back", "Discard"])):
+            expect(page.locator("article").nth(card).get_by_role("button")).to_have_text(actions)
 
 
 def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, name: str, dead: str) -> None:
@@ -54,7 +66,9 @@ def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, 
     with tab(browser, node) as page:
         page.goto(f"/#/{name}")
         expect(cell(page, "consumers", MARKUP, "Holds")).to_have_text("3")
-        expect(page.locator("#lists button")).to_have_text(["Ready 22", "In flight 3", "Delayed 1", "Newest"])
+        expect(page.locator("#lists button")).to_have_text(
+            ["Ready 22", "In flight 3", "Delayed 1", "All unfinished", "Last stored"]
+        )
         page.get_by_text("Settings", exact=True).press("Enter")
         expect(page.locator("#settings dl div", has_text="max-deliveries").locator("dd")).to_have_text("5")
         press(page, "Later records")

@@ -97,7 +97,8 @@ fn never_opened_and_empty_partitions_move_there_and_back() {
         partitions(&client).await
     });
     let plan = choose(&mut cluster, &parts);
-    let (there, index) = (plan.clone(), plan.partition);
+    let there = plan.clone();
+    let index = plan.partition;
     with_client(addrs.clone(), async move |client| {
         order(&client, index, &there.to).await
     });
@@ -200,11 +201,9 @@ fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_
     acked.insert("tail".into());
     drop(held);
     let dir = cluster.node(&plan.to).dir.clone();
-    let (live, early, whole) = (
-        dir.join("partitions"),
-        dir.with_extension("early"),
-        dir.with_extension("whole"),
-    );
+    let live = dir.join("partitions");
+    let early = dir.with_extension("early");
+    let whole = dir.with_extension("whole");
     let held = steps.hold("freeze");
     copy_dir(&live, &early);
     drop(held);

@@ -29,8 +29,8 @@ fn cluster_with_topic(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
 }
 
 /// Polls until `found` gives something.
-async fn wait<T>(what: &str, mut found: impl AsyncFnMut() -> Option<T>) -> T {
-    eventually(async || found().await.ok_or(what)).await
+async fn wait<T>(label: &str, mut found: impl AsyncFnMut() -> Option<T>) -> T {
+    eventually(async || found().await.ok_or(label)).await
 }
 
 async fn moved(client: &Client, node: &str) {
@@ -87,7 +87,8 @@ async fn last_move(client: &Client, partition: u32) -> MoveView {
 fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
     let (cluster, addrs) = cluster_with_topic("moves-load", 3);
     let stop = Arc::new(AtomicBool::new(false));
-    let (halt, to) = (stop.clone(), addrs.clone());
+    let halt = stop.clone();
+    let to = addrs.clone();
     let load = std::thread::spawn(move || {
         with_client(to, async move |client| {
             let mut acked = BTreeSet::new();
@@ -147,7 +148,8 @@ fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
 fn a_copy_goes_on_after_its_target_and_its_source_were_killed() {
     let (mut cluster, addrs) = cluster_with_topic("moves-kill", 3);
     let (plan, wanted) = begin_copy(&addrs, 40_000, 5 << 20);
-    let (source, target) = (plan.from.clone(), plan.to.clone());
+    let source = plan.from.clone();
+    let target = plan.to.clone();
 
     // Long enough for a checkpoint of the pass.
     wait_copied(&mut cluster, &plan, 14 << 20);
@@ -172,7 +174,8 @@ fn a_copy_goes_on_after_its_target_and_its_source_were_killed() {
 fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
     let (mut cluster, addrs) = cluster_with_topic("moves-promote", 4);
     let (plan, wanted) = begin_copy(&addrs, 20_000, 4 << 20);
-    let (source, target) = (plan.from.clone(), plan.to.clone());
+    let source = plan.from.clone();
+    let target = plan.to.clone();
     // Without the others nothing can be committed: the copy becomes whole, and cannot flip.
     let others = bystanders(&cluster, &plan);
     for id in &others {

@@ -45,13 +45,17 @@ async fn fill(client: &Client, count: usize) {
 
 /// Leases exactly `count` records; returns their leases and deliveries.
 async fn take(client: &Client, count: usize) -> (Vec<Lease>, Vec<u32>) {
-    let (until, mut got) = (Instant::now() + PATIENCE, Vec::new());
+    let until = Instant::now() + PATIENCE;
+    let mut got = Vec::new();
     while got.len() < count {
         assert!(Instant::now() < until, "{} of {count}", got.len());
         let more = client.consume_once(TOPIC, ask((count - got.len()) as u32, 500));
         got.extend(more.await.unwrap());
     }
-    (leases(&got), got.iter().map(|one| one.deliveries).collect())
+    (
+        leases(&got),
+        got.iter().map(|delivery| delivery.deliveries).collect(),
+    )
 }
 
 async fn settle(client: &Client, leases: &[Lease], how: Settle) {
@@ -67,7 +71,7 @@ fn busy(addrs: &[String]) -> Vec<Lease> {
         for _ in 0..WAITING / 500 {
             let (leases, _) = take(&client, 1_000).await;
             let (even, odd): (Vec<_>, Vec<_>) =
-                leases.iter().partition(|one| one.offset.0 % 2 == 0);
+                leases.iter().partition(|lease| lease.offset.0 % 2 == 0);
             let nacked = client.nack_with_reason(TOPIC, &even, HOUR_MS, REASON).await;
             assert!(nacked.unwrap().iter().all(Result::is_ok));
             settle(&client, &odd, Settle::Ack).await;
@@ -105,7 +109,7 @@ fn finish(addrs: &[String], running: Vec<Lease>) {
             max_records: 9,
         };
         let listed = client.full_jobs(TOPIC, last).await.unwrap().jobs;
-        let reasons: Vec<_> = listed.iter().map(|one| one.reason.as_deref()).collect();
+        let reasons: Vec<_> = listed.iter().map(|job| job.reason.as_deref()).collect();
         assert_eq!(reasons, [Some(REASON); 2]);
         assert_eq!(client.consume_once(TOPIC, ask(10, 0)).await.unwrap(), []);
         settle(&client, &running[1..], Settle::Ack).await;
@@ -156,7 +160,8 @@ fn jobs_outlive_a_stop_and_a_crash_and_an_ack_waits_for_its_owner() {
     let running = busy(&addrs);
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
-    let (early, leases) = (addrs.clone(), running.clone());
+    let early = addrs.clone();
+    let leases = running.clone();
     let how = Settle::Extend {
         visibility_ms: HOUR_MS,
     };
@@ -200,21 +205,22 @@ fn jobs_are_in_the_backup_of_a_busy_node() {
     let node = &mut cluster.nodes[0];
     node.kill();
     std::fs::remove_dir_all(&node.dir).unwrap();
-    let (from, to) = (format!("{dir}/{}", node.id), node.dir.display().to_string());
+    let from = format!("{dir}/{}", node.id);
+    let to = node.dir.display().to_string();
     ok("", &["restore", &from, "--data-dir", &to, "--first"]);
     node.start_ready();
     finish(&addrs, running);
 }
 
-/// Moves the partition from a source that does `what` to itself when it is asked for the handover.
-fn move_from_failing_source(name: &str, what: &str) -> (Cluster, String, String, Vec<Lease>) {
+/// Moves the partition from a source that does `fault` to itself when it is asked for the handover.
+fn move_from_failing_source(name: &str, fault: &str) -> (Cluster, String, String, Vec<Lease>) {
     let (mut cluster, addrs) = stage(name, 3);
     let (from, to) = source_and_target(&mut cluster, &addrs);
     let source = cluster.node(&from);
     assert!(source.stop().success());
     source
         .next_env
-        .push((what.into(), "source_handover".into()));
+        .push((fault.into(), "source_handover".into()));
     source.start_ready();
     let running = busy(&addrs);
     move_to(&[cluster.node(&to).addr()], &to);
@@ -253,14 +259,19 @@ fn no_job_runs_twice_while_its_partition_circles() {
     let (cluster, addrs) = stage("jobs-circle", 3);
     let stop = Arc::new(AtomicBool::new(false));
     let workers = addrs.iter().map(|addr| {
-        let (addrs, stop) = (vec![addr.clone()], stop.clone());
+        let addrs = vec![addr.clone()];
+        let stop = stop.clone();
         std::thread::spawn(move || {
             with_client(addrs, async move |client| {
-                let (mut runs, mut held) = (Vec::new(), Vec::new());
+                let mut runs = Vec::new();
+                let mut held = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     fill(&client, 5).await;
                     let got = client.consume_once(TOPIC, ask(10, 20)).await.unwrap();
-                    runs.extend(got.iter().map(|one| (one.lease.offset, one.deliveries)));
+                    runs.extend(
+                        got.iter()
+                            .map(|delivery| (delivery.lease.offset, delivery.deliveries)),
+                    );
                     settle(
                         &client,
                         &std::mem::replace(&mut held, leases(&got)),
@@ -291,7 +302,7 @@ fn no_job_runs_twice_while_its_partition_circles() {
     stop.store(true, Ordering::Relaxed);
     let runs: Vec<_> = workers
         .into_iter()
-        .flat_map(|one| one.join().unwrap())
+        .flat_map(|worker| worker.join().unwrap())
         .collect();
     let distinct: BTreeMap<_, _> = runs.iter().copied().collect();
     assert!(!runs.is_empty() && runs.len() == distinct.len());

@@ -76,7 +76,8 @@ fn a_partition_that_is_frozen_for_ten_seconds_delays_no_other() {
         .iter()
         .find(|node| node.id != plan.from && node.id != plan.to)
         .expect("three nodes");
-    let (at, id) = (vec![third.addr()], third.id.clone());
+    let at = vec![third.addr()];
+    let id = third.id.clone();
     let watched = {
         let plan: Plan = plan.clone();
         with_client(at.clone(), async move |client| {

@@ -24,17 +24,22 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
         topic(&client, TOPIC, 6, TopicSettingsView::default()).await;
         // No move ends before the limit is lifted.
         client.throttle(Some(4 << 10)).await.unwrap();
-        let (mut acked, all) = (BTreeSet::new(), partitions(&client).await);
-        for one in all.iter().filter(|one| one.owner != target).take(3) {
+        let mut acked = BTreeSet::new();
+        let all = partitions(&client).await;
+        for partition in all
+            .iter()
+            .filter(|partition| partition.owner != target)
+            .take(3)
+        {
             produce(
                 &client,
-                one.index,
-                names(&one.index.to_string(), 600),
+                partition.index,
+                names(&partition.index.to_string(), 600),
                 &mut acked,
             )
             .await;
-            wait_appended(&client, one.index, 600).await;
-            order(&client, one.index, &target).await;
+            wait_appended(&client, partition.index, 600).await;
+            order(&client, partition.index, &target).await;
         }
         acked
     });
@@ -62,7 +67,7 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
         let flipped = moves["finished"]
             .as_array()?
             .iter()
-            .filter(|one| one["outcome"] == "flipped");
+            .filter(|finished| finished["outcome"] == "flipped");
         (flipped.count() == 3).then_some(())
     });
     with_client(addrs, async move |client| {

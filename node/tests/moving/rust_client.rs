@@ -16,7 +16,8 @@ fn the_example_does_every_job_while_partitions_move() {
     let ids = cluster.ids();
     cluster.leader();
     let over = Arc::new(AtomicBool::new(false));
-    let (to, ended) = (addrs.clone(), over.clone());
+    let to = addrs.clone();
+    let ended = over.clone();
     // Moves a partition of the topic on and on, as soon as there is one.
     let mover = std::thread::spawn(move || {
         with_client(to, async move |client| {

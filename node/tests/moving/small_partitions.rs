@@ -17,7 +17,8 @@ fn a_short_tail_comes_with_the_capture_and_outlives_a_crash() {
     let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
     let held = steps.hold("begin");
-    let (source, partition) = (cluster.node(&plan.from).addr(), plan.partition);
+    let source = cluster.node(&plan.from).addr();
+    let partition = plan.partition;
     let acked = with_client(vec![source], async move |client| {
         produce(&client, partition, names("tail", 3), &mut acked).await;
         wait_appended(&client, partition, 103).await;
@@ -72,7 +73,7 @@ fn small_partitions_pass_more_stalled_moves_than_there_are_slots() {
             partitions(&client)
                 .await
                 .iter()
-                .filter(|one| one.owner == "n2")
+                .filter(|partition| partition.owner == "n2")
                 .count()
         };
         eventually(async || only_if(moved().await, |count| *count == SHARE - STALLED)).await;

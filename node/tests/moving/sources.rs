@@ -150,7 +150,8 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
     let (mut cluster, addrs, plan, acked) = begin("resumes", 40);
     throttle(&addrs, 2 << 20);
     order_planned(&addrs, &plan);
-    let (whole, enough) = (40 * 100 * 4_096, 8 << 20);
+    let whole = 40 * 100 * 4_096;
+    let enough = 8 << 20;
     wait_copied(&mut cluster, &plan, enough);
     let target = cluster.node(&plan.to);
     wait_for("a checkpoint has ended", || {
@@ -281,7 +282,9 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
     let plan = plan_single(part);
     throttle(&addrs, 1 << 20);
     let halt = Arc::new(AtomicBool::new(false));
-    let (stop, to, partition) = (halt.clone(), addrs.clone(), plan.partition);
+    let stop = halt.clone();
+    let to = addrs.clone();
+    let partition = plan.partition;
     let load = std::thread::spawn(move || {
         with_client(to, async move |client| {
             let mut acked = BTreeSet::new();

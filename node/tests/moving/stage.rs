@@ -189,11 +189,11 @@ pub(crate) fn filled(
     (cluster, addrs, plan, acked)
 }
 
-/// Starts the target again so that it does `what` to itself at `step` of its next move, once.
-pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, what: &str, step: &str) {
+/// Starts the target again so that it does `fault` to itself at `step` of its next move, once.
+pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, fault: &str, step: &str) {
     let target = cluster.node(&plan.to);
     assert!(target.stop().success());
-    target.next_env.push((what.into(), step.into()));
+    target.next_env.push((fault.into(), step.into()));
     target.start_ready();
 }
 
@@ -254,7 +254,8 @@ pub(crate) fn order_planned(addrs: &[String], plan: &Plan) {
 /// Produces one record to the planned partition at `node` alone: taken by its log, or by a WAL.
 /// `None` while neither takes it, or nobody knows.
 pub(crate) fn produce_at(node: &Node, plan: &Plan, name: &str) -> Option<Produced> {
-    let (addrs, name) = (vec![node.addr()], name.to_owned());
+    let addrs = vec![node.addr()];
+    let name = name.to_owned();
     let named = Some(PartitionIndex(plan.partition));
     with_client(addrs, async move |client| {
         let results = client
@@ -278,10 +279,10 @@ pub(crate) fn wait_open(node: &Node, plan: &Plan, tag: &str, acked: &mut BTreeSe
     });
 }
 
-/// Numbers behind `field=` in the lines of a log that hold `what`.
-pub(crate) fn logged(log: &str, what: &str, field: &str) -> Vec<u64> {
+/// Numbers behind `field=` in the lines of a log that hold `needle`.
+pub(crate) fn logged(log: &str, needle: &str, field: &str) -> Vec<u64> {
     let field = format!("{field}=");
-    let lines = log.lines().filter(|line| line.contains(what));
+    let lines = log.lines().filter(|line| line.contains(needle));
     lines
         .filter_map(|line| {
             let plain: String = plain(line);
@@ -369,7 +370,8 @@ pub(crate) fn under_writes<T>(
     work: impl FnOnce() -> T,
 ) -> T {
     let halt = Arc::new(AtomicBool::new(false));
-    let (stop, partition) = (halt.clone(), plan.partition);
+    let stop = halt.clone();
+    let partition = plan.partition;
     let (started, has_started) = std::sync::mpsc::channel();
     let writer = std::thread::spawn(move || {
         with_client(vec![source], async move |client| {

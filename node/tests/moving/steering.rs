@@ -15,12 +15,15 @@ use std::os::unix::net::UnixStream;
 /// Orders the move, and writes a longer tail behind each pass until the catch-up stalls. Returns
 /// the step after that.
 fn stall(
-    (source, target): (&Node, &Node),
-    (plan, steps): (&Plan, &Steps),
+    source: &Node,
+    target: &Node,
+    plan: &Plan,
+    steps: &Steps,
     acked: &mut BTreeSet<String>,
     before_tail: impl Fn(),
 ) -> UnixStream {
-    let (addrs, partition) = (vec![source.addr()], plan.partition);
+    let addrs = vec![source.addr()];
+    let partition = plan.partition;
     // The source goes on sending while a pass is held.
     throttle(&addrs, 256 << 10);
     order_planned(&addrs, plan);
@@ -33,7 +36,8 @@ fn stall(
         }
         before_tail();
         acked.extend(with_client(addrs.clone(), async move |client| {
-            let (tail, mut acked) = (names(&format!("tail-{records}"), records), BTreeSet::new());
+            let tail = names(&format!("tail-{records}"), records);
+            let mut acked = BTreeSet::new();
             produce(&client, partition, tail, &mut acked).await;
             acked
         }));
@@ -50,9 +54,9 @@ fn source_and_target<'a>(nodes: &'a [Node], plan: &Plan) -> (&'a Node, &'a Node)
 fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
     let (mut cluster, addrs, plan, mut acked) = begin("unsteered", 1);
     let steps = Steps::of_target(&mut cluster, &plan);
-    let nodes = source_and_target(&cluster.nodes, &plan);
-    let held = stall(nodes, (&plan, &steps), &mut acked, || {});
-    assert!(nodes.1.log().contains("not converged"));
+    let (source, target) = source_and_target(&cluster.nodes, &plan);
+    let held = stall(source, target, &plan, &steps, &mut acked, || {});
+    assert!(target.log().contains("not converged"));
     drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
     assert!(!cluster.node(&plan.from).log().contains("its siblings"));
@@ -62,19 +66,20 @@ fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
 fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
     let (mut cluster, addrs, plan, mut acked) = begin("steering", 1);
     let steps = Steps::of_target(&mut cluster, &plan);
-    let (source, moving) = (vec![cluster.node(&plan.from).addr()], plan.partition);
+    let at_source = vec![cluster.node(&plan.from).addr()];
+    let moving = plan.partition;
     let third = cluster
         .nodes
         .iter()
         .find(|n| n.id != plan.from && n.id != plan.to)
         .unwrap();
     let hwm = || {
-        with_client(source.clone(), async move |client| {
+        with_client(at_source.clone(), async move |client| {
             partitions(&client).await[moving as usize].hwm
         })
     };
-    let nodes = source_and_target(&cluster.nodes, &plan);
-    let held = stall(nodes, (&plan, &steps), &mut acked, || {
+    let (source, target) = source_and_target(&cluster.nodes, &plan);
+    let held = stall(source, target, &plan, &steps, &mut acked, || {
         let before = hwm();
         produce_at(third, &plan, "steerable").unwrap();
         wait_for("the dispatch", || (hwm() > before).then_some(()));
@@ -86,7 +91,7 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
         Some(Produced::Accepted)
     );
     acked.insert("dispatched".into());
-    acked = with_client(source, async move |client| {
+    acked = with_client(at_source, async move |client| {
         // More than sticks to one partition, so both of this node have their turn.
         for batch in 0..3 {
             let names = names(&format!("free-{batch}"), 260);

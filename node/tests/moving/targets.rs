@@ -27,7 +27,8 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
         let stay = cluster.nodes.iter().filter(|node| node.id != leaving);
         stay.map(|node| node.addr()).collect()
     };
-    let (index, gone) = (plan.partition as usize, leaving.clone());
+    let index = plan.partition as usize;
+    let gone = leaving.clone();
     with_client(alive.clone(), async move |client| {
         partition_when(&client, index, |part| {
             part.target != gone && part.owner != gone
@@ -52,7 +53,9 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
         .map(|node| node.id.clone())
         .find(|id| *id != leaving && *id != part.owner)
         .expect("three are left");
-    (plan.from, plan.to, plan.epoch) = (part.owner.clone(), other, part.epoch);
+    plan.from = part.owner.clone();
+    plan.to = other;
+    plan.epoch = part.epoch;
     order_planned(&alive, &plan);
     check_end(&mut cluster, &alive, &plan, acked);
 }
@@ -60,7 +63,8 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
 #[test]
 fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
     let (mut cluster, addrs, plan, acked) = begin_with("target-gone", 4, &[], 10);
-    let (leaving, index) = (plan.from.clone(), plan.partition as usize);
+    let leaving = plan.from.clone();
+    let index = plan.partition as usize;
     // Drained off, so that the controller chooses who takes the partition.
     let target = with_client(addrs.clone(), async move |client| {
         client.throttle(Some(1 << 20)).await.expect("a limit");
@@ -73,7 +77,8 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
         let stay = cluster.nodes.iter().filter(|node| node.id != target);
         stay.map(|node| node.addr()).collect()
     };
-    let (gone, from) = (target.clone(), plan.from.clone());
+    let gone = target.clone();
+    let from = plan.from.clone();
     with_client(alive, async move |client| {
         partition_when(&client, index, |part| {
             let another = !part.target.is_empty() && part.target != gone;
@@ -105,7 +110,8 @@ struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// `None` where this user may not mount.
     fn new(dir: &Path) -> Option<Self> {
-        let (image, at) = (dir.join("image"), dir.join("disk"));
+        let image = dir.join("image");
+        let at = dir.join("disk");
         std::fs::create_dir(&at).expect("a mount point");
         let file = std::fs::File::create(&image).expect("an image");
         file.set_len(2 << 30).expect("sparse");
@@ -191,7 +197,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
     wait_for("the leader knows that there is no room", || {
         let view = target.get("/v1/cluster/members")?;
         let members = view["members"].as_array()?;
-        let full = members.iter().find(|one| one["id"] == "n3")?;
+        let full = members.iter().find(|member| member["id"] == "n3")?;
         (full["disk_free_bytes"].as_u64()? < 1 << 30).then_some(())
     });
     let from = plan.from.clone();

@@ -15,7 +15,8 @@ pub(crate) fn during(servers: &str, work: impl FnOnce()) -> Vec<String> {
         }
     }
     let stop = Stop(Arc::default());
-    let (servers, stopped) = (servers.to_owned(), stop.0.clone());
+    let servers = servers.to_owned();
+    let stopped = stop.0.clone();
     let producer = std::thread::spawn(move || {
         let mut acknowledged = Vec::new();
         for round in (0_u32..).take_while(|_| !stopped.load(Ordering::Relaxed)) {

@@ -89,11 +89,16 @@ fn wait_metric(node: &support::Node, sample: &str) {
     });
 }
 
-/// Produces `each` lines into each of the partitions of a topic, by name; all of them.
-fn produce_everywhere(server: &str, topic: &str, partitions: u32, each: usize) -> Vec<String> {
+/// Produces so many lines into each of the partitions of a topic, by name; all of them.
+fn produce_everywhere(
+    server: &str,
+    topic: &str,
+    partitions: u32,
+    per_partition: usize,
+) -> Vec<String> {
     let mut all = Vec::new();
     for partition in 0..partitions {
-        let lines = numbered(&format!("{topic}-{partition}"), each);
+        let lines = numbered(&format!("{topic}-{partition}"), per_partition);
         let args = ["produce", topic, "--partition", &partition.to_string()];
         let child = producing(server, &args, &lines);
         let output = child.wait_with_output().expect("it ends");

@@ -211,7 +211,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
                 .as_array()
                 .unwrap()
                 .iter()
-                .all(|one| one["owner"] != "n2"),
+                .all(|partition| partition["owner"] != "n2"),
             avoided,
             "{placed}"
         );

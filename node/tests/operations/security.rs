@@ -80,10 +80,10 @@ impl Secure {
     }
 
     fn start_with(name: &str, nodes: usize, variables: &[(&str, &str)]) -> Self {
-        let mut this = Self::prepare(name, nodes);
-        let tls = this.tls(Principal::Nobody);
-        for node in &mut this.cluster.nodes {
-            node.set("--certs-dir", &this.certs);
+        let mut secure = Self::prepare(name, nodes);
+        let tls = secure.tls(Principal::Nobody);
+        for node in &mut secure.cluster.nodes {
+            node.set("--certs-dir", &secure.certs);
             node.tls = Some(tls.current().client.clone());
             node.next_env.extend(
                 variables
@@ -91,10 +91,10 @@ impl Secure {
                     .map(|(name, value)| (name.to_string(), value.to_string())),
             );
         }
-        this.cluster.start_ready();
-        this.root("cluster pause");
-        this.root("topic create t --partitions 1");
-        this
+        secure.cluster.start_ready();
+        secure.root("cluster pause");
+        secure.root("topic create t --partitions 1");
+        secure
     }
 
     fn tls(&self, holder: Principal) -> Arc<Tls> {

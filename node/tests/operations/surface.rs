@@ -51,7 +51,8 @@ impl Surface {
 
     /// What `other` lacks, as lines of the list.
     fn beyond(&self, other: &Self) -> String {
-        let (mut text, none) = (String::new(), BTreeSet::new());
+        let mut text = String::new();
+        let none = BTreeSet::new();
         for (owner, names) in &self.0 {
             let names: Vec<_> = (names - other.0.get(owner).unwrap_or(&none))
                 .into_iter()

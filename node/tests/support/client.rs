@@ -50,7 +50,8 @@ fn on_executor(addrs: Vec<String>, work: Work) {
 pub fn eventually<T, E: Debug>(
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
 ) -> impl Future<Output = T> {
-    let (until, place) = (Instant::now() + PATIENCE, std::panic::Location::caller());
+    let until = Instant::now() + PATIENCE;
+    let place = std::panic::Location::caller();
     async move {
         loop {
             match attempt().await {
@@ -117,7 +118,8 @@ pub fn replay_from(partition: u32, from: u64, max_records: u32) -> ReplayRequest
 
 /// The values that a partition shows.
 pub async fn content(client: &Client, topic: &str, partition: u32) -> Vec<String> {
-    let (mut values, mut from) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut from = 0;
     loop {
         let read = async || {
             client
@@ -133,13 +135,13 @@ pub async fn content(client: &Client, topic: &str, partition: u32) -> Vec<String
             batch
                 .records
                 .into_iter()
-                .map(|one| String::from_utf8(one.record.value).unwrap()),
+                .map(|stored| String::from_utf8(stored.record.value).unwrap()),
         );
     }
 }
 
 pub fn leases(got: &[Delivery]) -> Vec<Lease> {
-    got.iter().map(|one| one.lease).collect()
+    got.iter().map(|delivery| delivery.lease).collect()
 }
 
 pub fn value(delivery: &Delivery) -> String {
@@ -154,10 +156,10 @@ pub async fn drain(
 ) -> BTreeMap<String, usize> {
     let until = Instant::now() + PATIENCE;
     let mut seen = BTreeMap::new();
-    while !wanted.iter().all(|one| seen.contains_key(one)) {
+    while !wanted.iter().all(|value| seen.contains_key(value)) {
         let left: Vec<_> = wanted
             .iter()
-            .filter(|one| !seen.contains_key(*one))
+            .filter(|value| !seen.contains_key(*value))
             .take(5)
             .collect();
         assert!(Instant::now() < until, "not delivered: {left:?}");
@@ -168,8 +170,8 @@ pub async fn drain(
                 continue;
             }
         };
-        for one in &got {
-            *seen.entry(value(one)).or_insert(0) += 1;
+        for delivery in &got {
+            *seen.entry(value(delivery)).or_insert(0) += 1;
         }
         if !got.is_empty() {
             // A stale lease only means that the record comes again.

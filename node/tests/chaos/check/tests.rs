@@ -45,7 +45,7 @@ fn kinds(change: impl FnOnce(&mut History)) -> String {
     history
         .violations
         .iter()
-        .filter_map(|one| one.split(':').next())
+        .filter_map(|violation| violation.split(':').next())
         .collect::<Vec<_>>()
         .join(", ")
 }
@@ -192,7 +192,9 @@ fn a_record_is_early_by_a_microsecond_unless_a_believed_clock_was_wrong() {
             h.clocks = clocks.to_vec();
         })
     };
-    let (then, later, hour_ms) = (Span(0, 15), Span(6_000, 7_000), 3_600_000);
+    let then = Span(0, 15);
+    let later = Span(6_000, 7_000);
+    let hour_ms = 3_600_000;
     assert_eq!(received(5_010, &[]), "");
     assert_eq!(received(5_009, &[]), "early");
     assert_eq!(received(3_010, &[(then, 1), (then, -1)]), "");
@@ -296,7 +298,8 @@ fn extras_are_refused_before_an_upgrade_and_taken_after_it() {
         })
     };
     let refused = |sent: &mut Sent| (sent.acknowledged, sent.unsupported) = (None, Some(10));
-    let (before, after) = (Some(Span(1, 5)), Some(Span(50, 60)));
+    let before = Some(Span(1, 5));
+    let after = Some(Span(50, 60));
     assert_eq!(sent(before, |_| {}), "");
     assert_eq!(sent(after, |_| {}), "taken before the upgrade");
     assert_eq!(sent(after, refused), "stored though refused");

@@ -121,7 +121,8 @@ fn a_record_that_alone_does_not_start_fails_like_any_other() {
         queue.text("errors").matches("did not start").count() > 1
     });
     assert_eq!(queue.ok("peek dead"), "");
-    let (key, header) = ("k".repeat(120_000), "\0".repeat(60_000));
+    let key = "k".repeat(120_000);
+    let header = "\0".repeat(60_000);
     queue.produce_json(&[
         json!({"value": "true", "key": key, "headers": {"h": header}}),
         json!({"value": "true"}),

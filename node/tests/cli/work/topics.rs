@@ -85,7 +85,8 @@ fn topics_go_in_order_or_by_weight_whichever_node_owns_them() {
 fn an_idle_worker_parks_and_gives_back_what_it_cannot_run() {
     let queue = Queue::new("--max-deliveries 1 --dead-letter dead --visibility-ms 1h");
     queue.ok("topic create n --partitions 1");
-    let (began, worker) = (std::time::Instant::now(), queue.work_on("t,n", "", GATED));
+    let began = std::time::Instant::now();
+    let worker = queue.work_on("t,n", "", GATED);
     wait_for("it has polled again", || queue.polls() >= 6);
     assert!(queue.polls() <= 4 + 2 * began.elapsed().as_secs());
     produce(&queue.server, "n", "normal\n");

@@ -69,7 +69,8 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
     for round in 0..rounds() {
         let target = ids[rng.random_range(0..3)];
         let victim = ids[rng.random_range(0..3)];
-        let (ask, ms) = (addrs.clone(), rng.random_range(0..500));
+        let ask = addrs.clone();
+        let ms = rng.random_range(0..500);
         with_client(ask, async move |client| {
             // Refused when it is there already, or an old copy is in the way: then without a move.
             let _ = client.move_to(TOPIC, PartitionIndex(0), target).await;

@@ -78,13 +78,11 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
 
 /// Gives records to this very node, which does not own `t`.
 fn through_the_wal(addr: &str, lines: &[String]) {
-    let (addr, records) = (
-        addr.to_owned(),
-        lines
-            .iter()
-            .map(|line| crate::client::text(line))
-            .collect::<Vec<_>>(),
-    );
+    let addr = addr.to_owned();
+    let records = lines
+        .iter()
+        .map(|line| crate::client::text(line))
+        .collect::<Vec<_>>();
     crate::client::with_client(vec![addr], async move |client| {
         for placed in client.produce_once("t", &records, None).await.unwrap() {
             placed.unwrap();

@@ -23,7 +23,8 @@ fn backed_up(name: &str) -> (Cluster, Vec<String>) {
 fn restore(live: &Path, node: &Node, more: &[&str]) {
     let _ = std::fs::remove_dir_all(&node.dir);
     let from = live.join("backup").join(&node.id);
-    let (from, to) = (from.to_str().unwrap(), node.dir.to_str().unwrap());
+    let from = from.to_str().unwrap();
+    let to = node.dir.to_str().unwrap();
     ok("", &[&["restore", from, "--data-dir", to], more].concat());
 }
 
@@ -119,7 +120,8 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
 #[test]
 fn a_first_node_refuses_while_it_reaches_a_leader_and_a_plain_one_returns_in_place() {
     let (mut live, lines) = backed_up("drill-refused-live");
-    let (server, dir) = (live.nodes[1].addr(), live.dir.clone());
+    let server = live.nodes[1].addr();
+    let dir = live.dir.clone();
     let mut drill = founders("drill-refused-copy", 1, &[]);
     let copy = &mut drill.nodes[0];
     restore(&dir, copy, &["--first"]);
@@ -203,7 +205,8 @@ fn a_disk_is_salvaged_into_no_other_cluster() {
     live.nodes[2].kill();
     crate::wait_dead(&mut live, 0, "n3");
     ok(&server, &["cluster", "forget", "n3", "--accept-loss"]);
-    let (dir, node) = (live.dir.clone(), &mut live.nodes[2]);
+    let dir = live.dir.clone();
+    let node = &mut live.nodes[2];
     let waiting = || ok(&server, &["peek", "spread"]).lines().count();
     let before = wait_for("its partitions begin anew", || {
         let peeked = crate::narad(&server, &["peek", "spread"]).output().unwrap();

@@ -12,10 +12,12 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
         .nodes
         .iter_mut()
         .for_each(|node| node.set("--segment-bytes", "1MiB"));
-    let (server, other) = (with_topic(&mut cluster), cluster.nodes[1].addr());
+    let server = with_topic(&mut cluster);
+    let other = cluster.nodes[1].addr();
     let dir = cluster.dir.join("backup").display().to_string();
     ok(&server, &["topic", "create", "child", "--parent", "t"]);
-    let (acked, mut waiting) = (numbered("acked", 100), numbered(&"w".repeat(2_000), 2_000));
+    let acked = numbered("acked", 100);
+    let mut waiting = numbered(&"w".repeat(2_000), 2_000);
     produce(&server, "t", &acked);
     wait_consumed(&server, "t", &acked);
     // Through another node, so that records are in its WAL too.
@@ -27,7 +29,8 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
     produce(&server, "t", &numbered("after", 1));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     for node in &cluster.nodes {
-        let (from, to) = (format!("{dir}/{}", node.id), node.dir.display().to_string());
+        let from = format!("{dir}/{}", node.id);
+        let to = node.dir.display().to_string();
         let restore = ["restore", &from, "--data-dir", &to, "--first"];
         ok("", &["verify", &from]);
         says(&fails("", &restore), &["not empty"]);
@@ -55,7 +58,8 @@ fn nothing_moves_or_is_deleted_during_a_backup_and_an_abandoned_one_leaves_nothi
     produce(&server, "t", &lines);
     wait_consumed(&server, "t", &lines);
     let dir = cluster.dir.join("backup");
-    let (at, path) = (server.clone(), dir.display().to_string());
+    let at = server.clone();
+    let path = dir.display().to_string();
     crate::client::with_client(vec![server.clone()], async move |client| {
         let _backup = client.begin_backup(&at, &path).await.unwrap();
         assert_eq!(json(&at, &["topic", "trim", "t"])["records"], 0);
@@ -83,7 +87,8 @@ fn a_restored_node_that_is_still_starting_does_not_look_empty() {
     let node = &mut cluster.nodes[0];
     node.kill();
     std::fs::remove_dir_all(&node.dir).unwrap();
-    let (from, to) = (format!("{dir}/{}", node.id), node.dir.display().to_string());
+    let from = format!("{dir}/{}", node.id);
+    let to = node.dir.display().to_string();
     ok("", &["restore", &from, "--data-dir", &to, "--first"]);
     node.start();
     let first_answer = wait_for("it lists its topics", || {
@@ -97,7 +102,8 @@ fn a_restored_node_that_is_still_starting_does_not_look_empty() {
 #[test]
 fn a_backup_that_would_vanish_is_refused_as_root() {
     let mut cluster = founders("backup-vanishing", 1, &[]);
-    let (memory, private) = (cluster.dir.join("memory"), cluster.dir.join("private"));
+    let memory = cluster.dir.join("memory");
+    let private = cluster.dir.join("private");
     let hidden = cluster.dir.join("systemd-private-0-narad.service-0/tmp");
     std::fs::create_dir_all(&hidden).unwrap();
     let _tmpfs = mount(&["-t", "tmpfs", "none"], &memory);
@@ -119,7 +125,8 @@ fn a_backup_that_would_vanish_is_refused_as_root() {
 #[test]
 fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
     let mut cluster = founders("backup-clones", 1, &[]);
-    let (image, disk) = (cluster.dir.join("xfs.img"), cluster.dir.join("xfs"));
+    let image = cluster.dir.join("xfs.img");
+    let disk = cluster.dir.join("xfs");
     let file = std::fs::File::create(&image).unwrap();
     file.set_len(700 << 20).unwrap();
     let made = Command::new("mkfs.xfs").arg(&image).output();
@@ -134,7 +141,8 @@ fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
     };
     let filler = std::fs::File::create(disk.join("filler")).unwrap();
     nix::fcntl::posix_fallocate(&filler, 0, (free() - (40 << 20)).cast_signed()).unwrap();
-    let (backup, restored) = (disk.join("backup"), disk.join("restored"));
+    let backup = disk.join("backup");
+    let restored = disk.join("restored");
     let made = json(&server, &["backup", backup.to_str().unwrap()]);
     assert!(made["nodes"]["n1"]["bytes"].as_u64().unwrap() > free());
     let from = format!("{}/n1", backup.display());
@@ -148,7 +156,8 @@ fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
 #[test]
 fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
     let mut cluster = founders("backup-private", 1, &[]);
-    let (backup, restored) = (cluster.dir.join("backup"), cluster.dir.join("restored"));
+    let backup = cluster.dir.join("backup");
+    let restored = cluster.dir.join("restored");
     let node = &mut cluster.nodes[0];
     node.starter = ["sh", "-c", "umask 0; exec \"$@\"", "sh"]
         .map(String::from)
@@ -161,7 +170,8 @@ fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("secret", 1));
     ok(&server, &["backup", backup.to_str().unwrap()]);
-    let (from, to) = (backup.join("n1"), restored.to_str().unwrap());
+    let from = backup.join("n1");
+    let to = restored.to_str().unwrap();
     ok(
         "",
         &[
@@ -188,7 +198,8 @@ fn the_boot_time_of_another_machine_is_no_leap_of_the_clock() {
     let server = with_topic(&mut cluster);
     let backup = cluster.dir.join("backup");
     ok(&server, &["backup", backup.to_str().unwrap()]);
-    let (from, node) = (backup.join("n1"), &mut cluster.nodes[0]);
+    let from = backup.join("n1");
+    let node = &mut cluster.nodes[0];
     let booted_later = r#"{"boot_id":"other","clock":{"trusted":9000000000000,"doubted":false}}"#;
     std::fs::write(from.join("clock.json"), booted_later).unwrap();
     node.kill();

@@ -179,7 +179,8 @@ fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
         &server,
         &words("topic alter t --max-deliveries 1 --dead-letter dead"),
     );
-    let (others, wanted) = (numbered("other", 200), numbered("wanted", 30));
+    let others = numbered("other", 200);
+    let wanted = numbered("wanted", 30);
     produce(&server, "t", &[others.clone(), wanted.clone()].concat());
     ok(&server, &words("consume t --no-ack"));
     wait_for("they are dead letters", || {

@@ -35,7 +35,8 @@ fn every_call_that_races_the_stop_is_either_stored_or_refused() {
     ok(&server, &["topic", "create", "idle", "--partitions=1"]);
     let stored = crate::on_tokio(async {
         let link = connect_link(&Tokio, &server, PATIENCE).await.unwrap();
-        let (stored, stopped) = (Cell::new(0), Cell::new(false));
+        let stored = Cell::new(0);
+        let stopped = Cell::new(false);
         let producer = async || {
             let record = crate::client::text("one");
             // It keeps calling after refusals, until the connection has ended.

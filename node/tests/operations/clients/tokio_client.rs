@@ -45,7 +45,9 @@ fn a_job_is_retried_extended_and_acked_and_errors_have_codes() {
         let both = [first[0], again.lease];
         let extended = client.extend(TOPIC, &both, PATIENCE).await.unwrap();
         for settled in [extended, client.ack(TOPIC, &both).await.unwrap()] {
-            let codes = settled.iter().map(|one| one.as_ref().err().map(|f| f.code));
+            let codes = settled
+                .iter()
+                .map(|result| result.as_ref().err().map(|f| f.code));
             assert_eq!(Vec::from_iter(codes), [Some(ErrorCode::StaleLease), None]);
         }
     });
@@ -94,7 +96,9 @@ impl futures::task::ArcWake for Wakes {
 async fn produce(client: Client, count: Arc<AtomicUsize>, over: Arc<AtomicBool>) -> Vec<Vec<u8>> {
     let mut tasks = JoinSet::new();
     for task in 0..16 {
-        let (client, count, over) = (client.clone(), count.clone(), over.clone());
+        let client = client.clone();
+        let count = count.clone();
+        let over = over.clone();
         tasks.spawn(async move {
             let mut stored = Vec::new();
             while !over.load(Ordering::SeqCst) {
@@ -132,7 +136,8 @@ fn move_on(cluster: &mut Cluster, client: &Client, partition: usize) {
 fn no_produce_fails_and_no_record_is_lost_through_moves_and_the_death_of_the_only_named_node() {
     let (mut cluster, addrs) = three_nodes("tokio-moves");
     let client = connect(addrs, 3);
-    let (count, over) = (Arc::default(), Arc::<AtomicBool>::default());
+    let count = Arc::default();
+    let over = Arc::<AtomicBool>::default();
     let producing = produce(client.clone(), Arc::clone(&count), over.clone());
     let producers = std::thread::spawn(move || on_tokio(producing));
     let goes_on = || {

@@ -245,13 +245,12 @@ fn a_key_keeps_its_order_through_a_retry_while_another_goes_on() {
     let (_cluster, client) = queue("worker-order", "--ordered");
     run(async {
         produce(&client, &["a1", "a2", "a3", "b1", "b2"]).await;
-        let (log, b_done) = (
-            Arc::new(Mutex::new(Vec::new())),
-            Arc::new(Semaphore::new(0)),
-        );
+        let log = Arc::new(Mutex::new(Vec::new()));
+        let b_done = Arc::new(Semaphore::new(0));
         let seen = log.clone();
         let handler = move |task: Task| {
-            let (log, b_done) = (log.clone(), b_done.clone());
+            let log = log.clone();
+            let b_done = b_done.clone();
             async move {
                 let is_first = (&*value(&task), task.deliveries) == ("a1", 1);
                 if is_first {

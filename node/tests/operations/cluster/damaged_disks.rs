@@ -42,7 +42,8 @@ fn records(path: &Path) -> Vec<(usize, String)> {
 /// Damages a byte so far from the record that is so many percent into a segment; the lines of its
 /// frame.
 fn damage(path: &Path, percent: usize, distance: isize) -> Vec<String> {
-    let (all, frames) = (records(path), places(&fs::read(path).unwrap(), "NRF1"));
+    let all = records(path);
+    let frames = places(&fs::read(path).unwrap(), "NRF1");
     let frame = |at: usize| frames.partition_point(|begin| *begin < at);
     let hit = all[(all.len() - 1) * percent / 100].0;
     flip(path, hit.strict_add_signed(distance));
@@ -297,7 +298,11 @@ fn a_damaged_compacted_segment_counts_its_jobs_and_not_those_that_were_acked_bet
     let told = wait_for("the move's report", || {
         let moves = cluster.nodes[1].get("/v1/cluster/moves")?;
         let mut finished = moves["finished"].as_array()?.iter();
-        finished.find_map(|one| one["damaged_records"].as_u64().filter(|told| *told > 0))
+        finished.find_map(|finished| {
+            finished["damaged_records"]
+                .as_u64()
+                .filter(|told| *told > 0)
+        })
     });
     assert_eq!(told, lost as u64);
     // This read passes the damage on its way to the next record, beyond the range.

@@ -40,7 +40,8 @@ fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
             .iter_mut()
             .zip([(512, "splice"), (4096, "splice"), (4096, "read-send")])
     {
-        let (image, at) = (node.dir.with_extension("image"), node.dir.clone());
+        let image = node.dir.with_extension("image");
+        let at = node.dir.clone();
         let mount = small_disk::partition_with_blocks(&image, &at, 2 << 30, block);
         mounts.push(mount);
         put_on(node, &at);

@@ -42,7 +42,10 @@ fn owned(cluster: &Cluster) -> Option<Vec<u64>> {
     let view = cluster.nodes[0].get("/v1/cluster/members")?;
     let members = view["members"].as_array()?;
 
-    members.iter().map(|one| one["owned"].as_u64()).collect()
+    members
+        .iter()
+        .map(|member| member["owned"].as_u64())
+        .collect()
 }
 
 fn wait_owned(cluster: &Cluster, expected: &[u64]) {

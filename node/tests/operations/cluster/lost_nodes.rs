@@ -65,7 +65,8 @@ fn a_dead_node_is_given_up_and_hands_over_what_it_has_when_it_comes_back() {
     assert_eq!(loss["partitions"].as_array().unwrap().len(), 2);
 
     let done = ok(&server, &["cluster", "forget", "n3", "--accept-loss"]);
-    let (listed, told) = (done.find("2 partitions"), done.find("n3 is given up"));
+    let listed = done.find("2 partitions");
+    let told = done.find("n3 is given up");
     assert!(listed.is_some() && listed < told, "{done}");
     // Who repeats it until it is done, because an answer was lost, gets to an end.
     let again = ok(&server, &["cluster", "forget", "n3", "--accept-loss"]);

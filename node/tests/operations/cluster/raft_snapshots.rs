@@ -31,7 +31,7 @@ fn a_joiner_gets_a_snapshot_when_the_log_does_not_begin_at_the_beginning() {
     let topics = |cluster: &Cluster, at: usize| {
         let list = cluster.nodes[at].get("/v1/topics").expect("topics");
         let list = list["topics"].as_array().expect("a list").clone();
-        let names = list.iter().map(|one| one["name"].to_string());
+        let names = list.iter().map(|topic| topic["name"].to_string());
         names.collect::<Vec<_>>()
     };
     let all = topics(&cluster, 0);

@@ -40,9 +40,9 @@ impl Manager {
         Some(String::from_utf8_lossy(&message[..len]).into_owned())
     }
 
-    fn wait_told(&self, what: &str) {
-        let message = wait_for(what, || self.told());
-        assert!(message.lines().any(|line| line == what), "{message}");
+    fn wait_told(&self, expected: &str) {
+        let message = wait_for(expected, || self.told());
+        assert!(message.lines().any(|line| line == expected), "{message}");
         assert!(message.contains("STATUS="), "{message}");
     }
 }

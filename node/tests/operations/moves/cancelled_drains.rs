@@ -116,14 +116,14 @@ impl Stage {
             for node in &self.cluster.nodes {
                 let view = node.get("/v1/cluster/members")?;
                 let members = view["members"].as_array()?;
-                let whole = members.iter().all(|one| {
-                    let owned = one["owned"].as_u64().unwrap_or(0) as usize;
-                    one["status"] == "alive"
-                        && one["draining"] == false
-                        && one["inbound"] == 0
-                        && one["outbound"] == 0
-                        && one["held"] == ""
-                        && votes(one)
+                let whole = members.iter().all(|member| {
+                    let owned = member["owned"].as_u64().unwrap_or(0) as usize;
+                    member["status"] == "alive"
+                        && member["draining"] == false
+                        && member["inbound"] == 0
+                        && member["outbound"] == 0
+                        && member["held"] == ""
+                        && votes(member)
                         && (share..=share + 1).contains(&owned)
                 });
                 let plan = node.get("/v1/cluster/plan")?;

@@ -235,7 +235,7 @@ fn a_wait_gives_the_time_left_for_the_partitions_that_do_not_move_yet_too() {
     let mut notices = BufReader::new(wait.stderr.take().unwrap())
         .lines()
         .map(|line| serde_json::from_str::<serde_json::Value>(&line.unwrap()).unwrap());
-    let notice = notices.find(|one| one["eta_ms"].is_u64()).unwrap();
+    let notice = notices.find(|notice| notice["eta_ms"].is_u64()).unwrap();
     let bytes = notice["bytes_left"].as_u64().unwrap();
     assert!((4 << 20..7 << 20).contains(&bytes), "{notice}");
     assert_eq!(notice["eta_ms"], bytes * 1_000 / (16 << 10));
@@ -254,11 +254,11 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
     crate::run(&server, "cluster throttle 64KiB/s");
     crate::run(&server, "cluster move t/0 --to n2");
     let moves = || crate::json(&server, &["cluster", "moves"]);
-    let throttle_us = |one: &serde_json::Value| one["copy_times"]["throttle_us"].as_u64();
+    let throttle_us = |running: &serde_json::Value| running["copy_times"]["throttle_us"].as_u64();
     // The view is renewed during the pass, until the throttle has taken longer than the unthrottled
     // rest will.
     let running = wait_for("the throttle has taken two seconds", || {
-        Some(moves()["moves"][0].take()).filter(|one| throttle_us(one) > Some(2_000_000))
+        Some(moves()["moves"][0].take()).filter(|running| throttle_us(running) > Some(2_000_000))
     });
     assert_eq!(running["bottleneck"], "throttle", "{running}");
     assert!(running["percent"].as_u64() < Some(100), "{running}");

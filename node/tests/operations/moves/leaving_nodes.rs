@@ -33,7 +33,7 @@ async fn produce_with(link: &Link, hops: u8, records: &[Record]) -> Result<Resul
     call_on(&Glommio, CALL, request.send(), |r| {
         use narad_schema::client_capnp::produce_result::Which;
         convert::check(r.has_error(), r.get_error())?;
-        let one = |result: narad_schema::client_capnp::produce_result::Reader<'_>| {
+        let outcome_of = |result: narad_schema::client_capnp::produce_result::Reader<'_>| {
             Ok(match result.which()? {
                 Which::Committed(at) => Ok(Produced::Committed {
                     partition: PartitionIndex(at.get_partition()),
@@ -43,7 +43,7 @@ async fn produce_with(link: &Link, hops: u8, records: &[Record]) -> Result<Resul
                 Which::Error(fault) => Err(convert::read_fault(fault?)?),
             })
         };
-        r.get_results()?.iter().map(one).collect()
+        r.get_results()?.iter().map(outcome_of).collect()
     })
     .await
 }
@@ -159,7 +159,8 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
     ok(&server, &["cluster", "pause"]);
 
     let at = cluster.node(leaves).addr();
-    let (at, to) = (at.clone(), server.clone());
+    let at = at.clone();
+    let to = server.clone();
     let (taken, refused, seen) = with_client(vec![at.clone()], async move |_| {
         let link = || async { connect_link(&Glommio, &at, CALL).await.expect("a link") };
         let mirror = Rc::new(Mirror {
@@ -183,7 +184,8 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
         join(&to, &addr).await;
 
         let client = link().await;
-        let (mut taken, mut refused) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut refused = 0;
         // Others take it in turns with the mirror.
         for n in 0..60 {
             let name = format!("sent-{n}");

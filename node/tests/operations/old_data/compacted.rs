@@ -36,7 +36,10 @@ fn settle(node: &Node, how: &str, lease: &Value) {
 /// The payloads in a topic's log.
 fn payloads(node: &Node, topic: &str) -> Vec<Value> {
     let records = stored(node, topic);
-    records.iter().map(|one| one["payload"].clone()).collect()
+    records
+        .iter()
+        .map(|record| record["payload"].clone())
+        .collect()
 }
 
 impl OldJobs {

@@ -69,10 +69,8 @@ impl Users {
             [("jobs", 202, "MessageId"), ("dead", 403, "AccessDenied")]
         {
             for login in [format!("Basic {basic}"), format!("Bearer {}", self.token)] {
-                let (path, head) = (
-                    format!("/v1/topics/{topic}/produce"),
-                    format!("Authorization: {login}\r\n"),
-                );
+                let path = format!("/v1/topics/{topic}/produce");
+                let head = format!("Authorization: {login}\r\n");
                 let answer = node.send("POST", &path, &head, "job").unwrap();
                 assert_eq!(answer.0, status, "{login}: {}", answer.1);
             }

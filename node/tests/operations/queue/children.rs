@@ -133,7 +133,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
             let got = loop {
                 assert!(began.elapsed() < PATIENCE);
                 let got = client.consume_once("late", ask(9, 1_000)).await.unwrap();
-                if let Some(got) = got.into_iter().find(|one| one.record == sent[0]) {
+                if let Some(got) = got.into_iter().find(|delivery| delivery.record == sent[0]) {
                     break got;
                 }
             };
@@ -154,7 +154,8 @@ fn a_delayed_backlog_survives_two_moves_and_a_crash_of_both_nodes() {
         "topic create late --parent t --partitions 2 --delay 36h",
     );
     run(server, "topic create now --parent t");
-    let (first, second) = (numbered("a", 100_000), numbered("b", 10));
+    let first = numbered("a", 100_000);
+    let second = numbered("b", 10);
     let day = |cluster: &Cluster, day| {
         for node in &cluster.nodes {
             set_clock(node, day);

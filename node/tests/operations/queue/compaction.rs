@@ -230,7 +230,8 @@ fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
 fn a_keys_older_job_leaves_the_disk_before_its_newer_one() {
     let mut cluster = founders("compaction-key-order", 1, &[]);
     cluster.start_ready();
-    let (node, server) = (&cluster.nodes[0], cluster.nodes[0].addr());
+    let node = &cluster.nodes[0];
+    let server = cluster.nodes[0].addr();
     run(
         &server,
         "topic create t --partitions 1 --ordered --delete-acked --visibility-ms 1h",

@@ -22,9 +22,9 @@ fn check_counts(case: &str, bounds: &[(&str, f64)]) {
 fn measure(case: &str) -> serde_json::Value {
     // On one processor, node and client run in turns, so other load does not change how many calls
     // share a step.
-    let mut one = nix::sched::CpuSet::new();
-    one.set(nix::sched::sched_getcpu().unwrap()).unwrap();
-    nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &one).unwrap();
+    let mut only_cpu = nix::sched::CpuSet::new();
+    only_cpu.set(nix::sched::sched_getcpu().unwrap()).unwrap();
+    nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &only_cpu).unwrap();
     let mut bench = crate::bench();
     bench.args([
         "--json",
@@ -90,7 +90,8 @@ fn counter(cluster: &Cluster, name: &str) -> u64 {
 }
 
 async fn produce(client: &Client, partition: u32) {
-    let (records, named) = ([text("a job")], Some(PartitionIndex(partition)));
+    let records = [text("a job")];
+    let named = Some(PartitionIndex(partition));
     client
         .produce_once("t", &records, named)
         .await
@@ -121,10 +122,8 @@ fn a_record_costs_the_same_however_many_consumers_wait() {
     let (cluster, addrs) = one_node("costs-parked", &[]);
     with_client(addrs.clone(), async move |client| {
         topic(&client, "t", 1, Default::default()).await;
-        let (node, addr) = (
-            client.connect(&addrs[0], PATIENCE).await.unwrap(),
-            addrs[0].as_str().into(),
-        );
+        let node = client.connect(&addrs[0], PATIENCE).await.unwrap();
+        let addr = addrs[0].as_str().into();
         // Other polls also wake by time, to look for new owners.
         let wanted = calls::ConsumeRequest {
             local_only: true,

@@ -76,7 +76,7 @@ fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
         other_key.key = Some(b"k".into());
         let batch = [repeat, other_key, Record::new("").dedup_id([0; 129])];
         let results = client.produce_once_full("t", &batch, None).await.unwrap();
-        let outcomes = results.into_iter().map(|one| match one {
+        let outcomes = results.into_iter().map(|result| match result {
             Ok(stored) => match stored.place {
                 Produced::Committed { offset, .. } => Ok((offset.0, stored.is_duplicate)),
                 Produced::Accepted => panic!("the owner was asked"),
@@ -89,7 +89,7 @@ fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
     let copies = wait_for("the child has all", || {
         Some(records(&server, "peek child --count 1000")).filter(|all| all.len() >= 301)
     });
-    assert!(copies.iter().all(|one| one.get("dedup_id").is_none()));
+    assert!(copies.iter().all(|record| record.get("dedup_id").is_none()));
 }
 
 #[test]
@@ -101,10 +101,12 @@ fn a_large_call_keeps_its_order_while_a_repeat_in_it_waits() {
         let batch =
             ["a", "b", "a", "c", "d"].map(|id| Record::new(vec![0; 700 << 10]).dedup_id(id));
         let results = client.produce_once_full("t", &batch, None).await.unwrap();
-        let offsets = results.into_iter().map(|one| match one.unwrap().place {
-            Produced::Committed { offset, .. } => offset.0,
-            Produced::Accepted => panic!("the owner was asked"),
-        });
+        let offsets = results
+            .into_iter()
+            .map(|result| match result.unwrap().place {
+                Produced::Committed { offset, .. } => offset.0,
+                Produced::Accepted => panic!("the owner was asked"),
+            });
         assert_eq!(offsets.collect::<Vec<_>>(), [0, 1, 0, 2, 3]);
     });
 }
@@ -189,7 +191,8 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
             );
         });
     };
-    let (ack, nack) = (Settle::Ack, Settle::Nack { delay_ms: 0 });
+    let ack = Settle::Ack;
+    let nack = Settle::Nack { delay_ms: 0 };
     let first = take(&["a1", "b1"]);
     assert_eq!(partition(&server)["behind_key"], 5_003);
     wait_metric(
@@ -325,7 +328,9 @@ fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
 fn a_salvage_brings_a_keys_newer_record_when_the_promoted_owner_has_repeated_the_older() {
     let (mut cluster, server) = with_ordered("once-salvage-order", 3);
     let target = &mut cluster.nodes[1];
-    (target.next_env).push(("NARAD_STOP_BEFORE".into(), "begin".into()));
+    target
+        .next_env
+        .push(("NARAD_STOP_BEFORE".into(), "begin".into()));
     target.restart();
     // The delayed record keeps the frontier below the acks.
     produce(&server, "t --key late --delay 1d", &["tomorrow".into()]);

@@ -21,7 +21,9 @@ fn wait_round(server: &str) {
     wait_consumed(server, "witness", &lines);
     wait_for("a round", || {
         let witness = json(server, &words("topic describe witness"));
-        let is_empty = |one: &serde_json::Value| one["known"] == true && one["start"] == one["hwm"];
+        let is_empty = |partition: &serde_json::Value| {
+            partition["known"] == true && partition["start"] == partition["hwm"]
+        };
         witness["partitions"]
             .as_array()?
             .iter()
@@ -170,7 +172,8 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
         .arg(disk.0.join("filler"))
         .status();
     assert!(filler.unwrap().success());
-    let (node, value) = (&cluster.nodes[0], "x".repeat(1 << 19));
+    let node = &cluster.nodes[0];
+    let value = "x".repeat(1 << 19);
     let told = wait_for("the disk is full", || {
         let (_, told) = node.send("POST", "/v1/topics/t/produce", "", &value)?;
         told.contains("diskFull").then_some(told)
@@ -201,8 +204,10 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
 fn a_full_disk_is_told_by_a_node_that_stays_ready_until_there_is_room_again_as_root() {
     let mut cluster = founders("space-told", 1, &[]);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
-    let (server, filler) = (with_topic(&mut cluster), disk.0.join("filler"));
-    let (node, value) = (&cluster.nodes[0], "x".repeat(1 << 19));
+    let server = with_topic(&mut cluster);
+    let filler = disk.0.join("filler");
+    let node = &cluster.nodes[0];
+    let value = "x".repeat(1 << 19);
     for is_full in [true, false] {
         let mut change = Command::new(if is_full { "fallocate" } else { "rm" });
         change.args(is_full.then_some("-l300M")).arg(&filler);

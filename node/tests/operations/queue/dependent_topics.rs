@@ -16,7 +16,7 @@ fn wait_stored(server: &str, topic: &str, records: u64) {
     wait_for(&format!("{topic} has {records} records"), || {
         let topic = ask(server, &format!("topic describe {topic}"));
         let partitions = topic["partitions"].as_array()?.iter();
-        let stored: Option<u64> = partitions.map(|one| one["hwm"].as_u64()).sum();
+        let stored: Option<u64> = partitions.map(|partition| partition["hwm"].as_u64()).sum();
         let mut children = topic["children"].as_array()?.iter();
         let fed = children.all(|child| {
             child["lag_complete"] == true && (child["delay_ms"] != 0 || child["lag_records"] == 0)
@@ -29,19 +29,20 @@ fn wait_stored(server: &str, topic: &str, records: u64) {
 fn work(server: &str, topic: &'static str, records: usize) {
     use narad_wire::client::calls::Settle;
     crate::client::with_client(vec![server.into()], async move |client| {
-        let (began, mut left) = (std::time::Instant::now(), records);
+        let began = std::time::Instant::now();
+        let mut left = records;
         while left > 0 {
             assert!(
                 began.elapsed() < crate::support::PATIENCE,
                 "{left} are left"
             );
             let ask = crate::client::ask(left as u32, 200);
-            for one in client.consume_once(topic, ask).await.unwrap() {
-                let how = match one.record.value.starts_with(b"bad") {
+            for delivery in client.consume_once(topic, ask).await.unwrap() {
+                let how = match delivery.record.value.starts_with(b"bad") {
                     true => Settle::Nack { delay_ms: 0 },
                     false => Settle::Ack,
                 };
-                let settled = client.settle_once(topic, &[one.lease], how).await;
+                let settled = client.settle_once(topic, &[delivery.lease], how).await;
                 settled.unwrap().remove(0).unwrap();
                 left -= 1;
             }
@@ -99,7 +100,8 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
     assert_eq!(touches, json!([["t", "dead_letter_source", 0]]));
     says(&notes, &["t loses its dead-letter topic"]);
 
-    let (bad, good) = (numbered("bad", 300), numbered("good", 300));
+    let bad = numbered("bad", 300);
+    let good = numbered("good", 300);
     let mixed = bad
         .iter()
         .zip(&good)
@@ -153,7 +155,8 @@ fn spent_records_survive_a_restart_and_follow_an_altered_setting() {
             "delete dead",
         ],
     );
-    let (server, bad) = (&server, numbered("bad", 10));
+    let server = &server;
+    let bad = numbered("bad", 10);
     produce(server, "t", &bad);
     work(server, "t", 10);
     cluster.nodes[0].restart();

@@ -137,11 +137,15 @@ fn every_interface_shows_reasons_and_failures_and_a_table_escapes_them() {
         json(&server, &words("topic list")),
         node.get("/v1/topics").unwrap(),
     ];
-    let one = [
+    let described = [
         json(&server, &words("topic describe t")),
         node.get("/v1/topics/t").unwrap(),
     ];
-    for topic in lists.iter().map(|list| &list["topics"][1]).chain(&one) {
+    for topic in lists
+        .iter()
+        .map(|list| &list["topics"][1])
+        .chain(&described)
+    {
         assert_eq!(topic["failures"], 3, "{topic}");
     }
 }
@@ -177,7 +181,7 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
     });
     answers.sort();
     assert_eq!(
-        answers.each_ref().map(|one| one.0),
+        answers.each_ref().map(|answer| answer.0),
         [200, 409, 409, 409],
         "{answers:?}"
     );
@@ -252,9 +256,12 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
     let mut cluster = started("failed-claimed", 3, &[]);
     cluster.lead("n1");
     let caller = cluster.node("n2");
-    (caller.next_env).push(("NARAD_STOP_BEFORE".into(), "redrive".into()));
+    caller
+        .next_env
+        .push(("NARAD_STOP_BEFORE".into(), "redrive".into()));
     caller.restart();
-    let (owner, caller) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let owner = &cluster.nodes[0];
+    let caller = &cluster.nodes[1];
     for line in [
         "cluster pause",
         "topic create dead --partitions 1",

@@ -79,32 +79,33 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
         assert!(
             results
                 .iter()
-                .map(|one| one.as_ref().err().map(|fault| fault.code))
+                .map(|result| result.as_ref().err().map(|fault| fault.code))
                 .eq(codes),
             "{results:?}"
         );
         wait_appended(&owner, 1);
         move_to(&owner, "n2");
         let take = async |topic| loop {
-            if let Some(one) = client
+            if let Some(delivery) = client
                 .consume_once_full(topic, ask(1, 1_000))
                 .await
                 .unwrap()
                 .pop()
             {
-                let kept = one
+                let kept = delivery
                     .record
                     .extras
                     .headers()
                     .filter(|(name, _)| !name.starts_with("narad."));
                 assert!(
-                    kept.eq(full.extras.headers()) && one.record.value == full.value,
+                    kept.eq(full.extras.headers()) && delivery.record.value == full.value,
                     "{topic}"
                 );
-                return one;
+                return delivery;
             }
         };
-        let (job, copy) = (take("t").await, take("child").await);
+        let job = take("t").await;
+        let copy = take("child").await;
         assert!(job.record.extras.at().is_some() && job.record == copy.record);
         client
             .nack_with_reason("t", &[job.lease], 0, "too heavy")
@@ -279,7 +280,7 @@ fn dead_letters_tell_their_stories_and_return_to_where_they_came_from() {
     }
     let stories = |all: Vec<Value>| {
         all.into_iter()
-            .map(|one| one["headers"].to_string())
+            .map(|record| record["headers"].to_string())
             .collect::<std::collections::BTreeSet<_>>()
     };
     let before = stories(records(&server, "peek dead"));

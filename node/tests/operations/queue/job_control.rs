@@ -192,11 +192,9 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
     if cluster.leader() == cluster.ids()[2] {
         cluster.nodes.swap(1, 2);
     }
-    let (entry, owner, server) = (
-        &cluster.nodes[0],
-        &cluster.nodes[2],
-        cluster.nodes[0].addr(),
-    );
+    let entry = &cluster.nodes[0];
+    let owner = &cluster.nodes[2];
+    let server = cluster.nodes[0].addr();
     move_to(&server, &cluster.ids()[2]);
     for (round, until_done) in [false, true].into_iter().enumerate() {
         run(

@@ -46,7 +46,8 @@ fn hold(node: &Node, name: &str) -> String {
 #[test]
 fn a_purge_ends_waiting_leased_and_delayed_records_for_good_and_leaves_the_child_alone() {
     let mut cluster = founders("purge-all", 3, &["--shards=2"]);
-    let (server, other) = (with_topic(&mut cluster), cluster.nodes[1].addr());
+    let server = with_topic(&mut cluster);
+    let other = cluster.nodes[1].addr();
     run(&server, "topic create child --parent t");
     let lines = numbered("job", 100);
     produce(&server, "t", &lines);
@@ -158,7 +159,8 @@ fn no_order_or_question_fails_because_its_partition_moves() {
         let is_whole = !body.contains(r#""known":false"#) && !body.contains(r#""reason":"#);
         assert!(status < 300 && is_whole, "{method} {rest}: {status} {body}");
     };
-    let (nodes, discarded) = (&cluster.nodes, AtomicU64::new(0));
+    let nodes = &cluster.nodes;
+    let discarded = AtomicU64::new(0);
     let discard = |node: &Node| {
         let offset = discarded.fetch_add(1, Ordering::Relaxed);
         if offset < 2_000 {
@@ -207,7 +209,8 @@ fn no_order_or_question_fails_because_its_partition_moves() {
 #[test]
 fn a_pause_stops_deliveries_alone_and_holds_through_a_move_and_a_restart() {
     let mut cluster = founders("pause", 3, &[]);
-    let (server, other) = (with_topic(&mut cluster), cluster.nodes[2].addr());
+    let server = with_topic(&mut cluster);
+    let other = cluster.nodes[2].addr();
     run(&server, "topic create child --parent t");
     produce(&server, "t", &numbered("early", 1));
     let handle = hold(&cluster.nodes[0], "worker");
@@ -245,22 +248,22 @@ fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restar
     let holders = || {
         let listed = order(&server, "topic consumers t");
         let all = listed["consumers"].as_array().unwrap().iter();
-        let holding = all.filter(|one| one["held"] != 0);
-        json!(Vec::from_iter(holding.map(|one| json!([
-            one["name"],
-            one["address"],
-            one["held"],
-            one["oldest_offset"]
+        let holding = all.filter(|consumer| consumer["held"] != 0);
+        json!(Vec::from_iter(holding.map(|consumer| json!([
+            consumer["name"],
+            consumer["address"],
+            consumer["held"],
+            consumer["oldest_offset"]
         ]))))
     };
     let both = json!([["stuck", "127.0.0.1", 1, 0], ["busy", "127.0.0.1", 1, 1]]);
     assert_eq!(holders(), both);
     wait_for("the records name their holders", || {
         let jobs = records(&server, "peek t --in-flight");
-        let each = jobs
+        let rows = jobs
             .iter()
-            .map(|one| json!([one["value"], one["deliveries"], one["holder"]["name"]]));
-        (json!(Vec::from_iter(each))
+            .map(|job| json!([job["value"], job["deliveries"], job["holder"]["name"]]));
+        (json!(Vec::from_iter(rows))
             == json!([["job-000000", 1, "stuck"], ["job-000001", 1, "busy"]]))
         .then_some(())
     });
@@ -302,7 +305,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
     let delayed = records(&server, "peek t --delayed");
     let delayed = delayed
         .iter()
-        .map(|one| json!([one["offset"], one["deliveries"]]));
+        .map(|job| json!([job["offset"], job["deliveries"]]));
     assert_eq!(json!(Vec::from_iter(delayed)), json!([[1, 1], [4, 0]]));
     for (offset, why) in [
         (3, "waits for a consumer"),
@@ -334,7 +337,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
         let got = client.consume_once("t", ask(10, 0)).await.unwrap();
         let got: Vec<_> = got
             .iter()
-            .map(|one| (one.lease.offset.0, one.deliveries))
+            .map(|delivery| (delivery.lease.offset.0, delivery.deliveries))
             .collect();
         assert_eq!(got, [(0, 1), (1, 2), (3, 1)]);
     });

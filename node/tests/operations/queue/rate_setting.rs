@@ -23,7 +23,8 @@ fn rate(topic: &Value) -> Value {
 #[test]
 fn a_rate_makes_one_partition_and_every_change_names_the_share() {
     let cluster = started("rate-setting", 1, &[]);
-    let (node, server) = (&cluster.nodes[0], &cluster.nodes[0].addr());
+    let node = &cluster.nodes[0];
+    let server = &cluster.nodes[0].addr();
     let described = |name| rate(&json(server, &["topic", "describe", name]));
     for (name, flags, expected) in [
         ("one", "--max-rate 100/s", json!([1, "100/s", "100/s"])),
@@ -88,8 +89,8 @@ fn a_redrive_ignores_the_rate_and_until_empty_waits_for_it() {
     let wait_blocked = |name, records| {
         wait_for("the rate blocks them", || {
             let topic = json(server, &["topic", "describe", name]);
-            let one = &topic["partitions"][0];
-            (one["blocked"] == records && one["blocked_by"] == "rate").then_some(())
+            let partition = &topic["partitions"][0];
+            (partition["blocked"] == records && partition["blocked_by"] == "rate").then_some(())
         });
     };
     wait_blocked("dead", 2);

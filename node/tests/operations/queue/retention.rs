@@ -169,7 +169,8 @@ impl Topic {
             }
             line.to_string()
         });
-        let (lines, sent): (Vec<_>, _) = (lines.collect(), Instant::now());
+        let lines: Vec<_> = lines.collect();
+        let sent = Instant::now();
         let child = producing(server, &["produce", &self.name, "--from-json"], &lines);
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", text(&output));
@@ -237,7 +238,8 @@ impl Topic {
     /// Demands a cause for every unfinished job that is gone, and returns how many are gone and
     /// left.
     fn audit(&self, server: &str) -> [usize; 2] {
-        let (left, mut counts) = (self.offsets(server, "replay T"), [0, 0]);
+        let left = self.offsets(server, "replay T");
+        let mut counts = [0, 0];
         for (offset, job) in self.jobs.iter().enumerate().filter(|(_, job)| !job.is_done) {
             let newer: u64 = self.jobs[offset + 1..]
                 .iter()
@@ -261,13 +263,12 @@ fn every_job_that_is_gone_has_a_cause_whatever_the_settings_moves_restarts_and_t
     let given = std::env::var("NARAD_TEST_SEED").ok();
     let seed = given.map_or(1, |seed| seed.parse().unwrap());
     println!("NARAD_TEST_SEED={seed}");
-    let (mut cluster, rng) = (
-        founders("retention-causes", 2, &[]),
-        &mut StdRng::seed_from_u64(seed),
-    );
+    let mut cluster = founders("retention-causes", 2, &[]);
+    let rng = &mut StdRng::seed_from_u64(seed);
     let server = &with_witness(&mut cluster);
     let topics = (0..8).map(|n| Topic::create(server, format!("t{n}"), rng));
-    let (mut topics, mut counts): (Vec<_>, _) = (topics.collect(), Vec::new());
+    let mut topics: Vec<_> = topics.collect();
+    let mut counts = Vec::new();
     for round in 0..2 {
         std::thread::scope(|all| {
             for topic in &mut topics {

@@ -54,7 +54,7 @@ pub(crate) fn wait_retention(server: &str, id: &str) {
             .as_array()
             .unwrap()
             .iter()
-            .find(|one| one["owner"] == id)
+            .find(|partition| partition["owner"] == id)
             .unwrap()
             .clone()
     };

@@ -37,7 +37,8 @@ fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
         .iter()
         .zip(["without its max_rate", "held back by n1"])
     {
-        let (server, name) = (node.addr(), node.id.as_str());
+        let server = node.addr();
+        let name = node.id.as_str();
         let refused = |verb, name| crate::fails(&server, &["topic", verb, name, "--max-rate=5/s"]);
         crate::says(&refused("create", name), &[refusal]);
         crate::says(&refused("alter", "n1"), &["upgrade"]);

@@ -22,7 +22,7 @@ fn framed(fill: impl FnOnce(message::Builder<'_>)) -> Vec<u8> {
 
 /// The start of a connection, and so many calls of the method with this ordinal.
 fn calls(count: u32, method: u16, fill: impl Fn(capnp::any_pointer::Builder<'_>)) -> Vec<u8> {
-    let each = (1..=count).flat_map(|id| {
+    let frames = (1..=count).flat_map(|id| {
         framed(|message| {
             let mut call = message.init_call();
             call.set_question_id(id);
@@ -34,7 +34,7 @@ fn calls(count: u32, method: u16, fill: impl Fn(capnp::any_pointer::Builder<'_>)
     });
     framed(|message| message.init_bootstrap().set_question_id(0))
         .into_iter()
-        .chain(each)
+        .chain(frames)
         .collect()
 }
 
@@ -175,7 +175,8 @@ fn bad_neighbours(scale: usize) {
     secure.root("produce bad.big --count 8 --size 1000000");
     secure.root("produce t --count 20 --size 1000000");
 
-    let (is_over, secure) = (AtomicBool::new(false), &secure);
+    let is_over = AtomicBool::new(false);
+    let secure = &secure;
     let jobs = std::thread::scope(|scope| {
         let worker = scope.spawn(|| {
             let turns = std::iter::repeat_with(|| work(secure, &token));
@@ -193,7 +194,7 @@ fn bad_neighbours(scale: usize) {
             }
             let _held: Vec<_> = neighbours
                 .into_iter()
-                .map(|one| one.join().unwrap())
+                .map(|neighbour| neighbour.join().unwrap())
                 .collect();
             secure.move_to("n2", operator);
         });

@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex};
 #[test]
 fn errors_say_which_it_was_and_files_are_renewed_without_a_restart() {
     let secure = Secure::start("access-renewal", 1);
-    let (ours, other) = (&secure.certs, &format!("{}-other", secure.certs));
+    let ours = &secure.certs;
+    let other = &format!("{}-other", secure.certs);
     let copy = |from: &str, to: &str| {
         for end in ["crt", "key"] {
             std::fs::copy(
@@ -192,13 +193,11 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
         (user, false),
         (node("n2"), true),
     ] {
-        let (tls, bulk) = (
-            BulkTls {
-                tls: secure.tls(holder),
-                encrypts: false,
-            },
-            bulk.clone(),
-        );
+        let tls = BulkTls {
+            tls: secure.tls(holder),
+            encrypts: false,
+        };
+        let bulk = bulk.clone();
         assert_eq!(
             crate::client::with_client(Vec::new(), async move |_| BulkStream::connect_secure(
                 &bulk,
@@ -209,7 +208,8 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
             admitted
         );
     }
-    let (mut clear, mut answer) = (std::net::TcpStream::connect(bulk).unwrap(), Vec::new());
+    let mut clear = std::net::TcpStream::connect(bulk).unwrap();
+    let mut answer = Vec::new();
     clear.write_all(&[b'N'; 256]).unwrap();
     let _ = clear.read_to_end(&mut answer);
     assert!(answer.is_empty());
@@ -251,10 +251,8 @@ fn tap(port: u16) -> (String, Arc<Mutex<Vec<u8>>>) {
 fn a_copy_is_readable_on_the_wire_only_if_both_nodes_say_so() {
     let mut secure = Secure::start("access-copies", 2);
     let (relay, seen) = tap(secure.cluster.nodes[0].port + 1);
-    let (file, lines) = (
-        secure.cluster.dir.join("lines"),
-        crate::numbered(&"confidential".repeat(80), 3_000).join("\n"),
-    );
+    let file = secure.cluster.dir.join("lines");
+    let lines = crate::numbered(&"confidential".repeat(80), 3_000).join("\n");
     std::fs::write(&file, &lines).unwrap();
     done(secure.narad("produce t --as-node n1 --file").arg(file));
     secure.cluster.nodes[0].set("--advertise-bulk", &relay);

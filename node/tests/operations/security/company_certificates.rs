@@ -25,10 +25,10 @@ impl Company {
     fn new(name: &str) -> Self {
         let secure = Secure::prepare(name, 1);
         let dir = PathBuf::from(&secure.certs);
-        let this = Self { secure, dir };
-        this.make("root", "", &format!("{CA} -days 900"));
-        this.join("ca.crt", &["root"]);
-        this
+        let company = Self { secure, dir };
+        company.make("root", "", &format!("{CA} -days 900"));
+        company.join("ca.crt", &["root"]);
+        company
     }
 
     fn openssl(&self, line: &str) -> String {
@@ -249,7 +249,8 @@ fn set_ups_that_work_without_a_usage_or_a_valid_authority_start() {
             "",
             &format!("-addext subjectAltName=URI:narad:user:ann {options}"),
         );
-        let (name, secret) = ("ann".into(), None);
+        let name = "ann".into();
+        let secret = None;
         Tls::load(
             &company.dir,
             Principal::User { name, secret },
@@ -270,7 +271,8 @@ fn files_are_read_as_tools_and_editors_save_them() {
     company.make("middle", "root", CA);
     company.make("leaf", "middle", &format!("{NAMES} -newkey rsa:2048"));
     company.install(&["root", "middle", "leaf"]);
-    let (root, other) = (company.read("root.crt"), company.read("other.crt"));
+    let root = company.read("root.crt");
+    let other = company.read("other.crt");
     let windows = format!("\u{feff}{}", root.replace('\n', "\r\n"));
     for form in [
         windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),

@@ -28,10 +28,8 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
         };
         let record = text("a job");
         let produce = async |session, topic, partition| {
-            let (records, named) = (
-                std::iter::once(record.as_ref()),
-                Some(PartitionIndex(partition)),
-            );
+            let records = std::iter::once(record.as_ref());
+            let named = Some(PartitionIndex(partition));
             calls::produce(&Tokio, session, PATIENCE, topic, records, named).await
         };
         let clients = tokens.map(|token| secure.client(Some(Principal::Nobody), &token));
@@ -42,7 +40,8 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
             .map(|client| client.connect(&addr, PATIENCE));
         let sessions = futures::future::try_join_all(sessions).await.unwrap();
         for session in &sessions {
-            let (wanted, until) = (moves() + 2, Instant::now() + PATIENCE);
+            let wanted = moves() + 2;
+            let until = Instant::now() + PATIENCE;
             for partition in (0..PARTITIONS).cycle().take_while(|_| moves() < wanted) {
                 assert!(Instant::now() < until, "it does not move");
                 for _ in 0..40 {

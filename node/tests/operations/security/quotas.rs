@@ -75,7 +75,7 @@ fn a_user_creates_no_more_partitions_than_the_quota_also_at_once() {
         };
         let all: Vec<_> = (0..6).map(create).collect();
         all.into_iter()
-            .map(|one| usize::from(one.join().unwrap()))
+            .map(|creator| usize::from(creator.join().unwrap()))
             .sum::<usize>()
     });
     assert_eq!(created, 2);

@@ -92,7 +92,9 @@ impl Surface {
                 ["struct" | "enum", name, _] | [name, ..] if line.ends_with('{') => {
                     scope.push(name)
                 }
-                ["}"] => drop(scope.pop()),
+                ["}"] => {
+                    scope.pop();
+                }
                 [name, number, signature] if signature.contains(" -> ") => {
                     let method = format!("{owner}.{name} {number}");
                     self.add(&owner, name);

@@ -27,7 +27,8 @@ fn answer(h: &mut History, offset: u64, is_duplicate: bool) {
 fn repeated(change: impl FnOnce(&mut History)) -> String {
     kinds(|h| {
         h.sent[0].extras.has_id = true;
-        (h.sent[0].attempts, h.sent[0].last_call) = (2, 15);
+        h.sent[0].attempts = 2;
+        h.sent[0].last_call = 15;
         h.outages.push(Span(0, 100));
         answer(h, 0, false);
         change(h);
@@ -103,8 +104,10 @@ fn a_topic_shows_an_id_and_its_child_does_not() {
 fn ordered(change: impl FnOnce(&mut History)) -> String {
     kinds(|h| {
         h.sent.iter_mut().for_each(|sent| sent.order_key = Some(7));
-        (h.sent[1].at, h.sent[1].acknowledged) = (12, Some(13));
-        (h.deliveries[1].call, h.acks[1].call) = (Span(20, 30), Span(35, 36));
+        h.sent[1].at = 12;
+        h.sent[1].acknowledged = Some(13);
+        h.deliveries[1].call = Span(20, 30);
+        h.acks[1].call = Span(35, 36);
         change(h);
     })
 }
@@ -114,7 +117,8 @@ fn swap(h: &mut History) {
     for (id, offset) in [(0, 1), (1, 0)] {
         h.sent[id].committed = Some((KEY, offset));
         h.stored.insert((KEY, offset), id);
-        (h.deliveries[offset as usize].id, h.acks[offset as usize].id) = (id, id);
+        h.deliveries[offset as usize].id = id;
+        h.acks[offset as usize].id = id;
     }
 }
 
