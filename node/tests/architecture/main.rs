@@ -2,6 +2,8 @@
 //!
 //! Invariants: a crate depends only on the crates that `ARROWS` lists for it.
 
+mod tidy;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -144,7 +146,8 @@ impl Source {
             }
         }
         let tokens: Vec<_> = code.split_whitespace().collect();
-        let (mut source, mut rest) = (Self::default(), &tokens[..]);
+        let mut source = Self::default();
+        let mut rest = &tokens[..];
         loop {
             rest = match rest {
                 ["use", path @ ..] => source.read(path, Vec::new(), true),
@@ -197,7 +200,8 @@ impl Source {
 
 impl Modules {
     fn of(dir: &str) -> Self {
-        let (source, mut all) = (root().join(dir).join("src"), BTreeMap::new());
+        let source = root().join(dir).join("src");
+        let mut all = BTreeMap::new();
         each_source(&source, &mut |path, text| {
             let path = path.strip_prefix(&source).unwrap().with_extension("");
             let names = path.iter().map(|name| name.to_str().unwrap().to_owned());
@@ -250,7 +254,8 @@ impl Modules {
             }
         }
         let on_circle = edges.iter().filter(|((from, to), _)| {
-            let (mut reached, mut open) = (BTreeSet::new(), vec![to]);
+            let mut reached = BTreeSet::new();
+            let mut open = vec![to];
             while let Some(at) = open.pop() {
                 let next = edges.keys().filter(|(a, b)| a == at && reached.insert(b));
                 open.extend(next.map(|(_, b)| b));
@@ -454,7 +459,9 @@ fn each_source(dir: &Path, look: &mut impl FnMut(&Path, &str)) {
     for entry in std::fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            each_source(&path, look);
+            if holds_sources(&path) {
+                each_source(&path, look);
+            }
         } else if path.extension().is_some_and(|end| end == "rs") {
             look(
                 &path,
@@ -462,4 +469,12 @@ fn each_source(dir: &Path, look: &mut impl FnMut(&Path, &str)) {
             );
         }
     }
+}
+
+/// Whether a directory is neither hidden nor made by Cargo or npm.
+fn holds_sources(dir: &Path) -> bool {
+    let name = dir.file_name().expect("a name").to_string_lossy();
+    let is_build = dir.join("CACHEDIR.TAG").exists()
+        || (name == "target" && dir.with_file_name("Cargo.toml").exists());
+    !(is_build || name == "node_modules" || name.starts_with('.'))
 }
