@@ -115,6 +115,7 @@ impl LeasedRecords {
         if self.polled_at.is_none_or(|at| at + head_start >= began) {
             return self;
         }
+
         let Some(topic) = shard
             .ctx
             .applied_metadata()
@@ -124,6 +125,7 @@ impl LeasedRecords {
         else {
             return self;
         };
+
         let visibility_ms = topic.effective_lease_ms(visibility_ms);
         let leases: Vec<_> = self.records.iter().map(|record| record.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
@@ -131,6 +133,7 @@ impl LeasedRecords {
             shard, &topic, &verdict, &leases,
         ))
         .await;
+
         match results.iter().all(Result::is_ok) {
             true => self,
             false => Self::nothing(shard, self.topic),

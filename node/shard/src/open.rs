@@ -38,6 +38,7 @@ impl Shard {
         {
             return Ok(partition);
         }
+
         let state = self.ctx.applied_metadata();
         match state.assignment(key) {
             None => return Err(faults::partition_not_in_metadata(&state, key)),
@@ -46,9 +47,12 @@ impl Shard {
             }
             Some(_) => {}
         }
+
+        // The wait is registered before the task starts, so that its end cannot be missed.
         let slot = self.get_or_create_slot(key);
         let ended = slot.open_finished.notified();
         let must_wait = slot.partition_if_ready().is_none();
+
         if must_wait && !slot.opening.replace(true) {
             let shard = self.clone();
             let slot = slot.clone();
@@ -58,6 +62,7 @@ impl Shard {
                 attempt.0.open_error.replace(outcome.err());
             });
         }
+
         let waited =
             glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
                 let _turn = slot.turn.lock().await;
@@ -67,6 +72,7 @@ impl Shard {
                 Ok::<_, glommio::GlommioError<()>>(())
             });
         let in_time = waited.await.is_ok();
+
         if let Some(partition) = slot.partition_if_ready() {
             return Ok(partition);
         }
@@ -90,6 +96,7 @@ impl Shard {
         if !*self.ctx.confirmed.borrow() {
             return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
+
         let _guard = slot.mutex.lock().await;
         let state = self.ctx.applied_metadata();
         let Some(assignment) = state.assignment(slot.key) else {
@@ -102,6 +109,7 @@ impl Shard {
             key: slot.key,
             epoch: assignment.epoch,
         };
+
         if let Some(partition) = slot.partition_if_open() {
             if partition.copy == copy {
                 return Ok(partition);
@@ -111,17 +119,20 @@ impl Shard {
             self.upkeep.reconcile_queue.add(slot.key);
             return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
+
         let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
         if let Some(fault) = slot.last_open_error()
             && mono_ms() < failed_at
         {
             return Err(fault);
         }
+
         let exists = self.logs.installed.borrow().contains_key(&copy)
             || layout::partition_dir(&self.root, copy).exists();
         if exists && !self.may_open_copy(copy, assignment).await? {
             return Err(faults::log_still_opening(&self.ctx.label(copy.key)));
         }
+
         match self.open_log(copy, assignment, exists).await {
             Ok(partition) => {
                 slot.state
@@ -130,6 +141,7 @@ impl Shard {
                 // The mover's description of the copied log may have arrived during the open, and
                 // is stale from now on.
                 self.logs.installed.borrow_mut().remove(&copy);
+
                 self.ctx.metrics.open_partitions.inc();
                 partition.publish_readiness();
                 partition.signals.topic.changes.notify_waiters();
@@ -142,6 +154,7 @@ impl Shard {
                 if slot.last_open_error().is_none_or(|known| known != fault) {
                     tracing::error!(%copy, %fault, path = %layout::partition_dir(&self.root, copy).display(), "an owned partition cannot be served");
                 }
+
                 slot.failed_at.set(mono_ms());
                 let mark = self.new_readiness_mark(slot.key);
                 mark.publish(Readiness::Blocked);
@@ -211,6 +224,7 @@ impl Shard {
         let began = Instant::now();
         let known = self.logs.installed.borrow_mut().remove(&copy);
         let is_from_before_start = known.is_none() && !self.upkeep.started.get();
+
         let log = if exists {
             let opening = match known {
                 Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
@@ -239,6 +253,7 @@ impl Shard {
             tracing::info!(%copy, "log made");
             log
         };
+
         if crate::deliver::children::reconcile_child_cursors(&self.ctx.applied_metadata(), &log) {
             log.persist_meta().await.map_err(|error| {
                 faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
@@ -247,6 +262,7 @@ impl Shard {
         if exists {
             self.clear_install_mark(&log);
         }
+
         let (leases, asking) = self.load_lease_table(&log, assignment).await;
         let partition = Partition::new(
             self.ctx.clone(),
@@ -258,6 +274,7 @@ impl Shard {
             // acknowledged.
             partition_log_was_created(assignment),
         );
+
         partition.on_lease_table_changed();
         partition.preload_dedup_ids();
         partition.start_lease_table_indexing();
@@ -300,6 +317,7 @@ impl Shard {
             owner: self.ctx.id.clone(),
             epoch: copy.epoch,
         };
+
         match self.ctx.propose_metadata_command(command).await {
             Ok((_, Reply::Done { .. })) => {
                 partition.appends.mark_opened();
@@ -340,6 +358,7 @@ impl Shard {
         if !self.node_owns_partition(assignment) {
             return;
         }
+
         let copy = CopyId {
             key,
             epoch: assignment.epoch,
@@ -347,6 +366,7 @@ impl Shard {
         let open = self
             .existing_partition_slot(key)
             .and_then(|slot| slot.partition_if_open());
+
         match open {
             Some(partition) if partition.copy == copy => {
                 partition.apply_latest_metadata();
@@ -362,6 +382,7 @@ impl Shard {
                 || self.logs.copies.borrow().contains_key(&copy) => {}
             None => return,
         }
+
         self.spawn_exclusive_partition_task(copy, async move |shard| {
             shard.open_or_repair(copy).await
         });
@@ -414,6 +435,7 @@ impl Shard {
         let Some(partition) = slot.partition_if_open().filter(|open| open.copy == copy) else {
             return;
         };
+
         slot.state.replace(PartitionOpenState::Idle);
         self.ctx.metrics.open_partitions.dec();
         partition.abort_copy_session();
@@ -421,6 +443,7 @@ impl Shard {
         partition.leases.borrow_mut().close();
         partition.publish_readiness();
         self.keep_leases_for_handover(&partition);
+
         partition.wait_for_appends().await;
         let ended = classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None)
             .epoch_end_if_fully_moved(partition.log.end());
@@ -429,6 +452,7 @@ impl Shard {
             return partition.log.clone().abandon().await;
         }
         drop(partition.delivery.dead_letter_lock().lock().await);
+
         if partition.log.failed().is_none()
             && let Err(error) = self.save_leases(&partition, usize::MAX).await
         {

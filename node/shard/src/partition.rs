@@ -102,11 +102,13 @@ impl Partition {
             mono_ms(),
         )
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
+
         if let Some(topic) = state.topics.get(&copy.key.topic) {
             leases.set_policy(topic.delivery_policy());
             leases.set_rate(topic.rate_share(), mono_ms());
             log.set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
         }
+
         let partition = Rc::new(Self {
             copy,
             log,
@@ -126,6 +128,7 @@ impl Partition {
             applied_index: Cell::new(state.applied),
             ctx,
         });
+
         // The log reports durability itself, because the appending call may be dropped before then.
         let weak = Rc::downgrade(&partition);
         partition.log.on_durable(move |bytes| {
@@ -135,6 +138,7 @@ impl Partition {
                 partition.publish_readiness();
             }
         });
+
         partition
     }
 
@@ -153,6 +157,7 @@ impl Partition {
         if state.applied == self.applied_index.get() {
             return;
         }
+
         self.applied_index.set(state.applied);
         let assignment = state.assignment(self.key()).cloned();
         if assignment
@@ -161,6 +166,7 @@ impl Partition {
         {
             self.appends.mark_opened();
         }
+
         if let Some(topic) = state.topics.get(&self.key().topic) {
             self.log
                 .set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
@@ -175,6 +181,7 @@ impl Partition {
             }
             self.on_lease_table_changed();
         }
+
         if assignment
             .as_ref()
             .is_some_and(|a| a.epoch == self.copy.epoch && a.target.is_none())
@@ -183,6 +190,7 @@ impl Partition {
                 .borrow_mut()
                 .stop_tracking_changes(LeaseUpdateReceiver::Target);
         }
+
         self.step_move_source(MoveSourceInput::AssignmentApplied {
             index: state.applied,
             assignment,
@@ -203,11 +211,13 @@ impl Partition {
         if !self.may_consume() {
             return Err(faults::not_owner(&self.ctx.applied_metadata(), self.key()));
         }
+
         let mut from = range.from.max(self.log.start());
         if range.from_time > WallMs(0) {
             let found = self.log.offset_at(range.from_time).await;
             from = from.max(found.map_err(|error| faults::read_failed(&self.label(), &error))?);
         }
+
         let hwm = self.log.hwm();
         let mut upper = range.to.min(hwm);
         if range.waiting_only {
@@ -218,6 +228,7 @@ impl Partition {
             from = waiting.from;
             upper = waiting.to;
         }
+
         let mut batch = ReplayBatch {
             next: from,
             start: self.log.start(),
@@ -227,12 +238,14 @@ impl Partition {
         if from >= upper {
             return Ok(batch);
         }
+
         let wanted = usize::try_from(upper.0 - from.0).unwrap_or(usize::MAX);
         let read = self
             .log
             .read(from, range.max_records.min(wanted), range.max_bytes)
             .await
             .map_err(|error| faults::read_failed(&self.label(), &error))?;
+
         batch.next = read.next.min(upper);
         // A read that passes gaps can find damage beyond the range.
         let expected = read.stored_within(OffsetRange {

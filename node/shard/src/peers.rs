@@ -108,6 +108,7 @@ pub(crate) async fn append_wal_records(
     let room = records_message_bytes(records.len(), bytes.sum::<usize>() + 8 * records.len());
     let peer = peer_of(pool, member).await?;
     let mut request = with_message_capacity(room, || peer.append_request());
+
     {
         let mut params = request.get();
         write_partition_key(params.reborrow().init_partition(), copy.key);
@@ -122,6 +123,7 @@ pub(crate) async fn append_wal_records(
             write_record(list.reborrow().get(index), *record);
         }
     }
+
     ask!(pool, member, deadline, request, |answer| {
         let appended = (Offset(answer.get_end()), answer.get_duplicates());
         Ok((appended, answer.get_full_of_delays()))
@@ -152,11 +154,13 @@ pub(crate) async fn relay_records_to_owner(
     let mut request = with_message_capacity(records_message_bytes(count, records.bytes()), || {
         peer.relay_request()
     });
+
     write_partition_key(request.get().init_partition(), key);
     let mut list = request.get().init_records(list_len(count));
     for (index, record) in (0u32..).zip(records.iter()) {
         write_record(list.reborrow().get(index), record);
     }
+
     ask!(pool, member, deadline, request, |answer| {
         let slots = answer.get_slots()?;
         if slots.len() as usize != count {
@@ -198,10 +202,12 @@ pub(crate) async fn forward_produce(
         records,
         hops,
     } = produce;
+
     let bytes = records.iter().map(|record| record.bytes());
     let room = records_message_bytes(records.len(), bytes.sum());
     let node = node_of(pool, member).await?;
     let mut request = with_message_capacity(room, || node.produce_request());
+
     {
         let mut params = request.get();
         params.set_topic(topic);
@@ -214,6 +220,7 @@ pub(crate) async fn forward_produce(
             write_record(list.reborrow().get(index), record.as_ref());
         }
     }
+
     ask!(pool, member, deadline, request, |answer| {
         answer.get_results()?.iter().map(read_placed).collect()
     })
@@ -255,6 +262,7 @@ fn read_stat(
         failures: stat.get_failures(),
         backlog: read_backlog(stat.get_backlog()?),
     };
+
     Ok(PartitionStat {
         copy: CopyId {
             key,
@@ -352,6 +360,7 @@ pub(crate) async fn forward_consume(
         params.set_below(request.below.map_or(0, |below| below.0));
         params.set_local_only(true);
     }
+
     ask!(pool, member, deadline, call, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
@@ -456,6 +465,7 @@ pub(crate) async fn forward_settle(
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
     let settle = verdict.how;
     let reason = verdict.reason.as_deref().unwrap_or_default();
+
     // A macro, because the RPC requests that settle leases have the same fields in different types.
     macro_rules! send {
         ($method:ident $(, $set:ident($value:expr))*) => {{
@@ -470,6 +480,7 @@ pub(crate) async fn forward_settle(
             })
         }};
     }
+
     match settle {
         Settle::Ack | Settle::AckInTime => {
             send!(ack_request, set_in_time(settle == Settle::AckInTime))
@@ -513,6 +524,7 @@ pub(crate) async fn forward_replay(
         params.set_max_bytes(u32::try_from(range.max_bytes).unwrap_or(u32::MAX));
         params.set_local_only(true);
     }
+
     ask!(pool, member, deadline, request, |answer| {
         let records = answer
             .get_records()?

@@ -31,6 +31,7 @@ pub(crate) async fn run_shard_request_loop(
 async fn serve_all(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>) {
     let permits = Arc::new(Semaphore::new(SHARD_CONCURRENT_REQUESTS_MAX));
     let mut queue = VecDeque::new();
+
     while let Some(request) = requests.recv().await {
         queue.push_back(request);
         while let Some(request) = queue.pop_front() {

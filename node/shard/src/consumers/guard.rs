@@ -93,11 +93,13 @@ impl LeaseGuard {
         if self.leases.is_empty() {
             return;
         }
+
         let leases = std::mem::take(&mut self.leases);
         let receipts = std::mem::take(&mut self.receipts);
         let shard = self.shard.clone();
         let topic = self.topic;
         tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
+
         task::spawn("giving leases back", async move {
             let Some(topic) = shard.ctx.applied_metadata().topics.get(&topic).cloned() else {
                 return;

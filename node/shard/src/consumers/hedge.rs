@@ -16,6 +16,7 @@ pub(crate) async fn first_nonempty_response<T, Q: Future<Output = Option<T>>>(
     let mut requests = requests.into_iter();
     let mut started = FuturesUnordered::new();
     let mut until = None;
+
     loop {
         let pause = match requests.next() {
             Some(request) => {
@@ -27,6 +28,7 @@ pub(crate) async fn first_nonempty_response<T, Q: Future<Output = Option<T>>>(
                 until.saturating_duration_since(Instant::now())
             }
         };
+
         let sleep = Box::pin(glommio::timer::sleep(pause));
         match select(started.next(), sleep).await {
             Either::Left((Some(Some(answer)), _)) => return Some(answer),

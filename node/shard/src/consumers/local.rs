@@ -76,6 +76,7 @@ async fn lease_from_shards(
     };
     let first = turn.as_ref().map(Turn::owner).or_else(other);
     let rest = std::iter::once(shard.index).chain(others.iter().copied());
+
     let mut all = LeasedRecords::nothing(shard, request.topic);
     let mut fault = None;
     for at in first
@@ -86,6 +87,7 @@ async fn lease_from_shards(
         if let Some(turn) = turn.take() {
             turn.pass_on(got.as_ref().is_ok_and(|got| !got.records.is_empty()));
         }
+
         match got {
             Ok(got) => {
                 let wants_more = request.subtract_delivered_from_limits(&got.records);
@@ -97,6 +99,7 @@ async fn lease_from_shards(
             Err(error) => fault = Some(error),
         }
     }
+
     match fault {
         Some(fault) if all.records.is_empty() => Err(fault),
         _ => Ok(all),
@@ -139,6 +142,7 @@ pub(super) async fn long_poll(
     let left = until.saturating_duration_since(Instant::now());
     let mut timeout = pin!(glommio::timer::sleep(left).fuse());
     let mut tries = 0;
+
     loop {
         // A redrive may take records that wake nobody, since `max_leases` holds them back from
         // other consumers.
@@ -149,10 +153,12 @@ pub(super) async fn long_poll(
             turn = signals.board.wait_for_turn(waiter).fuse() => turn,
             _ = pin!(look_again) => None,
         };
+
         let leased = lease(shard, request, turn, ()).await;
         if !found_nothing(&leased) {
             return leased;
         }
+
         tries += 1;
         if tries % LONG_POLL_TRIES_PER_PAUSE == 0 {
             sleep_ms(LONG_POLL_PAUSE_MS).await;

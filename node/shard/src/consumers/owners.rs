@@ -59,12 +59,14 @@ pub(super) async fn settle_following_moves(
 ) -> SettleResults {
     let mut topic = topic.clone();
     let mut results = at_owners(shard, &topic, settle, leases, false).await;
+
     for hops in 0..=SETTLE_HOPS_MAX {
         let is_misdirected = |index: &usize| matches!(&results[*index], Err(fault) if fault.code == ErrorCode::NotOwner);
         let indexes: Vec<usize> = (0..leases.len()).filter(is_misdirected).collect();
         if indexes.is_empty() {
             break;
         }
+
         let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
         let current = || shard.ctx.applied_metadata().topics.get(&topic.id).cloned();
         let epoch = |topic: &Topic| {
@@ -74,6 +76,7 @@ pub(super) async fn settle_following_moves(
                 .map(|a| a.epoch)
         };
         let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
+
         let settled = if hops < SETTLE_HOPS_MAX
             && (has_moved
                 || Box::pin(read_barrier_with_timeout(&shard.ctx))
@@ -94,10 +97,12 @@ pub(super) async fn settle_following_moves(
                 again.len()
             ]
         };
+
         for (index, result) in indexes.into_iter().zip(settled) {
             results[index] = result;
         }
     }
+
     results
 }
 
@@ -121,6 +126,7 @@ async fn at_owners(
                 partition,
             })
     };
+
     match leases.iter().all(is_here) {
         true => shard.settle_leases(topic.id, settle, leases).await,
         // Boxed, so that the future of every call stays small.
@@ -140,6 +146,7 @@ async fn at_several(
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
     let mut members: Vec<Arc<Member>> = Vec::new();
+
     for (index, lease) in leases.iter().enumerate() {
         let key = PartitionKey {
             topic: topic.id,
@@ -150,6 +157,7 @@ async fn at_several(
             results[index] = Some(Err(faults::unknown_partition(name, lease.partition, count)));
             continue;
         };
+
         // A caller that names this node as the owner may have seen the ownership change first.
         if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key))
         {
@@ -157,6 +165,7 @@ async fn at_several(
             groups.entry(place).or_default().push(index);
             continue;
         }
+
         let owner = state.members.get(&assignment.owner);
         match owner.filter(|_| !local_only) {
             None => results[index] = Some(Err(faults::not_owner(&state, key))),
@@ -170,6 +179,7 @@ async fn at_several(
             }
         }
     }
+
     let asked = groups.into_iter().map(|(place, indexes)| {
         let part: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
         let members = &members;
@@ -183,11 +193,13 @@ async fn at_several(
             (indexes, settled)
         }
     });
+
     for (indexes, settled) in join_all(asked).await {
         for (index, result) in indexes.into_iter().zip(settled) {
             results[index] = Some(result);
         }
     }
+
     results
         .into_iter()
         .map(|result| {
@@ -264,6 +276,7 @@ pub async fn replay_from_owner(
         .partitions
         .get(range.partition.0 as usize)
         .ok_or_else(|| faults::unknown_partition(name, range.partition, topic.partitions.len()))?;
+
     let state = shard.ctx.applied_metadata();
     if assignment.owner == shard.ctx.id {
         let request = |answer| ShardConsumerRequest::Replay { key, range, answer };
@@ -273,6 +286,7 @@ pub async fn replay_from_owner(
             .send_and_await_reply(request)
             .await?;
     }
+
     let owner = state.members.get(&assignment.owner).filter(|_| !local_only);
     let owner = owner.ok_or_else(|| faults::not_owner(&state, key))?;
     let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);

@@ -113,6 +113,7 @@ impl Receipts {
         let now = mono_ms();
         // The sort is stable, so a lease's last change stays its last.
         changes.sort_by_key(|(lease, _)| sort_key(lease));
+
         let open: Vec<_> = self.open.borrow().values().cloned().collect();
         let mut held_bytes = 0;
         let mut running = Vec::new();
@@ -128,6 +129,7 @@ impl Receipts {
                 }
             }
         }
+
         let is_short = self
             .connection
             .account()
@@ -137,6 +139,7 @@ impl Receipts {
             false => HELD_MAX_BYTES,
         };
         self.room_bytes.set(HELD_MIN_BYTES.max(held_bytes / 8));
+
         for (entry, bytes) in running {
             if held_bytes <= kept_bytes {
                 break;
@@ -193,9 +196,11 @@ impl Receipt {
                 true
             });
         }
+
         if self.ends_at.get() <= now {
             guard.retain(|_| false);
         }
+
         let bytes = match guard.is_empty() {
             true => 0,
             false => RECEIPT_BYTES + guard.memory_bytes(),

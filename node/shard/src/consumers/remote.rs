@@ -135,6 +135,7 @@ impl ConsumeRouter {
         let began = Instant::now();
         let deadline = began + Duration::from_millis(u64::from(wait_ms));
         let (poll, completer) = self.polls.register_poll(key(&member, request), deadline);
+
         let shard = self.shard.clone();
         let request = *request;
         task::spawn_unboxed("a poll of another node", async move {
@@ -142,6 +143,7 @@ impl ConsumeRouter {
             let Some(topic) = shard.applied_metadata().topics.get(&request.topic).cloned() else {
                 return;
             };
+
             let name = topic.name.as_str();
             let polled =
                 peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout);
@@ -160,12 +162,14 @@ impl ConsumeRouter {
                     error.fault().cloned().filter(is_unreadable_partition_error)
                 }
             };
+
             let now = mono_ms();
             let signals = shard.topic_signals(request.topic);
             let error = fault.map(|fault| (now.plus_ms(REMOTE_READ_ERROR_TTL_MS), fault));
             let asked = (request.partition, member.id.clone());
             signals.board.remote_errors.set_or_clear(asked, now, error);
         });
+
         poll
     }
 

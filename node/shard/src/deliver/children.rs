@@ -82,8 +82,10 @@ impl Shard {
         {
             return;
         }
+
         reconcile_child_cursors(&state, &partition.log);
         partition.request_meta_save();
+
         let mut before = partition.feeders.take();
         for child in children {
             let handle = before.remove(&child.epoch).unwrap_or_else(|| {

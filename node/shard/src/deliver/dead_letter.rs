@@ -61,9 +61,11 @@ impl Shard {
                 && self.dead_letter_route(partition).is_ok()
         };
         let moving: Vec<_> = partitions.iter().filter(may_move).collect();
+
         for partition in &moving {
             self.start_dead_letter_task(partition, now);
         }
+
         for partition in &moving {
             loop {
                 let ended = partition.signals.topic.changes.notified();
@@ -74,6 +76,7 @@ impl Shard {
                 }
             }
         }
+
         !moving.is_empty()
     }
 
@@ -112,6 +115,7 @@ impl Shard {
             return Ok(false);
         }
         let topics = self.dead_letter_route(partition)?;
+
         partition.trim_leases_to_log_start();
         let now = mono_ms();
         partition.expire_leases(now);
@@ -122,6 +126,7 @@ impl Shard {
         if runs.is_empty() {
             return Ok(false);
         }
+
         // A raised delivery limit may make a record deliverable again during the read.
         let failure = |offset| {
             let table = partition.leases.borrow();
@@ -152,6 +157,7 @@ impl Shard {
             self.send_dead_letters(partition, &topics, runs, tells_story, failure)
                 .await
         };
+
         let named = || {
             self.ctx
                 .applied_metadata()
@@ -234,6 +240,7 @@ impl Shard {
             ))
         });
         let (read, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
+
         let mut offsets = Vec::with_capacity(read.len());
         for (index, placed) in store_accepted_records(self, topic, records)
             .await
@@ -249,6 +256,7 @@ impl Shard {
                 }
             }
         }
+
         offsets.sort_unstable();
         let moved = &partition.signals.flow.dead_letters;
         moved.update(|sum| sum + offsets.len() as u64);
@@ -270,6 +278,7 @@ impl Partition {
     ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let mut letters = Vec::new();
         let mut bytes = 0;
+
         for OffsetRange { mut from, to } in runs {
             while from < to && bytes < LOG_SCAN_BATCH_BYTES {
                 let count = (to.0 - from.0) as usize;
@@ -289,17 +298,20 @@ impl Partition {
                         return (letters, Err(Obstacle::Other(error.to_string())));
                     }
                 };
+
                 for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {
                     self.skip_missing_offsets(&batch, from, *offset);
                     from = offset.plus(1);
                     bytes += record.bytes();
                     letters.push((*offset, record.to_record()));
                 }
+
                 let next = batch.next.min(to);
                 self.skip_missing_offsets(&batch, from, next);
                 from = from.max(next);
             }
         }
+
         (letters, Ok(()))
     }
 }

@@ -79,6 +79,7 @@ pub(super) async fn copy_to_child_topic(
         schedule: DelaySchedule::default(),
         read_records: FANOUT_BATCH_RECORDS_MIN,
     };
+
     let mut retry_ms = 0;
     let mut searched_at = Instant::now();
     let delay_ms = feeder.child.delay_ms;
@@ -86,6 +87,7 @@ pub(super) async fn copy_to_child_topic(
         .progress
         .due_below
         .set((delay_ms > 0).then_some(Offset(0)));
+
     while feeder.partition.log.failed().is_none() {
         let fed = feeder.batch().await;
         retry_ms = if fed.is_ok() {
@@ -93,6 +95,7 @@ pub(super) async fn copy_to_child_topic(
         } else {
             (2 * retry_ms).clamp(FANOUT_LINGER_MS, RECONCILE_RETRY_MS)
         };
+
         // The child topic's cursor marks the end of the records whose delay has passed, unless
         // copying lags behind.
         let is_behind = matches!(fed, Ok(NextStep::Continue) | Err(_));
@@ -106,6 +109,7 @@ pub(super) async fn copy_to_child_topic(
             }
             searched_at = Instant::now();
         }
+
         match fed {
             Ok(NextStep::Continue) => {}
             Ok(NextStep::Linger) => sleep(Duration::from_millis(FANOUT_LINGER_MS)).await,
@@ -133,6 +137,7 @@ impl Feeder {
                 log.stored_since(child.earliest_record_time()).await?,
             ),
         };
+
         // For a child that begins at the log's start, records deleted before its first batch do not
         // count as dropped.
         if child.begins.is_empty() && cursor.stream_end == Offset(0) {
@@ -143,6 +148,7 @@ impl Feeder {
             cursor.next.max(log.start()),
             log.start().0.saturating_sub(cursor.next.0),
         );
+
         if cursor.next >= log.hwm() {
             self.progress.due.set(None);
         }
@@ -229,12 +235,14 @@ impl Feeder {
                 .ok_or_else(|| WireError::Fault(faults::partition_topic_deleted(from)))
         };
         let child = topic(cursor.child)?;
+
         let spread = PartitionMapping {
             from: from.partition,
             parent_partitions: topic(from.topic)?.partitions.len() as u32,
             child_partitions: child.partitions.len() as u32,
         };
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
+
         // Strip the dedup ids: the parent has deduplicated already, and a child with a longer
         // window would drop valid records.
         let without_ids: BTreeMap<Offset, Extras> = records
@@ -243,6 +251,7 @@ impl Feeder {
             .filter(|(_, extras)| extras.has_dedup_id())
             .map(|(offset, extras)| (offset, extras.without_dedup_id()))
             .collect();
+
         for (offset, record) in records {
             let mut record = record.get();
             record.extras = without_ids
@@ -253,6 +262,7 @@ impl Feeder {
                 .or_default()
                 .push((fanout::dedup_sequence_for_offset(*offset), record));
         }
+
         let sends = stream::iter(parts).map(async |(home, part)| {
             let partition =
                 fanout::live_child_partition(&state, child, home).ok_or(FeedError::NoOwner)?;
@@ -264,11 +274,13 @@ impl Feeder {
                 },
                 epoch: to.epoch,
             };
+
             self.shard
                 .append_at_owner(&to.owner, copy, spread.dedup_sender_id(cursor, home), &part)
                 .await?;
             Ok(())
         });
+
         sends
             .buffer_unordered(FANOUT_CONCURRENT_SENDS_MAX)
             .fold(Ok(()), async |all, result| all.and(result))
@@ -300,6 +312,7 @@ impl Feeder {
                 tracing::warn!(copy = %self.partition.copy, ?child, dropped, "a child loses records: retention took them on a full disk, or they are damaged. narad topic children counts further ones");
             }
         }
+
         let cursor = Cursor { next, ..cursor };
         self.partition.log.set_cursor(cursor);
         self.partition.request_meta_save();

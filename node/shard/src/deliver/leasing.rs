@@ -81,6 +81,7 @@ impl Partition {
                 .index_ordering_keys(self.log.hwm(), request.max_records)
                 .await;
             let taken = self.take(request, topic).await;
+
             let has_advanced =
                 taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
             if !has_advanced || !taken.delivered.is_empty() {
@@ -88,12 +89,14 @@ impl Partition {
             } else if taken.has_deferred && !has_indexed {
                 self.scan_due_times().await;
             }
+
             glommio::yield_if_needed().await;
             if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
                 // The partition stays ready, so a waiting consumer continues the search.
                 break;
             }
         }
+
         Vec::new()
     }
 
@@ -167,6 +170,7 @@ impl Partition {
         let visibility_ms = topic.effective_lease_ms(request.visibility_ms);
         // SQS queues track the time of each message's first delivery.
         let noted_at = topic.sqs_queue().is_some().then(wall_ms);
+
         taken.delivered.reserve(batch.records.len());
         taken.has_skipped |= batch.skipped > 0 || !batch.removed.is_empty();
         let mut hole_end = batch.next;
@@ -177,6 +181,7 @@ impl Partition {
             }
             self.skip_missing_offsets(&batch, run.from, offset);
             run.from = offset.plus(1);
+
             let mut leases = self.leases.borrow_mut();
             if let Some(at) = due_time_of_record(&leases, offset, &record)
                 && leases.defer_if_not_due(
@@ -193,6 +198,7 @@ impl Partition {
                 taken.has_skipped = true;
                 continue;
             }
+
             bytes += record.bytes();
             let grant = match request.redrive {
                 true => leases.grant_for_redrive(request.holder, offset, now, visibility_ms),
@@ -203,6 +209,7 @@ impl Partition {
                 // key's run has ended, or the rate was lowered.
                 continue;
             };
+
             taken.delivered.push(DeliveredRecord {
                 lease: LeaseRef {
                     partition: self.key().partition,
@@ -216,9 +223,11 @@ impl Partition {
                     .and_then(|now| leases.track_first_lease_time(offset, grant.deliveries, now)),
             });
         }
+
         let next = batch.next.min(run.to);
         self.skip_missing_offsets(&batch, run.from, next);
         run.from = run.from.max(next);
+
         // Skip the whole gap in the log, or a consumer of single records would need one read per
         // lost record.
         if hole_end > run.to {
@@ -311,13 +320,16 @@ impl Shard {
         if topic.settings.feed_only {
             return Ok(Vec::new());
         }
+
         let is_asked =
             |key: PartitionKey| request.partition.is_none_or(|only| only == key.partition);
         let mut partitions = self.open_partitions_of_topic(request.topic);
         partitions.retain(|partition| is_asked(partition.key()));
         let first = self.next_rotating_index(partitions.len());
         partitions.rotate_left(first);
+
         let mut delivered = deliver_from(&partitions, topic, request, has_left).await;
+
         // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records
         // that they blocked.
         let until = delivered
@@ -329,10 +341,12 @@ impl Shard {
         {
             delivered = Box::pin(deliver_from(&partitions, topic, request, has_left)).await;
         }
+
         if !delivered.is_empty() || topic.settings.paused {
             self.count_delivered(&delivered);
             return Ok(delivered);
         }
+
         let has_records = |key| {
             state
                 .assignment(key)
@@ -370,6 +384,7 @@ async fn deliver_from(
 ) -> Vec<DeliveredRecord> {
     let mut delivered = Vec::new();
     let now = mono_ms();
+
     for partition in partitions {
         partition.apply_latest_metadata();
         if partition
@@ -383,16 +398,19 @@ async fn deliver_from(
             }
             continue;
         }
+
         let _guard = partition.delivery.lock().await;
         // On a slow disk, reads for consumers that have given up would make their next calls time
         // out too.
         if has_left() {
             break;
         }
+
         let got = partition.deliver(&request, topic).await;
         if got.is_empty() {
             partition.publish_readiness();
         }
+
         let wants_more = request.subtract_delivered_from_limits(&got);
         match delivered.is_empty() {
             true => delivered = got,
@@ -402,5 +420,6 @@ async fn deliver_from(
             break;
         }
     }
+
     delivered
 }

@@ -111,6 +111,7 @@ impl Partition {
         let Some(began @ (from, delay_ms)) = standing() else {
             return false;
         };
+
         let hwm = self.log.hwm();
         let read = Box::pin(self.read_to_review(delay_ms, hwm)).await;
         let Ok(batch) = read.inspect_err(|error| {
@@ -119,6 +120,7 @@ impl Partition {
         }) else {
             return false;
         };
+
         // The queue's delay setting may have changed once more during the read.
         if standing() == Some(began) {
             self.check_lease_table_limits();
@@ -129,11 +131,13 @@ impl Partition {
                 let at = due_time_of_record(&table, *offset, record);
                 table.reschedule(*offset, at, clock);
             }
+
             let next = batch.map(|batch| batch.next);
             table.set_due_time_review_offset(next.filter(|next| from < *next && *next < hwm));
             drop(table);
             self.on_lease_table_changed();
         }
+
         true
     }
 

@@ -64,16 +64,19 @@ impl Shard {
             let pinned = self.upkeep.journal_pins.get() > 0;
             let clock = || self.ctx.clock.mono_and_trusted_wall();
             let saved = log.save_leases_with(leases, pinned, clock, flush).await;
+
             // A failed save of the lease table must not block the removal of the partition's
             // previous owner.
             let is_over = !leases.borrow().awaits_handover();
             if saved.as_ref().map_or(is_over, |saved| saved.whole) {
                 partition.saving.release_source();
             }
+
             if !saved?.more {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 

@@ -36,6 +36,7 @@ impl Shard {
         {
             return vec![Err(fault); leases.len()];
         }
+
         // Leases of one partition are usually adjacent, so one lookup serves them all.
         let groups = leases.chunk_by(|lease, next| lease.partition == next.partition);
         let results = match leases {
@@ -44,6 +45,7 @@ impl Shard {
                 .await
                 .concat(),
         };
+
         let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
         let metrics = &self.ctx.metrics;
         match verdict.how {
@@ -63,6 +65,7 @@ impl Shard {
                 Box::pin(self.move_rejected(topic, leases)).await;
             }
         }
+
         results
     }
 
@@ -85,11 +88,13 @@ impl Shard {
                 ),
                 Some(_) => return Ok(()),
             };
+
             let message = format!("the record cannot be rejected: {} {lack}", topic.name);
             Err(WireFault::new(ErrorCode::Refused, message)
                 .hint(hint)
                 .detail("no_dead_letter"))
         };
+
         // The topic may just have been altered through another node.
         if check().is_err() {
             let _ = read_barrier_with_timeout(&self.ctx).await;
@@ -132,6 +137,7 @@ impl Shard {
             topic,
             partition: leases[0].partition,
         };
+
         let mut until = None;
         loop {
             let now = mono_ms();
@@ -139,11 +145,13 @@ impl Shard {
                 Ok(partition) => return partition.settle(verdict, leases, now),
                 Err(fault) => fault,
             };
+
             let until = *until.get_or_insert(now.plus_ms(SETTLE_PARTITION_WAIT_MS));
             let is_stopping = self.ctx.closing.load(Ordering::Relaxed);
             if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
                 return vec![Err(fault); leases.len()];
             }
+
             let signals = self.topic_signals(topic);
             let timeout = glommio::timer::sleep(Duration::from_millis(until.since(now)));
             select(pin!(signals.changes.notified()), pin!(timeout)).await;
@@ -171,6 +179,7 @@ impl Shard {
                 });
             }
         };
+
         // A moved partition's new owner may lease out records that it has appended before this node
         // learns of the ownership change.
         let is_ahead = partition.source.machine().is_frozen()
@@ -180,6 +189,7 @@ impl Shard {
         if is_ahead || !partition.may_consume() {
             return Err(faults::not_owner(&state, key));
         }
+
         let table = partition.leases.borrow();
         let knows = leases
             .iter()
@@ -214,6 +224,7 @@ impl Partition {
         };
         let how = verdict.how;
         let reason = verdict.reason.as_deref().filter(is_known);
+
         self.extend_leases_after_stall(now);
         let mut table = self.leases.borrow_mut();
         let settled = leases.iter().map(|lease| {
@@ -230,6 +241,7 @@ impl Partition {
             }
             result.map_err(|_| faults::stale_lease(&self.label()))
         });
+
         let results = settled.collect();
         drop(table);
         self.on_lease_table_changed();

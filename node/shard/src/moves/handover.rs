@@ -101,12 +101,14 @@ impl Shard {
             };
             standbys.borrow_mut().insert(source.key, standby);
         }
+
         let assignment = state.assignment(source.key);
         let Some(assignment) =
             assignment.filter(|_| state.all_members_support(Feature::DeliveryState))
         else {
             return;
         };
+
         // The partition may open here, or a new copy session begin, while the request for lease
         // changes is in flight.
         let with_standby = |work: &mut dyn FnMut(&mut Standby)| {
@@ -116,11 +118,13 @@ impl Shard {
                 .filter(|standby| is_ours(standby))
                 .map(work);
         };
+
         for _ in 0..LEASE_SYNC_UPDATES_MAX {
             let mut call = None;
             let mut more = false;
             with_standby(&mut |standby| call = Some(standby.stream.next_request(false)));
             let Some(call) = call else { return };
+
             match self
                 .ask_for_update(&assignment.owner, source, bulk_token, call)
                 .await
@@ -135,6 +139,7 @@ impl Shard {
                 }),
                 Err(fault) => tracing::debug!(%source, %fault, "the lease table is not copied now"),
             }
+
             if !more {
                 return;
             }
@@ -179,6 +184,7 @@ impl Shard {
         let standby = standby.filter(|standby| {
             handover != LeaseHandoverSource::Nothing && standby.source.epoch.next() == copy.epoch
         });
+
         let (mut table, stream) = match standby {
             Some(standby) => (standby.table, standby.stream),
             None => (
@@ -186,12 +192,14 @@ impl Shard {
                 LeaseSyncCursor::new(rand::random()),
             ),
         };
+
         table.truncate_to(log.hwm());
         table.set_clock(self.ctx.clock.time_for_lease_table());
         let was_whole = log
             .restore_leases(&mut table, self.ctx.clock.mono_and_trusted_wall())
             .await;
         log.set_frontier(table.ack_frontier());
+
         match handover {
             LeaseHandoverSource::Ask { from, epoch, end }
                 if !was_whole
@@ -218,6 +226,7 @@ impl Shard {
             | LeaseHandoverSource::Promoted
             | LeaseHandoverSource::Nothing => {}
         }
+
         table.extend_leases_by_grace(mono_ms());
         (table, None)
     }
@@ -231,11 +240,13 @@ impl Shard {
         let mut answered_at = mono_ms();
         let mut failures = 0;
         let mut updates = 0;
+
         while partition.leases.borrow().awaits_handover() {
             let call = asking.stream.next_request(true);
             let answer = self
                 .ask_for_update(&asking.node, asking.source, 0, call)
                 .await;
+
             let now = mono_ms();
             match answer {
                 Ok(update)
@@ -270,6 +281,7 @@ impl Shard {
                 }
             }
         }
+
         partition.start_lease_table_indexing();
         partition.request_lease_table_save();
         partition.on_lease_table_changed();
@@ -305,6 +317,7 @@ impl Shard {
             .existing_partition_slot(copy.key)
             .and_then(|slot| slot.partition_if_open());
         let open = open.filter(|open| open.copy == copy);
+
         let may_ask = if call.handover {
             self.ctx
                 .applied_metadata()
@@ -317,6 +330,7 @@ impl Shard {
             open.as_ref()
                 .is_some_and(|open| open.source.session_token() == Some(bulk_token))
         };
+
         let found = match open {
             Some(open) => Some((
                 open.leases.clone(),
@@ -327,11 +341,13 @@ impl Shard {
         let (table, dead_lettering) = found
             .filter(|_| may_ask)
             .ok_or_else(|| no_table(&self.ctx.label(copy.key)))?;
+
         // Wait for dead letters in flight, or the partition's next owner would send them again.
         let _idle = match call.handover {
             true => Some(dead_lettering.lock().await),
             false => None,
         };
+
         let mut table = table.borrow_mut();
         if !table.accept_sync_request(call) {
             return Err(narad_base::faults::log_still_opening(

@@ -186,6 +186,7 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalPartitionCopyStat
             };
         }
     };
+
     let state = shard.ctx.applied_metadata();
     match found.first() {
         None => LocalPartitionCopyState::Clear,

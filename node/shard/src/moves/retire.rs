@@ -94,6 +94,7 @@ impl Shard {
     pub(crate) async fn set_aside_moved_partitions(&self) {
         let state = self.ctx.applied_metadata();
         let copies: Vec<CopyId> = self.logs.copies.borrow().keys().copied().collect();
+
         for copy in copies
             .into_iter()
             // The newest copy of a partition comes first.
@@ -122,6 +123,7 @@ impl Shard {
                     }
                 }
             }
+
             match layout::set_copy_aside(&self.root, copy).await {
                 Ok(path) => {
                     tracing::warn!(%copy, kept = %path.display(), "this partition has moved away since the restored copy was made; its old files may be deleted if its owner has the records");
@@ -215,12 +217,14 @@ impl Shard {
         let slot = self.get_or_create_slot(copy.key);
         let _guard = slot.mutex.lock().await;
         self.close_partition_locked(&slot, copy).await;
+
         let install = self.logs.copies.borrow().get(&copy).copied().flatten();
         let mut done = ReclaimProgress {
             salvaged: self.moves.salvaged.borrow().get(&copy).copied(),
             ..ReclaimProgress::default()
         };
         let mut barrier = None;
+
         loop {
             done.damaged = self.moves.damaged.borrow().contains(&copy);
             let state = self.ctx.applied_metadata();
@@ -229,6 +233,7 @@ impl Shard {
             if steps::should_fail_copy_deletion(copy.key, &step).await {
                 return Err(RetireError::Failpoint);
             }
+
             match step {
                 ReclaimStep::Stay => return Err(RetireError::Changed(now)),
                 ReclaimStep::Salvage { end } => {
@@ -308,6 +313,7 @@ impl Shard {
         if self.moves.handed_over.borrow().get(&copy) == Some(&end) {
             return Ok(());
         }
+
         let (log, report) = Log::open(&self.root, copy, &self.options).await?;
         let state = self.ctx.applied_metadata();
         log.restore_acked().await;
@@ -316,12 +322,14 @@ impl Shard {
             children.map(|child| (child.topic, child.epoch, child.earliest_record_time())),
         )
         .await?;
+
         let from = first_offset_to_salvage(end, log.frontier());
         tracing::info!(%copy, %from, end = %log.end(), ?report, "salvage of an ended copy begins");
         let result = self.salvage_log(&log, end, from).await;
         if let Err(error) = log.close().await {
             tracing::warn!(%copy, %error, "a salvaged copy did not close cleanly");
         }
+
         let (records, skipped) = result?;
         if skipped > 0 {
             tracing::error!(%copy, skipped, "records above the salvage point are corrupt and could not be saved");
@@ -342,6 +350,7 @@ impl Shard {
         let mut at = reached.unwrap_or(from).max(from).max(log.start());
         let mut saved = 0;
         let mut skipped = 0;
+
         let is_ordered = self
             .ctx
             .applied_metadata()
@@ -351,6 +360,7 @@ impl Shard {
         // A promoted owner may run a key's older record again, so the newer ones must follow it
         // (J6).
         let skips_acked = !(is_ordered && matches!(end, EpochEndCause::Promoted { .. }));
+
         while at < log.hwm() {
             let batch = log
                 .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
@@ -359,6 +369,7 @@ impl Shard {
             if batch.skipped > 0 {
                 self.moves.damaged.borrow_mut().insert(copy);
             }
+
             let entries: Vec<WalEntry> = batch
                 .records
                 .iter()
@@ -374,6 +385,7 @@ impl Shard {
             if !entries.is_empty() {
                 self.put_into_wal(entries).await?;
             }
+
             if batch.next <= at {
                 return Err(RetireError::Fault(faults::internal(
                     "salvage makes no progress",
@@ -383,6 +395,7 @@ impl Shard {
             at = batch.next;
             self.moves.salvage_at.borrow_mut().insert(copy, (end, at));
         }
+
         Ok((saved, skipped))
     }
 
@@ -394,6 +407,7 @@ impl Shard {
             key: copy.key,
             epoch: assignment.epoch,
         };
+
         if assignment.owner == self.ctx.id {
             let open = self
                 .existing_partition_slot(copy.key)
@@ -403,6 +417,7 @@ impl Shard {
                 _ => Err(RetireError::NotServed),
             };
         }
+
         let member = state
             .members
             .get(&assignment.owner)

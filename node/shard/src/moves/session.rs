@@ -216,10 +216,12 @@ impl Partition {
             }
             return;
         }
+
         let manifest = self.manifest();
         let move_id = self.source.session_move_id();
         let settle_us = self.source.settle_us();
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
+
         for call in calls {
             let _ = call.answer.send(published.clone().map(|_| {
                 FrozenLogSnapshot {
@@ -235,9 +237,11 @@ impl Partition {
 
     fn propose_cancel(self: &Rc<Self>, handoff_id: HandoffId) {
         tracing::warn!(copy = %self.copy, handoff = %handoff_id, "the freeze made no progress: asking to cancel its handoff");
+
         let ctx = self.ctx.clone();
         let key = self.key();
         let reconcile_queue = self.signals.reconcile_queue.clone();
+
         cold::spawn(async move {
             match ctx
                 .propose_metadata_command(Command::CancelHandoff { key, handoff_id })
@@ -354,11 +358,13 @@ impl Partition {
         self.apply_latest_metadata();
         let session = self.source.machine().require_copy_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
+
         let report = self
             .log
             .recheck(segment)
             .await
             .map_err(|error| faults::read_failed(&self.label(), &error))?;
+
         if report.unreadable {
             // The log and the server that sends its segments must treat the same blocks as
             // unreadable, or a move's digests would never match.
@@ -370,6 +376,7 @@ impl Partition {
                 .sessions
                 .declare_unreadable(self.key(), move_id, segment);
         }
+
         let damaged = report.damage.iter().map(|hole| OffsetRange {
             from: hole.from,
             to: hole.until,
@@ -380,6 +387,7 @@ impl Partition {
             removed: offsets.saturating_sub(report.lost_records),
             changed: !report.changed.is_empty(),
         };
+
         self.ctx
             .metrics
             .decayed_segments

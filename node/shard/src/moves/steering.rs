@@ -15,6 +15,7 @@ impl Partition {
         if self.source.machine().require_copy_session(move_id).is_err() {
             return;
         }
+
         let state = self.ctx.applied_metadata();
         let key = self.key();
         if state
@@ -24,6 +25,7 @@ impl Partition {
         {
             return self.stop_steering_writes();
         }
+
         let before = self.ctx.steered.steering_for_partition(key);
         self.ctx
             .steered
@@ -31,6 +33,7 @@ impl Partition {
             .entry(key)
             .or_default()
             .start(mono_ms(), steer);
+
         if let Some(steer) = self
             .ctx
             .steered

@@ -122,6 +122,7 @@ impl Partition {
         if let Err(fault) = self.check_append_allowed() {
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
+
         if let Some(reason) = self.log.failed() {
             // The reconcile loop recovers the failed log. Until then, produced records are
             // rerouted.
@@ -129,10 +130,12 @@ impl Partition {
             let fault = faults::append_failed(&self.label(), &AppendError::Closed { reason });
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
+
         // During a move, ownership or the lease may be lost before the ack. Keep a copy of the
         // records to reroute, so that no produce fails because of a move.
         let reroutable = (origin.is_none() && self.source.machine().needs_write_lease())
             .then(|| batch.to_records());
+
         // Nothing is awaited before the batch is queued in the log, so the permission to append
         // still holds.
         let _in_flight = self.appends.enter();
@@ -142,15 +145,18 @@ impl Partition {
             }
             AppendFailure::not_reroutable(faults::append_failed(&self.label(), &error))
         };
+
         // Record the storage time even without child topics: this node may not know of a newly
         // attached child yet.
         let batch = batch.stamped(self.ctx.clock.timestamp_for_record());
         let policy = self.leases.borrow().policy();
         let dues = due_times_in_batch(&batch, &policy);
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
+
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
         *is_durable = true;
+
         self.schedule_new_delayed_records(appended.base, dues, policy.queue_delay_ms);
         self.signals
             .flow
@@ -158,6 +164,7 @@ impl Partition {
             .update(|sum| sum + (appended.end.0 - appended.base.0));
         self.ctx.metrics.commit_seconds.observe(began.elapsed());
         self.ctx.metrics.work.frames.inc_by(1);
+
         if let Err(fault) = self.check_may_confirm_append() {
             // Only appends that were already in flight can fail here, so this cannot flood the
             // node's log.
@@ -167,6 +174,7 @@ impl Partition {
                 records: reroutable,
             });
         }
+
         Ok(appended)
     }
 
@@ -185,11 +193,13 @@ impl Partition {
             dispatching.entry(wal).or_default().clone()
         };
         let _guard = lock.lock().await;
+
         self.check_append_allowed()?;
         self.refuse_if_steering_writes()?;
         if let Some(reason) = self.log.failed() {
             return Err(faults::log_open_failed(&self.label(), &reason));
         }
+
         let mark = self.log.mark(wal);
         let last = seqs.last().copied().unwrap_or_default();
         let known = seqs.partition_point(|seq| !is_new_wal_sequence(*seq, mark));
@@ -199,10 +209,12 @@ impl Partition {
             batch.iter().skip(known).collect()
         };
         let duplicates = u32::try_from(known).unwrap_or(u32::MAX);
+
         if fresh.is_empty() {
             self.check_may_confirm_append()?;
             return Ok((self.log.end(), duplicates));
         }
+
         let origin = Origin { wal, seq: last };
         let appended = self.append_deduplicated(fresh, Some(origin)).await;
         appended.map_err(|failure| *failure.fault)?;

@@ -23,6 +23,7 @@ impl Partition {
             let mut expiring = self
                 .log
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
+
             let end = self.log.start().plus(expiring.records);
             expiring.records =
                 expiring
@@ -31,22 +32,26 @@ impl Partition {
                         from: self.log.start(),
                         to: end,
                     }));
+
             expiring.unread = self.leases.borrow().unfinished_count_below(end);
             // Retention by age deletes a delayed record only after its due time.
             let end = if asked.bytes > 0 { end } else { Offset(0) };
             expiring.not_due = self.leases.borrow().not_due_count_below(end, mono_ms());
             expiring
         });
+
         let now = mono_ms();
         self.expire_leases(now);
         self.trim_leases_to_log_start();
         self.update_memory_pressure();
         self.publish_readiness();
+
         let mut backlog = self.leases.borrow().backlog_breakdown(now, self.log.hwm());
         backlog.duplicates = self.dedup.dropped_count();
         backlog.oldest_ready_ms = backlog
             .oldest_ready_ms
             .max(self.oldest_undelivered_age_ms());
+
         let state = self.ctx.applied_metadata();
         let hwm = self.log.hwm();
         let mut frontier = self.log.frontier();
@@ -73,6 +78,7 @@ impl Partition {
             }
             _ => {}
         }
+
         PartitionCounters {
             expiring,
             backlog,

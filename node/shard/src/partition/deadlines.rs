@@ -60,6 +60,7 @@ impl Partition {
         else {
             return;
         };
+
         if self
             .timer
             .deadline
@@ -68,6 +69,7 @@ impl Partition {
         {
             return;
         }
+
         let deadlines = &self.signals.deadlines;
         let mut entries = deadlines.entries.borrow_mut();
         if let Some(entered) = self.timer.deadline.replace(Some(at)) {
@@ -107,6 +109,7 @@ pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
     loop {
         let first = deadlines.entries.borrow().first().copied();
         let now = mono_ms();
+
         let Some((at, key)) = first else {
             deadlines.added.notified().await;
             continue;
@@ -116,6 +119,7 @@ pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
             select(pin!(deadlines.added.notified()), pin!(timeout)).await;
             continue;
         }
+
         deadlines.entries.borrow_mut().pop_first();
         let open = shard
             .existing_partition_slot(key)
@@ -129,6 +133,7 @@ pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
                 partition.publish_readiness();
             }
         }
+
         glommio::yield_if_needed().await;
     }
 }

@@ -169,6 +169,7 @@ impl Partition {
     ) -> Result<AppendedOffsets, AppendFailure> {
         let (slots, ticket) = self.admit(&batch).await?;
         let repeats = slots.iter().filter(|slot| slot.is_duplicate).count();
+
         let (new, all) = match repeats {
             0 => (batch, None),
             _ => {
@@ -179,6 +180,7 @@ impl Partition {
                 (new.map(|(record, _)| record).collect(), Some(batch))
             }
         };
+
         // Nothing is awaited before the batch is queued in the log, so its records get the offsets
         // that the dedup table predicted.
         let mut is_durable = false;
@@ -191,11 +193,13 @@ impl Partition {
                 .await
                 .map(drop),
         };
+
         if let Some(table) = &mut *self.dedup.table.borrow_mut() {
             table.finish_append(ticket, is_durable);
         }
         self.dedup.changed.notify_waiters();
         self.on_lease_table_changed();
+
         if let Err(mut failure) = appended {
             // Reroute the duplicates too, so that the next owner checks them again.
             if let Some(all) = all.filter(|_| failure.records.is_some()) {
@@ -203,6 +207,7 @@ impl Partition {
             }
             return Err(failure);
         }
+
         self.dedup.dropped.update(|sum| sum + repeats as u64);
         self.signals
             .flow
@@ -218,6 +223,7 @@ impl Partition {
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
         let until = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
+
         loop {
             let changed = self.dedup.changed.notified();
             self.check_append_allowed().map_err(elsewhere)?;
@@ -225,6 +231,7 @@ impl Partition {
                 self.signals.reconcile_queue.add(self.key());
                 return Err(elsewhere(faults::log_open_failed(&self.label(), &reason)));
             }
+
             let rule = self.dedup_rule();
             let ids: Vec<Option<TimestampedIdHash>> = batch
                 .iter()
@@ -237,6 +244,7 @@ impl Partition {
                 .min()
                 .unwrap_or_default();
             let since = DedupTable::window_start(oldest, self.window_ms());
+
             let left_ms = until.since(narad_base::clock::mono_ms());
             if !self.knows_ids(rule, since) {
                 self.load_ids(since);
@@ -249,6 +257,7 @@ impl Partition {
                 select(pin!(changed), pin!(sleep_ms(left_ms))).await;
                 continue;
             }
+
             let admitted = match rule.is_until_done {
                 true => self.dedup_against_unfinished(&ids),
                 false => self.try_admit(&ids, oldest, since),
@@ -288,16 +297,19 @@ impl Partition {
         let clock = self.ctx.clock.time_for_lease_table();
         let window_ms = self.window_ms();
         let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
+
         let mut table = self.dedup.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         let is_exact = table.has_all_ids_since(since);
         let admitted = table.deduplicate_batch(ids, self.log.next(), window_ms, has_room);
+
         if admitted.is_ok() && !is_exact {
             self.ctx
                 .metrics
                 .unchecked_ids
                 .inc_by(ids.iter().flatten().count() as u64);
         }
+
         table.pause_expiry_if_late(oldest, clock.wall);
         if clock.is_trusted {
             table.expire_old_ids(clock.wall, window_ms, !has_room, 2 * ids.len());
@@ -342,8 +354,10 @@ impl Partition {
         if self.dedup.loading.get().is_some() {
             return;
         }
+
         self.dedup.loading.set(Some(0));
         let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
+
         let partition = self.clone();
         task::spawn("reading dedup ids", async move {
             // Wait for appends in flight, so that their ids can be read from the log.
@@ -360,6 +374,7 @@ impl Partition {
                 }
                 changed.await;
             }
+
             partition.dedup.table.take();
             partition.dedup.rule.set(partition.dedup_rule());
             let read = match partition.dedup.rule.get().is_until_done {
@@ -375,6 +390,7 @@ impl Partition {
                     sleep_ms(RECONCILE_RETRY_MS).await;
                 }
             }
+
             partition.dedup.loading.set(None);
             partition.on_lease_table_changed();
             partition.dedup.changed.notify_waiters();
@@ -392,6 +408,7 @@ impl Partition {
             true => return Ok(Some(table)),
             false => self.log.stored_since(stored).await.unwrap_or_default(),
         };
+
         let rule = self.dedup.rule.get();
         for run in runs {
             at = at.max(run.from);
@@ -399,6 +416,7 @@ impl Partition {
                 if !self.may_consume() {
                     return Ok(None);
                 }
+
                 let read = self
                     .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                     .await;
@@ -410,6 +428,7 @@ impl Partition {
                         .for_each(|id| table.insert_from_log(id, *offset));
                 }
                 at = batch.next.max(at.plus(1));
+
                 if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
                     table.expire_old_ids(
                         self.ctx.clock.mono_and_trusted_wall().1,
@@ -418,11 +437,13 @@ impl Partition {
                         2 * LOG_SCAN_BATCH_RECORDS,
                     );
                 }
+
                 self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
             }
         }
+
         let is_whole = table.has_all_ids_since(since);
         self.dedup.gave_up.set((!is_whole).then_some(since));
         if !is_whole {

@@ -114,6 +114,7 @@ mod tests {
             !failures.has_failed_too_long(MonoMs(SKIP_UNREADABLE_AFTER_MS * 2), AT),
             "no read has failed"
         );
+
         assert!(failures.record(MonoMs(1_000), AT, "bad"), "a new cause");
         let mut now = 1_000;
         while now < SKIP_UNREADABLE_AFTER_MS {
@@ -122,16 +123,19 @@ mod tests {
             assert!(!failures.record(MonoMs(now), AT, "bad"), "the same cause");
         }
         assert!(failures.has_failed_too_long(MonoMs(now + 1_000), AT));
+
         // A first failure at another offset starts its own timer.
         failures.record(MonoMs(now + 1_000), Offset(8), "bad");
         assert!(!failures.has_failed_too_long(MonoMs(now + 1_000), Offset(8)));
         assert!(failures.has_failed_too_long(MonoMs(now + 1_000), AT));
+
         // The streak has ended, so the next failure starts a new one.
         now += READ_FAILURE_RESET_MS + 1;
         assert!(!failures.has_failed_too_long(MonoMs(now), AT));
         failures.record(MonoMs(now), AT, "bad");
         assert!(!failures.has_failed_too_long(MonoMs(now), AT));
         assert!(failures.record(MonoMs(now), AT, "worse"), "another cause");
+
         // The map stays bounded when every read fails.
         for at in 0..10 * READ_FAILURE_OFFSETS_MAX as u64 {
             failures.record(MonoMs(now), Offset(at), "worse");

@@ -89,6 +89,7 @@ impl RecordValidator {
                 (batch, Some(indexes).filter(|passed| passed.len() < count))
             }
         };
+
         ValidatedRecords {
             call,
             batch,
@@ -125,6 +126,7 @@ impl RecordValidator {
              --max-record-bytes raises a topic's limit, up to 1MiB",
             ));
         }
+
         if !timestamps::is_valid_record_time(record.time, &topic.settings, now) {
             return Err(timestamps::invalid_timestamp_error(
                 record.time,
@@ -132,6 +134,7 @@ impl RecordValidator {
                 now,
             ));
         }
+
         match self
             .extras
             .as_ref()

@@ -31,6 +31,7 @@ pub(super) async fn append_to_local_partition(
         return asked
             .unwrap_or_else(|_| Err(AppendFailure::not_reroutable(faults::shutting_down())));
     }
+
     match shard.get_or_open_partition(key).await {
         Ok(partition) => partition.append_deduplicated(records, None).await,
         Err(fault) => Err(AppendFailure::reroutable(fault, records.to_records())),
@@ -101,11 +102,13 @@ mod tests {
     #[test]
     fn a_batch_is_split_at_the_bounds_and_keeps_its_order() {
         assert!(split_by_size(Vec::<usize>::new(), |n| *n).is_empty());
+
         let mib = 1 << 20;
         assert_eq!(
             split_by_size(vec![mib; 4], |n| *n),
             [vec![mib; 2], vec![mib; 2]]
         );
+
         let numbered: Vec<usize> = (0..10_000).collect();
         let parts = split_by_size(numbered.clone(), |_| 408);
         assert!(
@@ -115,9 +118,11 @@ mod tests {
                     .all(|part| part.len() * 408 <= APPEND_SPLIT_BYTES)
         );
         assert_eq!(parts.concat(), numbered);
+
         // Empty records are bounded by their number.
         let parts = split_by_size(vec![0; BATCH_MAX_RECORDS + 1], |n| *n);
         assert_eq!(parts[0].len(), BATCH_MAX_RECORDS);
+
         // An oversized record is isolated, so that its refusal affects no other record.
         assert_eq!(
             split_by_size(vec![1, APPEND_SPLIT_BYTES + 1, 1], |n| *n).len(),

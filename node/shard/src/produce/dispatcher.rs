@@ -106,6 +106,7 @@ impl IngressWalDispatcher {
     pub(crate) async fn run(self: Rc<Self>, shard: Rc<Shard>) {
         let mut applied = shard.ctx.applied_metadata();
         let mut machine = WalDispatchMachine::new(applied.clone());
+
         loop {
             let woken = self.wake.notified();
             let state = shard.ctx.applied_metadata();
@@ -118,12 +119,14 @@ impl IngressWalDispatcher {
             if self.arrived.replace(false) {
                 self.push(DispatchInput::Arrived);
             }
+
             self.push(DispatchInput::Tick);
             while let Some(input) = self.pop() {
                 for effect in machine.step(mono_ms(), input) {
                     self.perform(&shard, effect);
                 }
             }
+
             self.waiting_for_dead
                 .replace(machine.records_waiting_for_dead_owners());
             let pause = machine
@@ -251,6 +254,7 @@ impl IngressWalDispatcher {
                 return DispatchInput::ReadFailed;
             }
         };
+
         let exhausted = found.is_empty();
         let entries = found
             .into_iter()
@@ -268,6 +272,7 @@ impl IngressWalDispatcher {
                 }
             })
             .collect();
+
         DispatchInput::Read { entries, exhausted }
     }
 
@@ -286,9 +291,11 @@ impl IngressWalDispatcher {
                 }
             }
         }
+
         let Some(last) = seqs.last().copied() else {
             return Ok(Vec::new());
         };
+
         let wanted = |seq: &WalSeq| seqs.binary_search(seq).is_ok();
         let mut missing = seqs.iter().copied().find(|seq| !found.contains_key(seq));
         while let Some(from) = missing {
@@ -301,11 +308,13 @@ impl IngressWalDispatcher {
                     found.entry(seq).or_insert_with(|| Arc::new(entry.record));
                 }
             }
+
             missing = seqs
                 .iter()
                 .copied()
                 .find(|seq| *seq > reached && !found.contains_key(seq));
         }
+
         Ok(found.into_iter().collect())
     }
 
@@ -326,6 +335,7 @@ impl IngressWalDispatcher {
                 return false;
             }
         };
+
         let entries: Vec<WalEntry> = records
             .iter()
             .map(|(_, record)| WalEntry {
@@ -338,6 +348,7 @@ impl IngressWalDispatcher {
         if entries.is_empty() {
             return true;
         }
+
         let count = entries.len();
         // Rerouting may use the WAL's reserved space, because the records are in a WAL already.
         match shard.wal().append_rerouted(entries).await {

@@ -42,9 +42,11 @@ impl Shard {
         let _alone = self.produce.allowing_extras.lock().await;
         let require =
             || require_cluster_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
+
         if self.ctx.applied_metadata().allows_extras {
             return Ok(());
         }
+
         require().await?;
         let (_, reply) = self
             .ctx
@@ -58,6 +60,7 @@ impl Shard {
                 WireFault::new(ErrorCode::Unavailable, message)
                     .hint("try again; narad cluster members shows who is away")
             })?;
+
         require().await?;
         refusal::applied_index_or_fault(reply)?;
         tracing::info!(
@@ -91,6 +94,7 @@ impl Shard {
         if !self.ctx.full_of_delays.set_limit_reached(key, cause) {
             return;
         }
+
         let ctx = self.ctx.clone();
         let pool = self.pool.clone();
         let owner = owner.clone();
@@ -104,11 +108,13 @@ impl Shard {
                 if let Ok((_, false)) = asked.await {
                     ctx.full_of_delays.set_limit_reached(key, None);
                 }
+
                 let state = ctx.applied_metadata();
                 state
                     .assignment(key)
                     .is_some_and(|now| now.owner == owner.id)
             };
+
             ctx.full_of_delays.watch(key, recheck).await;
         });
     }
@@ -142,6 +148,7 @@ pub(super) fn validate_and_resolve_extras(
     let due = extras
         .due(sender, clock.wall, settings.retention_ms)
         .map_err(refuse)?;
+
     let has_delay = due != extras.at();
     if has_delay && !clock.is_trusted {
         let message = "this node doubts its clock, so it cannot tell when a delay ends";
@@ -149,6 +156,7 @@ pub(super) fn validate_and_resolve_extras(
             .hint("use another node, set the clock right, or run narad cluster confirm-clock")
             .retry_after_ms(RECONCILE_RETRY_MS as u32));
     }
+
     if has_delay || extras.has_dedup_id() {
         record.extras = extras.with(|fields| {
             fields.at = due;
@@ -161,6 +169,7 @@ pub(super) fn validate_and_resolve_extras(
             fields.accepted = fields.dedup_id.map(|_| earlier.unwrap_or(clock.wall));
         });
     }
+
     Ok(record)
 }
 

@@ -26,6 +26,7 @@ async fn undelivered(
 ) -> Result<u64, StorageError> {
     let end = wal.end();
     let mut records = 0;
+
     while *from < end {
         let entries = wal
             .read(*from, RECORDS_PER_WAL_READ, WAL_DISPATCH_READ_BYTES)
@@ -34,6 +35,7 @@ async fn undelivered(
             .last()
             .map_or(end, |(seq, _)| WalSeq(seq.0 + 1))
             .min(end);
+
         let ours = entries
             .into_iter()
             .filter(|(seq, entry)| wanted(entry) && *seq < end);
@@ -44,6 +46,7 @@ async fn undelivered(
             records += u64::from(!wal.is_done(seq));
         }
     }
+
     Ok(records)
 }
 
@@ -86,6 +89,7 @@ impl Shard {
                     .copied()
                     .max_by_key(|(seq, at)| (*at, *seq)),
             });
+
         while latest
             .is_some_and(|(seq, at)| mono_ms().since(at) < age_ms && !self.wal().is_done(seq))
         {
@@ -106,12 +110,14 @@ impl Shard {
             let has_id = || entry.record.extras.as_ref().has_dedup_id();
             entry.topic == topic && ids_in.is_none_or(|home| entry.partition == home && has_id())
         };
+
         let until = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
         let wals = self.dispatchers.active_dispatchers();
         let mut cursors: Vec<_> = wals
             .iter()
             .map(|dispatcher| (&dispatcher.wal, WalSeq(1)))
             .collect();
+
         let mut records = 0;
         loop {
             let reroutes = self.dispatchers.reroute_count();
@@ -123,6 +129,7 @@ impl Shard {
                 break;
             }
         }
+
         // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another
         // partition. Records with dedup ids take no other.
         for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
@@ -130,6 +137,7 @@ impl Shard {
             let saved = dispatcher.wal.checkpoint().await;
             saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;
         }
+
         Ok(records)
     }
 }

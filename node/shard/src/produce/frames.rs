@@ -118,6 +118,7 @@ impl<'a> LogFrameBuilder<'a> {
                 && draft.bytes + record.bytes() <= APPEND_SPLIT_BYTES
                 && draft.records.len() < BATCH_MAX_RECORDS
         };
+
         let open = self.open.entry(partition).or_insert(self.drafts.len());
         if !self.drafts.get(*open).is_some_and(fits) {
             let before = self.drafts.get_mut(*open);
@@ -131,6 +132,7 @@ impl<'a> LogFrameBuilder<'a> {
                 ..Draft::default()
             });
         }
+
         let draft = &mut self.drafts[*open];
         draft.callers.push(call, index);
         draft.bytes += record.bytes();

@@ -115,6 +115,7 @@ impl Shard {
                 records.len(),
             );
         }
+
         let mut node = nodes.first().cloned();
         for member in &nodes {
             let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
@@ -127,6 +128,7 @@ impl Shard {
                 };
                 peers::forward_produce(&self.pool, member, request, deadline).await
             };
+
             match sent {
                 Ok(placed) if placed.len() == records.len() => return placed,
                 Ok(placed) => {
@@ -152,6 +154,7 @@ impl Shard {
                 }
             }
         }
+
         let fault = faults::node_draining(node.as_deref());
         refused(&fault, records.len())
     }
@@ -204,9 +207,11 @@ async fn accept_part(
         ))
         .await;
     }
+
     if let Some(reason) = shard.wal().failed() {
         return refused(&faults::wal_recovering(&reason), count);
     }
+
     let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
     let outcome = match shard.put_into_wal(entries).await {
         Ok(first) => {

@@ -52,6 +52,7 @@ fn home(
         .key
         .as_ref()
         .map(|key| partition_for_key(key, topic.partitions.len() as u32));
+
     match (home, options.named) {
         (Some(home), Some(named)) if named != home => Err(faults::invalid(
             format!(
@@ -84,6 +85,7 @@ pub(super) async fn produce_to_ordered_topic(
     let shard = &shard;
     let topic = &*call.topic;
     let options = &call.options;
+
     let admit = |record| {
         let record = checks.validate_record(&call, record)?;
         let key = PartitionKey {
@@ -93,6 +95,7 @@ pub(super) async fn produce_to_ordered_topic(
         shard.check_delayed_record_capacity(key, record.as_ref(), options.hops)?;
         Ok::<_, WireFault>((key, record))
     };
+
     let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
     // After a retryable refusal, later records with the same key are refused too, to keep their
     // order.
@@ -119,6 +122,7 @@ pub(super) async fn produce_to_ordered_topic(
             }
         }
     }
+
     let stores = groups.into_iter().map(async |(key, items)| {
         let mut failure = None;
         for part in split_by_size(items, |(_, record)| record.bytes()) {
@@ -127,6 +131,7 @@ pub(super) async fn produce_to_ordered_topic(
                 Some(failure) => vec![failure; records.len()],
                 None => store(shard, topic, key, records, options.hops).await,
             };
+
             failure = placed
                 .iter()
                 .find(|outcome| matches!(outcome, ProducedRecordOutcome::Refused(_)))
@@ -135,6 +140,7 @@ pub(super) async fn produce_to_ordered_topic(
                 .for_each(|(index, outcome)| call.set_record_outcome(index, outcome));
         }
     });
+
     join_all(stores).await;
 }
 
@@ -148,6 +154,7 @@ async fn store(
 ) -> Vec<ProducedRecordOutcome> {
     let until = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
     let mut meta = shard.ctx.meta.clone();
+
     loop {
         let state = meta.borrow_and_update().clone();
         let owner = state
@@ -168,6 +175,7 @@ async fn store(
             }
             Some(_) => refused(faults::not_owner(&state, key), records.len()),
         };
+
         match attempt {
             Attempt::Over(placed) => return placed,
             Attempt::Again(left, fault)
@@ -178,6 +186,7 @@ async fn store(
             }
             Attempt::Again(left, _) => records = left,
         }
+
         select(
             pin!(meta.changed()),
             pin!(sleep_ms(ORDERED_PRODUCE_RETRY_MS)),
@@ -218,6 +227,7 @@ async fn forward(
         hops: FORWARDED_HOPS,
     };
     let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+
     let has_moved = |outcome: &ProducedRecordOutcome| matches!(outcome, ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
     match peers::forward_produce(&shard.pool, owner, request, deadline).await {
         Ok(placed) if placed.len() != records.len() => refused(

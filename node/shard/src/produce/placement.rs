@@ -43,6 +43,7 @@ pub async fn validate_and_store_records(
         .await?;
     check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.options)?;
     let checks = RecordValidator::for_request(shard, &request).await;
+
     let id = topic.id;
     let count = request.sizes.len();
     let metered = ProduceCallMetrics {
@@ -52,6 +53,7 @@ pub async fn validate_and_store_records(
         _reservation: reservation,
     };
     let (call, outcomes) = PendingProduce::begin(topic, request.options, count, Some(metered));
+
     if call.topic.settings.ordered {
         let work = ordered::produce_to_ordered_topic(
             shard.clone(),
@@ -69,6 +71,7 @@ pub async fn validate_and_store_records(
             place(&shard, id, step.await, &[]);
         });
     }
+
     Ok(outcomes.await)
 }
 
@@ -116,6 +119,7 @@ fn place(
     let is_alone = calls.len() == 1;
     let mut frames = LogFrameBuilder::default();
     let mut routes = Vec::new();
+
     for admitted in &mut calls {
         routing::route_records_to_partitions(shard, &state, admitted, closed, &mut routes);
         let ValidatedRecords {
@@ -123,6 +127,7 @@ fn place(
             batch,
             indexes,
         } = admitted;
+
         if let [
             first @ Some(RecordDestination::Append(partition)),
             rest @ ..,
@@ -135,6 +140,7 @@ fn place(
             frames.add_batch_as_frame(*partition, call, std::mem::take(batch));
             continue;
         }
+
         let mut for_wal = Vec::new();
         for (nth, (record, route)) in batch.iter().zip(&routes).enumerate() {
             let index = indexes.as_ref().map_or(nth, |indexes| indexes[nth]);
@@ -158,6 +164,7 @@ fn place(
                 Some(RecordDestination::UnknownPartition { .. }) | None => {}
             }
         }
+
         if batch.has_ids() {
             for_wal = relay::relay_dedup_records(shard, call, for_wal);
         }
@@ -168,6 +175,7 @@ fn place(
             );
         }
     }
+
     for frame in frames.finish() {
         task::spawn_unboxed(
             "an append",
@@ -186,6 +194,7 @@ async fn push(
     let partition = frame.partition;
     let callers = frame.callers;
     let key = PartitionKey { topic, partition };
+
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
     let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch));
     match steps(&shard, key.topic).track_in_flight(append).await {

@@ -50,11 +50,13 @@ pub(super) fn relay_dedup_records(
     {
         return entries;
     }
+
     let mut groups = BTreeMap::<_, Entries>::new();
     let mut left = Vec::new();
     for entry in entries {
         groups.entry(entry.1.partition).or_default().push(entry);
     }
+
     for (partition, group) in groups {
         let key = PartitionKey {
             topic: call.topic.id,
@@ -65,6 +67,7 @@ pub(super) fn relay_dedup_records(
             false => left.extend(group),
         }
     }
+
     left
 }
 
@@ -89,6 +92,7 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
     shard
         .wait_for_wal_dispatch(key.topic, Some(key.partition), WAL_DRAIN_BEFORE_RELAY_MS)
         .await;
+
     let mut parts = split_by_ids(entries).peekable();
     let until = mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS);
     while let Some(part) = parts.next() {
@@ -106,6 +110,7 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
             }
             return ingress::write_to_wal_or_forward(shard, call, parts.flatten().collect()).await;
         }
+
         let batch = part
             .iter()
             .map(|(_, entry)| entry.record.as_ref())
@@ -115,6 +120,7 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
             let rest = part.into_iter().chain(parts.flatten()).collect();
             return ingress::write_to_wal_or_forward(shard, call, rest).await;
         };
+
         for (nth, (index, _)) in part.iter().enumerate() {
             match &answer {
                 Ok(appended) => call.set_record_outcome(
@@ -150,6 +156,7 @@ impl Shard {
         let owner = self.prompt_owner(key)?;
         let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
         let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
+
         if is_until_done {
             // Ping first: once the records are sent to an unresponsive owner, they cannot fall back
             // to the WAL.
@@ -159,6 +166,7 @@ impl Shard {
             self.answer_within(wait_ms, &owner, ping).await.ok()?;
             wait_ms = PEER_CALL_TIMEOUT_MS;
         }
+
         let pool = self.pool.clone();
         let to = owner.clone();
         let sent =
@@ -214,6 +222,7 @@ impl Shard {
         }
         self.ctx.refuse_if_disk_hangs()?;
         let _producing = self.track_produce();
+
         let is_moving = self
             .applied_metadata()
             .assignment(key)
@@ -221,6 +230,7 @@ impl Shard {
         if is_moving && self.ctx.steered.steering_for_new_record(key).is_some() {
             return Err(faults::node_overloaded("the tail of a moving partition"));
         }
+
         append_to_local_partition(self, key, batch)
             .await
             .map_err(|mut failure| {

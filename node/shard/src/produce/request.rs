@@ -61,6 +61,7 @@ impl ParsedProduceRequest {
         let count = records.len();
         let arrived = wall_ms();
         let sender = Sender::Producer;
+
         let mut bytes = 0usize;
         let mut has_keys = false;
         let mut has_extras = false;
@@ -78,11 +79,13 @@ impl ParsedProduceRequest {
                     && record.extras.check(sender).is_ok();
             }
         }
+
         let scatters = is_simple && has_keys && count > 1 && named.is_none();
         let filled = |mut batch: Batch| {
             records.iter().for_each(|record| batch.push(*record));
             ProduceRecords::Encoded(batch)
         };
+
         Ok(Self {
             topic,
             options: ProduceCallOptions {

@@ -32,6 +32,7 @@ pub(super) fn route_records_to_partitions(
         let unkeyed = batch.iter().filter(|record| record.key.is_none());
         unkeyed.map(|record| record.bytes()).sum::<usize>()
     };
+
     let mut any = None;
     let spreads = topic.spreads_unkeyed_records();
     let route_record = |record: RecordRef<'_>| {
@@ -51,6 +52,7 @@ pub(super) fn route_records_to_partitions(
             }
         }
     };
+
     routes.clear();
     match call.options.named {
         Some(named) => routes.resize(
@@ -65,6 +67,7 @@ pub(super) fn route_records_to_partitions(
             Some(route(PartitionAffinity::Any, batch.bytes())),
         ),
     }
+
     if batch.last_due() == WallMs(0) {
         return;
     }
@@ -139,6 +142,7 @@ impl Shard {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
             },
         };
+
         // Only a moving partition can have its writes diverted, so other partitions skip that
         // table's lock.
         let steered = |partition| {
@@ -155,6 +159,7 @@ impl Shard {
                 }
             })
         };
+
         context.route_avoiding_steered(
             steered,
             || self.wal().has_spare_room(bytes),

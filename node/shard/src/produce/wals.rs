@@ -88,8 +88,10 @@ impl IngressWalDispatchers {
             ..WalOptions::default()
         };
         options.log.max_record_bytes = narad_core::defaults::STORED_RECORD_MAX_BYTES;
+
         let mut indexes = vec![index.0];
         indexes.extend(orphans(root, ctx.config.shards.max(1), index)?);
+
         let mut all = Vec::new();
         for (n, of) in indexes.into_iter().enumerate() {
             let dir = wal_dir(root, of);
@@ -102,6 +104,7 @@ impl IngressWalDispatchers {
             }
             all.push(RefCell::new(RunningDispatcher::new(wal)));
         }
+
         Ok(Self {
             all,
             options,
@@ -129,9 +132,11 @@ impl IngressWalDispatchers {
             let Some(reason) = dispatcher.wal.failed() else {
                 continue;
             };
+
             if logged_reason != reason {
                 tracing::error!(dir = %dispatcher.wal.dir().display(), reason, "an ingress WAL has stopped; it is recovered from the disk");
             }
+
             match self.reopen(at, shard, &dispatcher).await {
                 Ok(()) => logged_reason.clear(),
                 Err(error) => {

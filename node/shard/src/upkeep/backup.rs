@@ -62,11 +62,13 @@ impl Shard {
                 return;
             }
         };
+
         let mut pins: Vec<_> = partitions
             .iter()
             .map(|open| open.log.pin(open.log.start()))
             .collect();
         let mut journal_pin = Some(JournalPin::new(self));
+
         for open in &partitions {
             let saved = async {
                 self.save_leases(open, usize::MAX).await?;
@@ -82,11 +84,13 @@ impl Shard {
                 return;
             }
         }
+
         let dispatchers = self.dispatchers.active_dispatchers();
         let mut locks = Vec::new();
         for dispatcher in &dispatchers {
             locks.push(dispatcher.delete_lock.lock().await);
         }
+
         let dirs = partitions
             .iter()
             .map(|open| open.log.dir().to_owned())
@@ -99,10 +103,12 @@ impl Shard {
             list_files,
             wal_guard,
         }));
+
         let listings = async {
             while let Some(answer) = asked.recv().await {
                 // A backup copies the lease journals before it lists the log segments.
                 journal_pin.take();
+
                 let same_wals = self
                     .dispatchers
                     .active_dispatchers()
@@ -114,6 +120,7 @@ impl Shard {
                 } else {
                     Err(faults::wal_recovering("it failed during the backup"))
                 };
+
                 let _ = answer.send(logs.map(|logs| {
                     pins.extend(logs.iter().map(|open| open.log.pin(open.log.start())));
                     [
@@ -128,6 +135,7 @@ impl Shard {
                 }));
             }
         };
+
         futures::join!(listings, async {
             let _ = wals_copied.await;
             drop(locks);

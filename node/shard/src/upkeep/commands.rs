@@ -71,6 +71,7 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
             "it goes to the dead-letter topic; redrive it from there",
         ),
     };
+
     let place = partition.label();
     WireFault::new(
         ErrorCode::Refused,
@@ -135,15 +136,18 @@ impl Shard {
             applied,
             what,
         } = order;
+
         if !self
             .applied_within(COMMAND_METADATA_WAIT_MS, |state| state.applied >= applied)
             .await
         {
             return Err(faults::node_starting("the latest metadata"));
         }
+
         let mut partitions = self.open_partitions_of_topic(topic);
         let mut outcome = QueueCommandOutcome::default();
         partitions.retain(Partition::accepts_operator_commands);
+
         match what {
             QueueCommand::Follow => {
                 for partition in &partitions {
@@ -190,6 +194,7 @@ impl Shard {
                     .inspect(|partition| partition.claims.remove(place.1));
             }
         }
+
         outcome.partitions = partitions
             .iter()
             .map(|partition| partition.key().partition)
@@ -207,6 +212,7 @@ impl Shard {
                 .collect(),
             ..QueueCommandOutcome::default()
         };
+
         for partition in partitions {
             let now = mono_ms();
             partition.expire_leases(now);
@@ -219,6 +225,7 @@ impl Shard {
             }
             glommio::yield_if_needed().await;
         }
+
         outcome
     }
 
@@ -232,6 +239,7 @@ impl Shard {
             let (_, end) = ends
                 .get(&index)
                 .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
+
             // Wait for dead letters in flight, which would otherwise arrive after the purge has
             // returned.
             let idle = partition.delivery.dead_letter_lock().lock().await;
@@ -240,16 +248,19 @@ impl Shard {
                 .borrow_mut()
                 .purge(partition.log.hwm().min(*end))?;
             drop(idle);
+
             partition.on_lease_table_changed();
             partition.update_delayed_backpressure();
             let has_ids = partition.dedup_window_start_offset().is_some();
             let saved = self.save_command(&partition, records).await;
             Some(saved.map(|outcome| QueueCommandOutcome { has_ids, ..outcome }))
         });
+
         let purged: Vec<_> = purges
             .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
             .collect()
             .await;
+
         let mut outcome = QueueCommandOutcome::default();
         for result in purged.into_iter().flatten() {
             outcome.merge(result?);
@@ -276,11 +287,13 @@ impl Shard {
                 "narad peek --json shows partitions and offsets",
             ));
         }
+
         // Holding the dead-letter lock also delays handing the leases over to a new owner.
         let idle = partition.delivery.dead_letter_lock().lock().await;
         if !partition.accepts_operator_commands() {
             return Ok(QueueCommandOutcome::default());
         }
+
         let now = mono_ms();
         let run = OffsetRange::single_offset(offset);
         let job = partition.unfinished_job(offset, now)?;
@@ -295,6 +308,7 @@ impl Shard {
             JobAction::DeadLetter => self.dead_letter_by_operator(partition, &job, by).await?,
             JobAction::Discard => partition.leases.borrow_mut().mark_done(run),
         }
+
         partition.claims.remove(offset);
         drop(idle);
         self.save_command(partition, 1).await
@@ -330,6 +344,7 @@ impl Shard {
             // Another task may still be writing the partition's ack position to disk.
             partition.log.persist_meta().await
         };
+
         let mut outcome = QueueCommandOutcome {
             records,
             ..QueueCommandOutcome::default()
@@ -343,6 +358,7 @@ impl Shard {
             Err(_) if *self.ctx.stop.borrow() => "its owner is shutting down".into(),
             Err(error) => error.to_string(),
         };
+
         let place = partition.label();
         let message = format!("the command is carried out in {place}, but is not saved: {cause}");
         Err(WireFault::new(ErrorCode::UnknownOutcome, message)
@@ -361,6 +377,7 @@ impl Partition {
         let index = self.key().partition;
         let now = mono_ms();
         self.expire_leases(now);
+
         let table = self.leases.borrow();
         let within = OffsetRange {
             from: if index == first { from } else { Offset(0) },
@@ -371,6 +388,7 @@ impl Partition {
             JobState::Waiting => Box::new(table.list_waiting_jobs(within, now)),
             JobState::Delayed => Box::new(table.list_unfinished_jobs(within, false, now)),
         };
+
         for job in jobs.filter(|job| job.state == state).take(max) {
             into.add_job(index, job, table.failure_reason(job.offset));
         }

@@ -127,6 +127,7 @@ impl Partition {
         let mut kept = Vec::new();
         let end = plan.iter().map(|offsets| offsets.to).max();
         segments.retain(|segment| Some(segment.end) <= end);
+
         for segment in segments.iter_mut().rev() {
             let runs = self.unfinished_runs(segment.offset_range());
             segment.unfinished = runs.iter().map(|run| run.to.0 - run.from.0).sum();
@@ -134,6 +135,7 @@ impl Partition {
             glommio::yield_if_needed().await;
         }
         kept.reverse();
+
         let with_kept = |offsets: OffsetRange| {
             let [from, to] =
                 [offsets.from, offsets.to].map(|at| kept.partition_point(|run| run.from < at));
@@ -157,10 +159,12 @@ impl Partition {
         // again.
         let is_moving =
             state.assignment(self.key())?.target.is_some() || self.saving.needs_source();
+
         let is_near_retention = topic
             .settings
             .retention_bytes
             .is_some_and(|max| self.log.stats().bytes > max - max / 4);
+
         let _pin = self.pin_log_for_dedup();
         (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| PlanningContext {
             now,
@@ -188,6 +192,7 @@ impl Partition {
         {
             self.mark_removed_records_done(compactor).await;
         }
+
         let segments = self.usage(compactor).await;
         let now = mono_ms();
         let planner = &mut compactor.planner;
@@ -196,12 +201,14 @@ impl Partition {
             (table.ack_frontier(), table.done_count_above_frontier())
         };
         planner.observe_log(&segments, frontier, acked_ahead, now);
+
         let conditions = self.conditions(self.log.hwm(), now, is_disk_full)?;
         let last = segments.last()?;
         let candidates = planner.candidate_segments(&segments, conditions);
         if planner.should_seal_active_segment(last) || candidates.last() == Some(&last.id) {
             self.log.seal_below(last.end).await;
         }
+
         let held_from = self
             .log
             .usage()
@@ -246,6 +253,7 @@ impl Shard {
             .clock
             .now()
             .inspect(|now| partition.log.stamp(*now));
+
         let segments = partition.usage(compactor).await;
         let mut outcome = Ok(());
         let planner = &mut compactor.planner;
@@ -253,6 +261,7 @@ impl Shard {
             return outcome;
         };
         let candidates = planner.candidate_segments(&segments, planned_under);
+
         for segment in &segments {
             for run in planner.ranges_to_measure(segment, &candidates) {
                 match partition
@@ -272,12 +281,14 @@ impl Shard {
                 }
             }
         }
+
         let plan = planner.plan(&segments, planned_under);
         let is_ordered = partition.leases.borrow().policy().ordered;
         let steps = match is_ordered {
             true => partition.in_key_order(planner, &plan, planned_under).await,
             false => plan.into_iter().map(|offsets| (offsets, None)).collect(),
         };
+
         if !steps.is_empty()
             && let Some(barrier) = self.barrier_to_compact().await
         {
@@ -287,6 +298,7 @@ impl Shard {
                     let kept = kept.unwrap_or_else(|| partition.unfinished_runs(offsets));
                     compacted = self.compact_range(partition, barrier, offsets, &kept).await;
                 }
+
                 let is_done = matches!(compacted, Ok(true));
                 let compacted = compacted.inspect_err(|_| planner.forget_record_sizes(offsets));
                 outcome = outcome.and(compacted.map(drop));
@@ -295,6 +307,7 @@ impl Shard {
                 }
             }
         }
+
         outcome
     }
 
@@ -325,6 +338,7 @@ impl Shard {
 pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
     let mut compactors: HashMap<(CopyId, Instant), Arc<Mutex<Compactor>>> = HashMap::new();
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
+
     loop {
         sleep_ms(DELETE_ACKED_TICK_MS).await;
         let state = shard.ctx.applied_metadata();
@@ -332,6 +346,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
         if !state.all_members_support(Feature::Compaction) {
             continue;
         }
+
         let topics = state
             .topics_of_kind(TopicKind::DropsFinished)
             .into_iter()
@@ -343,11 +358,13 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
         let Some(any) = partitions.first() else {
             continue;
         };
+
         let is_disk_full = any.log.is_near_reserve().await.unwrap_or(false);
         for partition in partitions {
             let opening = (partition.copy, partition.opened_at);
             let compactor = before.remove(&opening).unwrap_or_default();
             compactors.insert(opening, compactor.clone());
+
             if let Ok(mut compactor) = compactor.try_lock_owned()
                 && compactor.retry_at <= mono_ms()
                 && let Some(seen) = partition

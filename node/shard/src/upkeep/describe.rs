@@ -64,6 +64,7 @@ pub fn view_without_dead_letter_sources(
                 ..PartitionView::default()
             }
         });
+
     let children = topic.children.iter().map(|child| ChildView {
         id: child.topic.0,
         name: state
@@ -76,6 +77,7 @@ pub fn view_without_dead_letter_sources(
         owed_since_ms: child.earliest_record_time().0,
         ..ChildView::default()
     });
+
     let fed = state.attached_parent(topic);
     let all_settings = settings_to_view(&topic.settings);
     TopicView {
@@ -118,6 +120,7 @@ impl Shard {
         let confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.applied_metadata();
         let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
+
         let apart = topics.len() <= ASKED_APART_MAX;
         let mut questions: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
         for topic in &topics {
@@ -128,6 +131,7 @@ impl Shard {
                     .map(|a| (&a.owner, apart.then_some(topic.id))),
             );
         }
+
         let asked =
             questions
                 .into_iter()
@@ -143,12 +147,14 @@ impl Shard {
                     }
                     _ => Vec::new(),
                 });
+
         let stats = cold::join_all(asked)
             .await
             .into_iter()
             .flatten()
             .map(|stat| (stat.copy, stat))
             .collect();
+
         topics
             .into_iter()
             .map(|topic| {
@@ -170,6 +176,7 @@ fn with_figures(
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
     let mut logs = 0;
     let mut failures = 0_u64;
+
     for (partition, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
         let key = PartitionKey {
             topic: topic.id,
@@ -180,17 +187,20 @@ fn with_figures(
             epoch: Epoch(partition.epoch),
         });
         let figures = stat.and_then(|stat| stat.figures);
+
         // A partition that was never appended to has no log. But a starting node's metadata may not
         // show the log yet.
         partition.known =
             figures.is_some() || (confirmed && !partition_log_was_created(assignment));
         partition.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
         logs += usize::from(figures.is_some() || partition_log_was_created(assignment));
+
         for lag in stat.iter().flat_map(|stat| &stat.lags) {
             let (sum, reported) = lags.entry(lag.epoch.0).or_default();
             *sum += *lag;
             *reported += 1;
         }
+
         let figures = figures.unwrap_or_default();
         partition.start = figures.start.0;
         partition.frontier = figures.frontier.0;
@@ -201,6 +211,7 @@ fn with_figures(
         partition.segments = figures.segments;
         failures = failures.saturating_add(figures.failures);
     }
+
     for child in &mut view.children {
         let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
         child.lag_records = lag.records;
@@ -210,6 +221,7 @@ fn with_figures(
         child.dropped_records = lag.dropped;
         child.lag_complete = reported == logs;
     }
+
     FullTopicView::new(view, failures)
 }
 

@@ -20,19 +20,23 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
     if confirmed.wait_for(|confirmed| *confirmed).await.is_err() {
         return;
     }
+
     find_copies(&shard).await;
     if shard.ctx.restored {
         shard.set_aside_moved_partitions().await;
     }
+
     let mut meta = shard.ctx.meta.clone();
     let tick = Duration::from_millis(RECONCILE_TICK_MS);
     // The metadata that was reconciled last.
     let mut seen: Option<Arc<MetaState>> = None;
     let mut full_pass_at = Instant::now();
+
     loop {
         let woken = shard.upkeep.reconcile_queue.wait();
         let state = meta.borrow_and_update().clone();
         let mut keys = shard.upkeep.reconcile_queue.take();
+
         let changed = seen
             .as_ref()
             .filter(|_| Instant::now() < full_pass_at)
@@ -60,6 +64,7 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
                     began + (began.elapsed() * RECONCILE_PAUSE_FACTOR).clamp(tick, 30 * tick);
             }
         }
+
         seen = Some(state);
         let left = full_pass_at.saturating_duration_since(Instant::now());
         futures::select_biased! {
@@ -83,6 +88,7 @@ async fn find_copies(shard: &Rc<Shard>) {
                         tracing::warn!(path = %path.display(), "not a partition of this program; left alone");
                     }
                 }
+
                 let mut copies = shard.logs.copies.borrow_mut();
                 for found in found.copies {
                     if shard.hashes_to_this_shard(found.copy.key) {
@@ -128,23 +134,27 @@ fn reconcile_all(shard: &Rc<Shard>) {
     for partition in shard.all_open_partitions() {
         shard.close_if_ownership_ended(&partition);
     }
+
     let state = shard.ctx.applied_metadata();
     for (key, assignment) in state.assignments() {
         if shard.hashes_to_this_shard(key) {
             shard.open_if_owned(key, assignment);
         }
     }
+
     shard.retire_unowned_copies();
     for (key, assignment) in state.assignments() {
         if shard.hashes_to_this_shard(key) {
             shard.report_deleted_copies(key, assignment);
         }
     }
+
     shard.dispatchers.notify_metadata_changed();
     shard.logs.installed.borrow_mut().retain(|copy, _| {
         let now = state.assignment(copy.key);
         now.is_some_and(|now| now.epoch <= copy.epoch)
     });
+
     shard.drop_deleted_topics(|topic| state.topics.contains_key(&topic));
     shard
         .pool

@@ -148,6 +148,7 @@ impl Shard {
         {
             return;
         }
+
         for partition in self.all_open_partitions() {
             let log = &partition.log;
             let pays = |limit: &SizeLimit| {
@@ -156,6 +157,7 @@ impl Shard {
             let Some(limit) = partition.size_limit().filter(pays) else {
                 continue;
             };
+
             let hwm = log.hwm();
             if before.get(&partition.copy) == Some(&(hwm, limit)) {
                 cuts.insert(partition.copy, (hwm, limit));

@@ -53,6 +53,7 @@ async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
         Either::Left((outcome, _)) => outcome,
         Either::Right(_) => return,
     };
+
     let metrics = &shard.ctx.metrics;
     match outcome {
         Ok(report) => {

@@ -15,11 +15,13 @@ pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
             .stalls
             .observe(narad_base::clock::mono_ms());
         sleep_ms(MOVE_SOURCE_TICK_MS).await;
+
         shard.follow_wall_clock();
         if tick == 0 {
             shard.sweep_waiting_topics();
         }
         shard.drop_stale_standby_leases();
+
         // Only a moving partition has deadlines.
         let state = shard.ctx.applied_metadata();
         let moving = state.moving_partitions().into_iter();

@@ -62,11 +62,13 @@ impl Partition {
         else {
             return Ok(());
         };
+
         if let Some(end) = self.fed_end(topic, hwm)
             && self.leases.borrow_mut().purge(end).is_some()
         {
             self.on_lease_table_changed();
         }
+
         // A moving partition's segments cannot be deleted here. The move's target deletes the acked
         // ones later.
         if may_delete && topic.settings.delete_acked && self.source.is_idle() {
@@ -74,6 +76,7 @@ impl Partition {
             self.log.seal_below(end).await;
             self.delete_before(barrier, end).await?;
         }
+
         Ok(())
     }
 }
@@ -86,6 +89,7 @@ impl Shard {
         // barrier may need the records stored from now on.
         let ends: Vec<_> = open.iter().map(|partition| partition.log.hwm()).collect();
         let barrier = read_barrier_before_delete(&self.ctx).await?;
+
         let mut sum = (0, 0);
         for (partition, hwm) in open
             .iter()
@@ -97,6 +101,7 @@ impl Shard {
                 .topics
                 .get(&topic)
                 .ok_or_else(|| faults::topic_id_gone(topic))?;
+
             let before = partition.log.manifest().segments;
             let end = partition.deletable_end_offset(topic, partition.log.frontier().min(hwm));
             let records = match partition.delete_before(barrier, end).await {
@@ -105,12 +110,14 @@ impl Shard {
                 Err(_) if partition.has_moved_or_been_deleted() => continue,
                 deleted => deleted.map_err(|error| faults::internal("trim", error))?,
             };
+
             let gone = before
                 .iter()
                 .filter(|segment| segment.end <= partition.log.start());
             let bytes: u64 = gone.map(|segment| segment.durable_len).sum();
             sum = (sum.0 + records, sum.1 + bytes);
         }
+
         Ok(sum)
     }
 }
@@ -121,11 +128,13 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
     // Each partition's high-watermark at the last check, and the time of its last deletion.
     let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
+
     loop {
         sleep_ms(DELETE_ACKED_TICK_MS).await;
         let state = shard.ctx.applied_metadata();
         let now = mono_ms();
         let before = std::mem::take(&mut looks);
+
         let mut due = Vec::new();
         for topic in state.topics_of_kind(TopicKind::DropsFinished) {
             for partition in shard.open_partitions_of_topic(topic.id) {
@@ -135,6 +144,7 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
                     .get(&partition.copy)
                     .copied()
                     .unwrap_or((Offset(0), now));
+
                 let fed = partition.fed_end(topic, hwm).unwrap_or_default();
                 let end = partition
                     .deletable_end_offset(topic, log.frontier())
@@ -142,6 +152,7 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
                 let bytes = log
                     .bytes_from(log.start())
                     .saturating_sub(log.bytes_from(end));
+
                 let deletes = topic.settings.delete_acked
                     && end > log.start()
                     && should_delete_acked_now(bytes, last_hwm == hwm, now.since(since));
@@ -152,12 +163,14 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
             }
             glommio::yield_if_needed().await;
         }
+
         if due.is_empty() {
             continue;
         }
         let Ok(barrier) = read_barrier_with_timeout(&shard.ctx).await else {
             continue;
         };
+
         for (partition, hwm, deletes) in due {
             // Deleting segments is paced, so a deletion that is still running must not keep the
             // next from beginning.

@@ -56,6 +56,7 @@ impl Partition {
     ) -> Result<Option<DedupTable>, StorageError> {
         let mut table = DedupTable::new(WallMs(0));
         let scope = self.dedup.rule.get().scope;
+
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(at) = self.next_unfinished(run) {
                 if !self.may_consume() {
@@ -70,6 +71,7 @@ impl Partition {
                     self.give_up_reading().await;
                     return Ok(None);
                 }
+
                 let read = self
                     .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                     .await;
@@ -79,12 +81,14 @@ impl Partition {
                         table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
                     }
                 }
+
                 run.from = batch.next.max(at.plus(1));
                 self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
             }
         }
+
         self.dedup.is_too_large.set(false);
         Ok(Some(table))
     }
@@ -148,10 +152,12 @@ impl Partition {
         // outcome unknown.
         let _in_flight = self.appends.enter();
         drop(idle);
+
         self.ctx
             .metrics
             .cancelled_records
             .inc_by(ended.len() as u64);
+
         // Save the lease table even if no job was found to cancel: that result may rest on an ack
         // or a cancel that a crash would undo.
         if !save.await || self.check_may_confirm_append().is_err() {
@@ -162,6 +168,7 @@ impl Partition {
             return Err(WireFault::new(ErrorCode::UnknownOutcome, message)
                 .hint("the job may still be delivered; cancel it again"));
         }
+
         let outcomes = ended.iter().map(|job| match job.state {
             JobState::InFlight => CancelOutcome::Running,
             JobState::Waiting | JobState::Delayed => CancelOutcome::Waiting,
@@ -179,6 +186,7 @@ impl Partition {
         if !rule.is_until_done {
             return Err(faults::cancel_needs_dedup_until_done());
         }
+
         if !self.knows_ids(rule, WallMs(0)) {
             self.load_ids(WallMs(0));
             let (is, hint, detail) = match self.dedup.is_too_large.get() {
@@ -195,14 +203,17 @@ impl Partition {
                 .hint(hint)
                 .detail(detail));
         }
+
         self.trim_leases_to_log_start();
         self.expire_leases(now);
+
         let mut table = self.dedup.table.borrow_mut();
         let mut leases = self.leases.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
         let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
         let ended = ended.ok_or_else(|| faults::awaiting_handover(&self.label()))?;
+
         let hides_ids = |run: &OffsetRange| run.to > self.log.hwm();
         if ended.is_empty()
             && rule.hidden_end.is_some()
@@ -216,6 +227,7 @@ impl Partition {
                 .hint("cancel it again after the next produce to that partition, which shows them")
                 .detail("hidden_records"));
         }
+
         Ok(ended)
     }
 }

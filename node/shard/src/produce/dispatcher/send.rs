@@ -43,6 +43,7 @@ pub(crate) async fn send_batch_to_owner(
         // reported.
         return SendOutcome::Appended;
     }
+
     let count = records.len() as u64;
     let oldest = batch.seqs.first().copied();
     let records: Vec<_> = records
@@ -53,6 +54,7 @@ pub(crate) async fn send_batch_to_owner(
         key: batch.key,
         epoch: batch.epoch,
     };
+
     match shard
         .append_at_owner(&batch.to, copy, dispatcher.wal.id(), &records)
         .await
@@ -105,6 +107,7 @@ impl Shard {
                 .unwrap_or_else(|_| Err(faults::shutting_down()))
                 .map_err(WireError::Fault);
         }
+
         let state = self.ctx.applied_metadata();
         let member = state
             .members
@@ -119,6 +122,7 @@ impl Shard {
             Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
         )
         .await?;
+
         self.note_owners_delay_limit(key, member, is_full);
         Ok(appended)
     }
