@@ -111,11 +111,13 @@ impl Api {
         if self.connection.is_closing() {
             return Err(faults::shutting_down());
         }
+
         self.authorize(operation, name).await?;
         if operation != Operation::Greet {
             self.admit()?;
         }
         faults::check_name_length(name)?;
+
         // Even a small response waits if this connection has many unread ones. The user's other
         // connections are unaffected.
         if self.connection.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
@@ -125,6 +127,7 @@ impl Api {
                     .await,
             );
         }
+
         let list = match operation {
             Operation::Look => Some(
                 self.gate
@@ -141,6 +144,7 @@ impl Api {
             }
             _ => None,
         };
+
         Ok(CallPermits {
             _call: call,
             _list: list,

@@ -63,6 +63,7 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
         hosts,
         arrivals,
     } = unstarted;
+
     // HTTP starts first and ends last: health probes get answers during a long recovery and a slow
     // stop.
     let (opened, opening) = oneshot::channel();
@@ -75,6 +76,7 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
             listener,
         ))
     });
+
     let listen = ctx.config.listen;
     let shard = lifecycle::open_shard(ctx, index).await?;
     let listener = TcpListener::bind(listen).map_err(|error| ShardError::Listen {
@@ -82,16 +84,19 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
         message: error.to_string(),
     })?;
     tracing::info!(shard = %index, %listen, "shard started");
+
     let router = ConsumeRouter::new(shard.clone());
     let announcing = cold::spawn(narad_shard::consumers::announce_owner_changes(
         shard.clone(),
     ));
     let frontend = Frontend { router, hosts };
     let _ = opened.send(frontend.clone());
+
     let redrives =
         (index.0 == 0).then(|| cold::spawn(redrive::run_active_redrives(frontend.clone())));
     let hosting = cold::spawn(relocation::host_connections(frontend.clone(), arrivals));
     let rpc = cold::spawn(rpc::accept_rpc_connections(frontend, listener));
+
     lifecycle::run_shard(shard.clone(), requests).await;
     drop((redrives, hosting, announcing));
     rpc.cancel().await;

@@ -56,6 +56,7 @@ pub async fn check_startup_finished(
             "the node is not a confirmed member yet: it waits for the cluster's leader".into(),
         );
     }
+
     let mut failures = Vec::new();
     for (index, shard) in ctx.shards.iter().enumerate() {
         let health = shard
@@ -69,5 +70,6 @@ pub async fn check_startup_finished(
         }
         failures.extend(health.failures);
     }
+
     Ok(failures)
 }

@@ -46,6 +46,7 @@ fn error(fault: &WireFault) -> Error {
         ["quota_bytes", "dedup_ids"].contains(&detail)
             || matches!(serde_json::from_str(detail), Ok(Refusal::OverQuota { .. }))
     };
+
     let kind = match (fault.detail.as_str(), fault.code) {
         (denied::NO_LOGIN, _) => {
             let message = "This cluster needs signed calls. An administrator can make a key: narad user add NAME GRANT --access-key";
@@ -81,6 +82,7 @@ fn error(fault: &WireFault) -> Error {
             | C::Dead,
         ) => Kind::ServiceUnavailable,
     };
+
     match fault.hint.as_str() {
         "" => kind.says(&fault.message),
         hint => kind.says(format!("{}; {hint}", fault.message)),

@@ -148,14 +148,18 @@ impl Api {
             settings,
             queue,
         } = draft;
+
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
         // Workers create their queues at every start. An existing queue needs no Raft log entry.
         self.catch_up().await?;
+
         if let Some(topic) = self.ctx().applied_metadata().topic_by_name(&name) {
             return Ok(Some(topic.clone()));
         }
+
         self.require(Feature::Sqs).await?;
         self.check_topic_settings(name.as_str(), &settings).await?;
+
         let create = Command::CreateTopic {
             name: name.clone(),
             partitions,
@@ -183,14 +187,17 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.catch_up().await?;
         self.require(Feature::Sqs).await?;
+
         for _ in 0..UPDATE_CONFLICT_ATTEMPTS_MAX {
             let topic = resolve_topic(self.ctx(), name).await?;
             self.may_still_change(name)?;
+
             let mut draft = Draft::of(&topic);
             edit(&mut draft)?;
             if draft == Draft::of(&topic) {
                 return Ok(());
             }
+
             draft.queue.only_redrives = false;
             let mut changed = TopicSettings::default();
             draft
@@ -198,6 +205,7 @@ impl Api {
                 .differences(&topic.settings)
                 .for_each(|setting| changed.adopt(setting, &draft.settings));
             self.check_topic_settings(name, &changed).await?;
+
             let reply = self
                 .propose(build_set_attributes_command(
                     &topic,
@@ -209,6 +217,7 @@ impl Api {
                 return Ok(self.done(reply).map(drop)?);
             }
         }
+
         Err(faults::node_overloaded("the number of changes to this queue").into())
     }
 
@@ -271,6 +280,7 @@ impl Api {
         let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
         let (known, unknown): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|partition| partition.known);
+
         let mut counts = QueueCounts::default();
         for partition in &known {
             let backlog = &partition.backlog;
@@ -280,6 +290,7 @@ impl Api {
             counts.hidden += backlog.in_flight + backlog.retries() + backlog.spent;
             counts.delayed += backlog.scheduled;
         }
+
         let failed = unknown
             .iter()
             .find(|partition| !partition.failure.is_empty());
@@ -291,6 +302,7 @@ impl Api {
             return Err(WireFault::new(ErrorCode::Unavailable, message)
                 .hint(format!("see the log of {}", partition.owner)));
         }
+
         let state = self.ctx().applied_metadata();
         let awaited = unknown
             .iter()

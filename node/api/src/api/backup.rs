@@ -72,6 +72,7 @@ impl Api {
     pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<NodeBackupInProgress, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
+
         if !dir.is_absolute() {
             return Err(faults::invalid(
                 "the directory is not an absolute path",
@@ -82,6 +83,7 @@ impl Api {
             let fault = WireFault::new(ErrorCode::Refused, "this node's disk hangs");
             return Err(fault.hint("back up each of the others with --node ID"));
         }
+
         let settled = || {
             let state = ctx.applied_metadata();
             let here = state.partition_counts(&ctx.id);
@@ -89,8 +91,10 @@ impl Api {
                 .then_some(state)
                 .ok_or_else(moving)
         };
+
         ctx.raft_read_barrier().await?;
         settled()?;
+
         let held = try_join_all(ctx.shards.iter().map(async |shard| {
             shard
                 .send_and_await_reply(|answer| ShardAdminRequest::PinForBackup { answer })
@@ -99,16 +103,19 @@ impl Api {
         .await?;
         // A move may have opened its copy session before the backup blocked moves.
         let began = settled()?;
+
         self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
         let from = ctx.config.data_dir.clone();
         let to = dir.join(ctx.id.as_str());
         let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
+
         let copying = on_thread(move |_| {
             check_place(&to)?;
             let copying = DirectoryCopy::begin(&from, &to)?;
             // A path with `..` after a new directory can be resolved only now that the directory
             // exists.
             check_place(&copying.partial)?;
+
             for dir in dirs {
                 copying.copy_files_when_stable(&dir, |name| {
                     ["meta", "acked", "segments.list", "identity"].contains(&name)
@@ -118,6 +125,7 @@ impl Api {
             Ok(copying)
         })
         .await?;
+
         Ok(NodeBackupInProgress {
             api: self.clone(),
             began,
@@ -135,9 +143,11 @@ impl NodeBackupInProgress {
             .parts
             .take()
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
+
         // The backed-up metadata must include every topic that got records before any node saved
         // its positions.
         ctx.raft_read_barrier().await?;
+
         let mut wals = SegmentFileList::new();
         let mut logs = SegmentFileList::new();
         let mut wal_holds = Vec::new();
@@ -150,14 +160,17 @@ impl NodeBackupInProgress {
             wal_holds.push(shard.wal_guard);
             self.holds.borrow_mut().push(Box::new(shard.list_files));
         }
+
         let began = self.began.clone();
         on_thread(move |waits| {
             let root = &ctx.config.data_dir;
             copying.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
+
             copying.copy_files_when_stable(root, |name| name.ends_with(".json"))?;
             copying.copy_files_when_stable(&root.join("raft"), |name| {
                 name != "spare" && !name.ends_with(".tmp")
             })?;
+
             let now = ctx.applied_metadata();
             let arrived = now.partitions_owned_by(&ctx.id).any(|(key, now)| {
                 began.assignment(key).map_or(now.born, |then| then.epoch) != now.epoch
@@ -167,18 +180,23 @@ impl NodeBackupInProgress {
                     "a partition has moved here meanwhile; try again",
                 ));
             }
+
+            // The WALs come first, so that they are released before the long copy of the logs.
             wals.iter()
                 .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
             drop(wal_holds);
             logs.iter()
                 .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
+
             let logs = narad_storage::offline::verify(&copying.partial)
                 .map_err(io::Error::other)?
                 .logs;
             narad_base::data_dir::contents::save_backup_totals(&copying.partial)
                 .map_err(io::Error::other)?;
+
             let danger = VolatileStorageKind::detect(&copying.partial);
             copying.sync_and_rename()?;
+
             let damaged = logs.iter().filter_map(|log| {
                 Some(format!(
                     "{}: {}",

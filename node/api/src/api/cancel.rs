@@ -61,6 +61,7 @@ impl Api {
         let _permit = self.enter(Operation::Cancel, name).await?;
         check_bounds(key.as_deref(), &dedup_id)?;
         self.require(Feature::JobControl).await?;
+
         if !resolve_topic(self.ctx(), name)
             .await?
             .settings
@@ -72,19 +73,23 @@ impl Api {
         if !topic.settings.dedup_until_done {
             return Err(faults::cancel_needs_dedup_until_done());
         }
+
         let count = topic.partitions.len();
         let partition = named
             .unwrap_or_else(|| partition_for_key(key.as_ref().unwrap_or(&dedup_id), count as u32));
         if partition.0 as usize >= count {
             return Err(faults::unknown_partition(name, partition, count));
         }
+
         let id = String::from_utf8_lossy(&dedup_id);
         self.audit(
             json!({ "command": "cancel", "name": name, "partition": partition, "dedup_id": id }),
         );
+
         self.shard()
             .wait_for_wal_dispatch(topic.id, Some(partition), WAL_DISPATCH_WAIT_MS)
             .await;
+
         let command = QueueCommand::Cancel {
             partition,
             key,
@@ -107,9 +112,11 @@ impl Api {
         // A member that has just joined may have accepted the job.
         self.catch_up().await?;
         let topic = resolve_topic_with_partition(self.ctx(), name, Some(partition)).await?;
+
         let mut missing = UnreachedNodes::default();
         self.ask_ingress_wals(&topic, true, Some(partition), &mut missing)
             .await;
+
         let outcome = self.cancel_at_owner(&topic, partition, command).await?;
         match (outcome, missing.into_views().first()) {
             (CancelOutcome::NotFound, Some(Unreached { node, reason })) => {
@@ -137,6 +144,7 @@ impl Api {
             partition,
         };
         let until = mono_ms().plus_ms(PARTITION_OPEN_WAIT_MS);
+
         loop {
             let state = self.ctx().applied_metadata();
             let now = state
@@ -153,6 +161,7 @@ impl Api {
                 }
                 Err(fault) => fault,
             };
+
             let may_pass = matches!(
                 fault.code,
                 ErrorCode::Frozen | ErrorCode::NotOwner | ErrorCode::Unavailable
@@ -161,12 +170,14 @@ impl Api {
             if !may_pass || (fault.code == ErrorCode::Unavailable && !fault.detail.is_empty()) {
                 return Err(fault);
             }
+
             if mono_ms() >= until {
                 let message = format!("nothing is cancelled: {}", fault.message);
                 return Err(WireFault::new(ErrorCode::Unavailable, message)
                     .hint("try again shortly")
                     .retry_after_ms(100));
             }
+
             sleep_ms(LEASE_HANDOVER_RETRY_MS).await;
         }
     }

@@ -45,6 +45,7 @@ impl Api {
     ) -> Result<AttachedView, WireFault> {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
         self.check_topic_settings(name.as_str(), &settings).await?;
+
         let attached = self
             .attach(name.as_str(), attach, |parent, attachment| {
                 Command::CreateChild {
@@ -60,6 +61,7 @@ impl Api {
                 }
             })
             .await?;
+
         if self.caller.who.user().is_some() {
             self.record_topic_creation(TopicId(attached.topic.id))
                 .await?;
@@ -174,11 +176,13 @@ impl Api {
             .await?;
         self.authorize(Operation::Consume, &attach.parent).await?;
         self.authorize(Operation::Produce, name).await?;
+
         let ctx = self.ctx();
         for tries_left in (0..ATTACH_CHILD_ATTEMPTS_MAX).rev() {
             self.confirm_fan_out().await?;
             let parent = topic_in_local_metadata(&ctx.applied_metadata(), &attach.parent)?;
             self.may_still_change(&attach.parent)?;
+
             let described = match attach.from_start {
                 true => None,
                 false => self
@@ -194,17 +198,20 @@ impl Api {
                         .then_some((Epoch(partition.epoch), Offset(partition.hwm)))
                 })
                 .collect();
+
             let all_answered = !tails.contains(&None);
             if !all_answered && tries_left > 0 {
                 glommio::timer::sleep(Duration::from_millis(ATTACH_CHILD_RETRY_MS)).await;
                 continue;
             }
+
             if let Some(described) = &described
                 && parent.settings.feed_only
                 && parent.children.is_empty()
             {
                 refuse_to_skip_waiting(described)?;
             }
+
             // Owners that did not respond start the child at this time, and would skip records if
             // it were in the future.
             let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
@@ -214,6 +221,7 @@ impl Api {
                 );
                 return Err(fault.hint("ask another node, or attach from the start"));
             };
+
             let attachment = ChildAttachmentSpec {
                 parent: parent.id,
                 delay_ms: attach.delay_ms,
@@ -227,6 +235,7 @@ impl Api {
                 reply => return self.done(reply).and_then(|_| self.attached(name)),
             }
         }
+
         Err(WireFault::new(
             ErrorCode::Unavailable,
             "the parent's partitions keep changing hands",

@@ -131,6 +131,7 @@ impl Api {
     ) -> Result<LossView, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let loss = self.ask_loss(id.clone()).await?;
+
         let command = Command::ForgetMember {
             id: id.clone(),
             deaths: DeathGeneration(deaths.unwrap_or(loss.deaths)),
@@ -140,6 +141,7 @@ impl Api {
         let Reply::Refused { refusal } = self.propose(command).await? else {
             return Ok(loss);
         };
+
         let fault = refusal::refusal_to_wire_fault(&refusal);
         Err(match refusal {
             // The usual advice for an old copy is to wait, which does not help here.

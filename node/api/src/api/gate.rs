@@ -122,14 +122,17 @@ impl CallLimiter {
         };
         // The first record is sent whatever its size.
         let bytes = bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES);
+
         let budget = self.answer_budgets[kind].clone();
         let permit = budget
             .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
             .await
             .map_err(|_| faults::shutting_down())?;
+
         connection
             .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
             .await;
+
         // Topic listings reserve more response memory once their size is known.
         let bytes = if matches!(answer, LargeResponseKind::List) {
             LIST_RESPONSE_BASE_BYTES
@@ -182,6 +185,7 @@ mod tests {
                 .take(1_000)
                 .collect::<Vec<_>>()
         };
+
         let largest = LargeResponseKind::Replay {
             max_bytes: usize::MAX,
         };
@@ -190,14 +194,17 @@ mod tests {
             replays.len() * READ_MAX_BYTES,
             RESPONSES_IN_PROGRESS_MAX_BYTES
         );
+
         let leases = all(LargeResponseKind::Leases { max_bytes: 1 }).len();
         assert_eq!(
             leases * RECORD_MAX_BYTES as usize,
             RESPONSES_IN_PROGRESS_MAX_BYTES
         );
         assert_eq!(all(LargeResponseKind::List).len(), replays.len());
+
         replays.pop();
         assert!(reserve(largest).is_some());
+
         connection.add_unsent_bytes(CONNECTION_UNSENT_MAX_BYTES);
         assert!(reserve(largest).is_none() && reserve(LargeResponseKind::List).is_none());
     }

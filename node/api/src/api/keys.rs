@@ -43,6 +43,7 @@ impl Api {
         ask_leader: bool,
     ) -> Result<Option<AccessKeyUser>, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
+
         let find = || {
             self.ctx()
                 .applied_metadata()
@@ -59,9 +60,11 @@ impl Api {
                     Some((who, secret))
                 })
         };
+
         if ask_leader && find().is_none() {
             self.catch_up().await?;
         }
+
         let holder = find().map(|(who, secret)| {
             self.new_session_for(who)
                 .map(|session| AccessKeyUser { session, secret })

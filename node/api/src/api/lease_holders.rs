@@ -48,6 +48,7 @@ impl Api {
             );
             return Err(faults::invalid(message, "choose another name, or none"));
         }
+
         let user = self.caller.who.user().unwrap_or_default();
         let ip = self.caller.from.ip().to_canonical();
         let octets = match ip {
@@ -55,6 +56,7 @@ impl Api {
             IpAddr::V6(ip) => ip.octets(),
         };
         let holder = LeaseHolderHash::from_identity([name.as_bytes(), user.as_bytes(), &octets]);
+
         if only.is_none_or(|only| only == holder) {
             let identity = || Identity {
                 name: faults::truncated_and_redacted(name).into(),
@@ -64,6 +66,7 @@ impl Api {
             self.shard()
                 .record_consumer_request(topic, holder, identity);
         }
+
         Ok(holder)
     }
 
@@ -116,6 +119,7 @@ impl Api {
             .gate
             .reserve_response_memory(LargeResponseKind::List, &self.connection)
             .await?;
+
         let (mut found, missing) = self.sightings(&topic, |_| true).await;
         let recent = found
             .seen
@@ -126,6 +130,7 @@ impl Api {
             .chain(found.held.keys())
             .copied()
             .collect();
+
         let views = holders.into_iter().map(|holder| {
             let seen = found.seen.remove(&holder).unwrap_or_default();
             let Identity {
@@ -147,6 +152,7 @@ impl Api {
                 idle_ms: seen.idle_ms,
             }
         });
+
         let mut consumers: Vec<_> = views.collect();
         consumers.sort_by(|a, b| (b.oldest_lease_ms, &a.name).cmp(&(a.oldest_lease_ms, &b.name)));
         consumers.truncate(CONSUMERS_LISTED_MAX);
@@ -171,6 +177,7 @@ impl Api {
                 topic.partitions.len(),
             ));
         }
+
         let room = LargeResponseKind::Replay {
             max_bytes: READ_MAX_BYTES,
         };
@@ -178,6 +185,7 @@ impl Api {
             .gate
             .reserve_response_memory(room, &self.connection)
             .await?;
+
         let last = if query.one_partition {
             from.0
         } else {
@@ -193,6 +201,7 @@ impl Api {
             last,
             max: max + 1,
         };
+
         let (found, mut missing) = self
             .send_command_to_owners(&topic, &order, wanted, &[])
             .await;
@@ -204,6 +213,7 @@ impl Api {
             }
             _ => Default::default(),
         };
+
         let (read, next) = self.read_jobs(name, &found.jobs, max).await?;
         let jobs = read.into_iter().map(|(partition, job, record)| {
             let identity = job
@@ -232,6 +242,7 @@ impl Api {
                 other => FullJobView::new(view, None, other.is_some()),
             }
         });
+
         let next = next.map(|(partition, offset)| (partition.0, offset.0));
         Ok(FullJobsView::new(
             jobs.collect(),
@@ -258,12 +269,14 @@ impl Api {
         let mut at = 0;
         let mut bytes = 0;
         let began = Instant::now();
+
         let wanted = &jobs[..max.min(jobs.len())];
         while at < wanted.len() && bytes < READ_MAX_BYTES / 2 && began.elapsed() < READING {
             let (partition, first) = wanted[at];
             let mut runs = wanted[at..]
                 .chunk_by(|job, next| job.0 == next.0 && job.1.offset.plus(1) == next.1.offset);
             let run = runs.next().unwrap_or_default();
+
             let range = ReplayRange {
                 partition,
                 from: first.offset,
@@ -274,6 +287,7 @@ impl Api {
                 waiting_only: false,
             };
             let batch = read_records_at_owner(self.shard(), name, range, false).await?;
+
             // A record that was acked and deleted meanwhile is left out.
             at += run
                 .iter()
@@ -287,6 +301,7 @@ impl Api {
                 read.extend(job.map(|(_, job)| (partition, *job, record.to_record().into())));
             }
         }
+
         Ok((
             read,
             jobs.get(at)

@@ -101,6 +101,7 @@ impl Api {
             return Err(secrets::too_many_logins_error());
         }
         self.attempts.update(|attempts| attempts + 1);
+
         let find = || {
             self.ctx()
                 .applied_metadata()
@@ -109,6 +110,7 @@ impl Api {
                 .get(name)
                 .cloned()
         };
+
         let mut user = find();
         let mut right = self.verify(name, user.as_deref(), secret).await?;
         if !right {
@@ -118,6 +120,7 @@ impl Api {
                 right = self.verify(name, user.as_deref(), secret).await?;
             }
         }
+
         let Some(user) = user.as_ref().filter(|_| right) else {
             let message = if name.is_empty() || secrets::token_user(secret).is_some() {
                 "wrong token"
@@ -130,6 +133,7 @@ impl Api {
                 "an administrator can set a new one: narad user passwd NAME",
             ));
         };
+
         self.attempts.update(|attempts| attempts - 1);
         Ok(Principal::User {
             name: name.into(),

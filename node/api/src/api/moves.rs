@@ -47,12 +47,14 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
             .await
             .unwrap_or_default()
     });
+
     let mut all = FullMovesView::default();
     for view in cold::join_all(asked).await {
         all.moves.extend(view.moves);
         all.finished.extend(view.finished);
     }
     add_untold(&state, &mut all);
+
     all.moves
         .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
     all.finished.sort_by_key(|view| view.move_id);
@@ -70,6 +72,7 @@ fn add_untold(state: &MetaState, all: &mut FullMovesView) {
         if told.contains(&target.move_id.0) {
             continue;
         }
+
         let alive = state
             .members
             .get(&target.node)
@@ -132,6 +135,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         assignment,
     } = named;
     let refuse = |refusal| Err(refusal::refusal_to_wire_fault(&refusal));
+
     if state.removed.contains_key(target) {
         return refuse(Refusal::MemberRemoved);
     }
@@ -140,6 +144,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         fault.message = format!("{}: {:?}", fault.message, target.as_str());
         return Err(fault);
     }
+
     if *target == assignment.owner {
         let fault = refusal::refusal_to_wire_fault(&Refusal::TargetIsOwner);
         return Err(match &assignment.target {
@@ -150,6 +155,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
             )),
         });
     }
+
     if !state.is_alive(&assignment.owner) {
         return refuse(Refusal::OwnerDead);
     }
@@ -165,6 +171,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         let fault = refusal::refusal_to_wire_fault(&Refusal::CannotReceive).hint(hint);
         return Err(WireFault { message, ..fault });
     }
+
     Ok(())
 }
 
@@ -181,6 +188,7 @@ fn overtaken(
         Refusal::NotOwner { .. } | Refusal::OtherMove { .. } | Refusal::ChangedSince { .. }
     );
     let now = state.assignment(key).filter(|_| overtaken)?;
+
     let place = match &now.target {
         None => format!("it is on {} now", now.owner),
         Some(target) => format!("it is on {} now and moves to {}", now.owner, target.node),
@@ -188,6 +196,7 @@ fn overtaken(
     let changed = Refusal::ChangedSince {
         changed: now.changed,
     };
+
     Some(
         WireFault::new(
             ErrorCode::Refused,
@@ -219,6 +228,7 @@ impl super::Api {
         let ctx = self.ctx();
         let named = named(ctx, topic, partition).await?;
         may_begin(&named, topic, &target)?;
+
         let command = Command::SetTarget {
             key: named.key,
             owner: named.assignment.owner.clone(),
@@ -228,6 +238,7 @@ impl super::Api {
             target,
             manual: true,
         };
+
         match self.propose(command).await? {
             Reply::Done { index } => Ok(MoveId(index.0)),
             Reply::Refused { refusal } => {
@@ -252,12 +263,14 @@ impl super::Api {
             )
             .hint("see narad cluster moves"));
         };
+
         if let Some(handoff_id) = target.handoff {
             let command = Command::CancelHandoff { key, handoff_id };
             // A refusal means that the handoff has already ended. The next command's result shows
             // how.
             self.propose(command).await?;
         }
+
         let command = Command::ClearTarget {
             key,
             move_id: target.move_id,
@@ -284,6 +297,7 @@ mod tests {
                 "{command:?}: {reply:?}"
             );
         };
+
         for id in ["n1", "n2"] {
             apply(Command::Register {
                 id: NodeId(id.into()),
@@ -302,6 +316,7 @@ mod tests {
             parent: None,
             settings: TopicSettings::default(),
         });
+
         let (key, _) = state.assignments().next().expect("a partition");
         (state, key)
     }
@@ -324,6 +339,7 @@ mod tests {
             },
         );
         assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
+
         let faster = [
             Refusal::NotOwner {
                 owner: target.clone(),
@@ -336,6 +352,7 @@ mod tests {
                 changed: RaftIndex(9),
             },
         ];
+
         for refusal in faster {
             let fault = overtaken(&state, "orders", key, &refusal).expect("it was faster");
             assert_eq!(fault.code, ErrorCode::Refused, "{refusal:?}");
@@ -344,6 +361,7 @@ mod tests {
             assert!(fault.message.contains(&place), "{}", fault.message);
             assert!(fault.hint.contains("repeat the command"), "{}", fault.hint);
         }
+
         // What has another reason keeps its own words.
         for refusal in [Refusal::CannotReceive, Refusal::HandoffRecorded] {
             assert_eq!(overtaken(&state, "orders", key, &refusal), None);

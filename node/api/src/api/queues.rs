@@ -135,6 +135,7 @@ impl Api {
             applied: state.applied,
             what: command,
         };
+
         match state.members.get(node) {
             _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &order).await,
             Some(member) if state.is_alive(node) => {
@@ -166,6 +167,7 @@ impl Api {
                 .await;
             (node, outcome)
         });
+
         let mut all = QueueCommandOutcome::default();
         for (node, outcome) in cold::join_all(asked).await {
             match outcome {
@@ -260,19 +262,23 @@ impl Api {
                 .get(&topic.id)
                 .unwrap_or(topic)
                 .clone();
+
             let partitions = (0..).map(PartitionIndex).zip(now.partitions.iter());
             let owners = partitions
                 .filter(|(index, _)| wanted(*index))
                 .map(|(_, assignment)| &assignment.owner);
             let nodes: BTreeSet<_> = owners.chain(others).cloned().collect();
+
             let mut missing = UnreachedNodes::default();
             let outcome = self.order_all(nodes, &now, command, &mut missing).await;
             (now, outcome, missing)
         };
+
         let lacks = |(now, outcome, _): &(Arc<Topic>, QueueCommandOutcome, UnreachedNodes)| {
             let lacking = silent(now, outcome).filter(|(index, _)| wanted(*index));
             lacking.map(|(index, _)| key(now, index)).collect()
         };
+
         let (now, outcome, mut missing) = retry_during_moves(self.ctx(), ask, lacks).await;
         self.name_silent(&now, &outcome, &wanted, &mut missing)
             .await;
@@ -309,15 +315,18 @@ impl Api {
         if forget_ids {
             self.require(Feature::JobControl).await?;
         }
+
         if !dry_run {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
+
         let mut outcome = self
             .ask_ingress_wals(&topic, !dry_run, None, &mut missing)
             .await;
         outcome.partitions.clear();
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
+
         let ends = RefCell::new(Ends::new());
         let round =
             async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
@@ -327,6 +336,7 @@ impl Api {
         let now = self
             .at_every_partition(&topic, &mut outcome, &mut missing, round)
             .await?;
+
         missing.add_unsalvaged(&now, None);
         if forget_ids && !now.settings.dedup_until_done {
             self.forget_ids(&now, ends.take(), &mut missing).await?;
@@ -350,6 +360,7 @@ impl Api {
         if ends.is_empty() {
             return Ok(());
         }
+
         let at = narad_base::clock::wall_ms();
         let purged = ends
             .into_iter()
@@ -363,6 +374,7 @@ impl Api {
             topic: topic.id,
             purged: purged.collect(),
         };
+
         // The purge has already taken effect, so the error must not be one that clients retry.
         self.change(command).await.map_err(|fault| {
             let message = format!(
@@ -427,6 +439,7 @@ impl Api {
         let described = self
             .describe_topics(&[topic.id], Retention::default())
             .await;
+
         let mut ends = BTreeMap::new();
         let mut nodes = BTreeSet::new();
         for partition in described.iter().flat_map(|view| &view.partitions) {
@@ -442,6 +455,7 @@ impl Api {
                 nodes.insert(NodeId(partition.owner.clone()));
             }
         }
+
         let command = QueueCommand::Purge { ends: ends.clone() };
         outcome.merge(self.order_all(nodes, topic, &command, missing).await);
         ends.retain(|index, _| outcome.partitions.contains(index));
@@ -460,12 +474,14 @@ impl Api {
         };
         self.alter_topic(name, settings, vec![Setting::Paused])
             .await?;
+
         let command = if paused {
             "pause_topic"
         } else {
             "resume_topic"
         };
         self.audit(json!({ "command": command, "name": name }));
+
         let topic = resolve_topic(self.ctx(), name).await?;
         let mut missing = UnreachedNodes::default();
         self.await_owners(&topic, &mut missing).await?;
@@ -484,6 +500,7 @@ impl Api {
     ) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let topic = self.confirmed(name).await?;
+
         let (index, offset) = place;
         let assignment = topic.partitions.get(index.0 as usize);
         let assignment = assignment
@@ -495,6 +512,7 @@ impl Api {
                 "narad peek --json shows partitions and offsets",
             ));
         }
+
         self.audit(json!({ "command": "settle_job", "name": name, "partition": index, "offset": offset, "action": action }));
         let by = self
             .caller
@@ -518,6 +536,7 @@ impl Api {
         // Set if a former owner executed the command. The change then reaches the new owner with
         // the lease table.
         let was_begun = Cell::new(false);
+
         let give = async || {
             let owner = self
                 .ctx()
@@ -525,6 +544,7 @@ impl Api {
                 .assignment(key(topic, index))
                 .map(|now| now.owner.clone());
             let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
+
             match self
                 .send_command_to_node(&owner, topic, command.clone())
                 .await
@@ -544,12 +564,14 @@ impl Api {
                 Err(fault) => Err(fault),
             }
         };
+
         let lacks = |done: &Result<bool, WireFault>| {
             Vec::from_iter(matches!(done, Ok(false)).then(|| key(topic, index)))
         };
         if retry_during_moves(self.ctx(), give, lacks).await? {
             return Ok(());
         }
+
         let message = format!(
             "{}/{index} {}",
             topic.name,

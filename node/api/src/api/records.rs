@@ -89,6 +89,7 @@ impl Api {
     ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
         let topic = &request.topic;
         let options = &mut request.options;
+
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
         // who could detach the child anyway.
         let may_forward = || {
@@ -103,23 +104,27 @@ impl Api {
             self.caller
                 .is_granted(self.ctx(), Operation::Consume, topic)
         };
+
         if options.hops > 0 && (may_forward() || may_requeue()) {
             options.sender = Sender::Forwarder;
         }
         if options.hops > 0 && !may_forward() {
             options.hops = 0;
         }
+
         let shard = self.shard();
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
         // This comes before the permit, since calls that wait for the disk may hold them all.
         shard.ctx.refuse_if_disk_hangs()?;
+
         let charge = self
             .connection
             .charge(MemoryShare::Requests, request.cost_bytes);
         let producing = shard.track_produce();
         let _permit = self.enter(Operation::Produce, topic).await?;
+
         if options.named.is_none()
             && !self.placement.has_moved()
             && self.gate.is_first_produce_to(topic)
@@ -130,6 +135,7 @@ impl Api {
         if options.hops == 0 || self.caller.who.user().is_some() {
             check_quota(&shard.applied_metadata(), topic)?;
         }
+
         let unsynced = self
             .memory_slot
             .credit
@@ -138,6 +144,7 @@ impl Api {
         let id = may_move.then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
         let placed =
             validate_and_store_records(shard, request, (charge, unsynced, producing)).await?;
+
         if let Some(id) = id.flatten() {
             let partition = match placed.first() {
                 Some(ProducedRecordOutcome::Committed { partition, .. }) => Some(*partition),
@@ -155,6 +162,7 @@ impl Api {
     ) -> Result<LeasedRecords, WireFault> {
         let began = Instant::now();
         let arrived_at = mono_ms();
+
         let leasing = async {
             let visibility_ms = params.options.visibility_ms;
             let leased = self.lease(params, began).await?;
@@ -167,11 +175,13 @@ impl Api {
             Either::Left((leased, _)) => leased,
             Either::Right(_) => Err(faults::shutting_down()),
         };
+
         let answer = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
         if let Ok(leased) = &answer {
             let first = leased.records.first();
             self.note_call(leased.topic, first.map(|record| record.lease.partition));
         }
+
         let outcome = match &answer {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
             Ok(_) => ConsumeOutcome::Delivered,
@@ -192,6 +202,7 @@ impl Api {
         if leased.records.is_empty() {
             return Ok(leased);
         }
+
         if self.shard().may_have_lost_caller(arrived_at) {
             let fault = WireFault::new(
                 ErrorCode::Busy,
@@ -199,6 +210,7 @@ impl Api {
             );
             return Err(fault.hint("ask again").retry_after_ms(POST_STALL_WINDOW_MS));
         }
+
         // A long poll has reserved no memory for its response.
         if self.connection.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
             || self
@@ -210,6 +222,7 @@ impl Api {
                 "this connection's room for unread answers",
             ));
         }
+
         Ok(leased)
     }
 
@@ -265,6 +278,7 @@ impl Api {
     /// Checks a consume against its topic, and completes its lease request.
     async fn check_consume(&self, params: &ConsumeCallParams) -> Result<LeaseRequest, WireFault> {
         let topic = self.shard().resolve_topic(&params.topic, None).await?;
+
         if let Some(partition) = params.options.partition {
             Box::pin(self.require(Feature::Access)).await?;
             let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
@@ -274,6 +288,7 @@ impl Api {
                 return Err(faults::refusal::refusal_to_wire_fault(&Refusal::OwnerDead));
             }
         }
+
         if topic.settings.feed_only {
             let message = format!(
                 "{} only feeds its children, and has no consumers",
@@ -289,12 +304,14 @@ impl Api {
                 "set waitMs to 0",
             ));
         }
+
         let mut request = params.options;
         if request.holder == LeaseHolderHash(0)
             || self.caller.is_denied(self.ctx(), Operation::Peer, "")
         {
             request.holder = self.record_consumer_activity(topic.id, &params.consumer, None)?;
         }
+
         request.topic = topic.id;
         request.max_records = request.max_records.clamp(1, BATCH_MAX_RECORDS);
         request.ahead = request
@@ -331,11 +348,13 @@ impl Api {
             | Settle::Abandon
             | Settle::Reject => {}
         }
+
         let _reservation = self.charge_call_memory(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;
         if matches!(verdict.how, Settle::Postpone { .. } | Settle::Reject) {
             Box::pin(self.require(Feature::JobControl)).await?;
         }
+
         let _answer = self
             .connection
             .reserve_memory(
@@ -343,9 +362,11 @@ impl Api {
                 leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES,
             )
             .await;
+
         let settled =
             owners::settle_leases_at_owners(self.shard(), topic, &verdict, &leases, local_only)
                 .await?;
+
         self.receipts.note(verdict.how, &leases, &settled);
         if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
             self.record_lease_extension(topic, consumer, lease);

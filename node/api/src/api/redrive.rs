@@ -48,6 +48,7 @@ impl Api {
         let hint = "upgrade them first, or use narad topic redrive";
         let known = self.require(Feature::Redrives).await;
         known.map_err(|fault| fault.hint(hint))?;
+
         if batch::dead_letter_sources(&self.ctx().applied_metadata(), &from).is_empty() {
             let message = format!("no topic sends its dead letters to {name}");
             let hint = "name the dead-letter topic, or use narad topic redrive --to";
@@ -55,11 +56,13 @@ impl Api {
         } else if from.settings.paused {
             return Err(refused(format!("{name} is paused"), "resume it first"));
         }
+
         let (mut redrive, left_out) = self.survey(&from, records_per_s).await?;
         redrive.report = Some(RedriveProgressReport {
             left_out,
             ..RedriveProgressReport::default()
         });
+
         let message = format!("a redrive of {name} runs already");
         let taken = refused(message, "wait for its end, or cancel it");
         self.enlist(from.id, &redrive, taken).await?;
@@ -76,10 +79,12 @@ impl Api {
     ) -> Result<[u64; 2], WireFault> {
         let from = self.dead_letters(name).await?;
         self.require(Feature::Sqs).await?;
+
         if batch::dead_letter_sources(&self.ctx().applied_metadata(), &from).is_empty() {
             let message = format!("{name} is the dead-letter queue of no other");
             return Err(faults::invalid(message, "name it in a RedrivePolicy first"));
         }
+
         if let Some(to) = to {
             self.authorize(Operation::Produce, to).await?;
             let target = resolve_topic(self.ctx(), to).await?;
@@ -91,11 +96,13 @@ impl Api {
                 ));
             }
         }
+
         let (mut task, left_out) = self.survey(&from, records_per_s).await?;
         if let Some(why) = left_out.into_iter().next() {
             return Err(away(why));
         }
         task.to = to.map(|to| TopicName(to.into()));
+
         let message = format!("a task moves the messages of {name} already");
         let taken = faults::invalid(message, "wait for its end, or cancel it");
         self.enlist(from.id, &task, taken).await?;
@@ -148,6 +155,7 @@ impl Api {
         for partition in &counts.partitions {
             ends[partition.index as usize] = Offset(partition.hwm);
         }
+
         let redrive = Redrive {
             id: rand::random(),
             user: self.caller.who.user().map(Into::into),
@@ -160,6 +168,7 @@ impl Api {
             status: RedriveStatus::Running,
             report: None,
         };
+
         let why = |partition: &PartitionView| {
             narad_text::names::explain_missing_partition_stats(from.name.as_str(), partition)
         };
@@ -203,18 +212,21 @@ impl Api {
         for _ in 0..UPDATE_CONFLICT_ATTEMPTS_MAX {
             let topic = self.ctx().applied_metadata().topics.get(&id).cloned();
             let topic = topic.ok_or_else(|| faults::topic_id_gone(id))?;
+
             let mut queue = topic.queue.as_deref().cloned().unwrap_or_default();
             queue.only_redrives = topic.sqs_queue().is_none();
             let edited = edit(&mut queue);
             if edited.is_none() || topic.queue.as_deref() == Some(&queue) {
                 return Ok(edited);
             }
+
             let reply =
                 propose(build_set_attributes_command(&topic, queue, &topic.settings)).await?;
             if !is_write_conflict(&reply) {
                 return self.done(reply).map(|_| edited);
             }
         }
+
         Err(faults::node_overloaded(
             "the number of changes to this queue",
         ))

@@ -182,11 +182,13 @@ impl Api {
             Destination::Host(to) => (to, &hosts.of(to).take),
             Destination::Back(to) => (to, &hosts.of(shard.index).send_back),
         };
+
         let charged_to = self.memory_slot.charged_to()?;
         let goodbye = shard.ctx.close_connections.subscribe();
         if shard.ctx.closing.load(Relaxed) || !take_one(quota) {
             return None;
         }
+
         // SAFETY: the caller's stream keeps the descriptor open. The duplicate outlives that stream
         // and its poll.
         let socket = unsafe { BorrowedFd::borrow_raw(socket) };
@@ -194,6 +196,7 @@ impl Api {
         if files::is_in_descriptor_reserve(&socket) {
             return None;
         }
+
         let old = &self.placement;
         let accepted_by = old
             .guest
@@ -207,10 +210,12 @@ impl Api {
                 accepted_by,
             }
         });
+
         old.affinity.borrow_mut().note_move(mono_ms());
         if let Some(key) = old.produced_to.get() {
             shard.note_producer_left(key.topic);
         }
+
         Some(Departure {
             hosts: hosts.clone(),
             to,
@@ -274,19 +279,23 @@ impl Departure {
         shard
             .memory
             .admit_regardless(&shard.ctx, &memory_slot, self.charged_to, self.caller.from);
+
         let resumed =
             accept::resume_stream(&shard.ctx, self.socket, tls, memory_slot.credit.clone());
         let (stream, socket) = match resumed.await {
             Ok(resumed) => resumed,
             Err(error) => return tracing::debug!(%error, "a connection ended as it moved"),
         };
+
         shard.ctx.metrics.moved_connections.inc();
         if let Some(key) = self.placement.produced_to.get() {
             shard.note_producer_arrived(key);
         }
+
         let mut api = Api::new(frontend, self.caller, memory_slot.clone());
         api.attempts.set(self.failed_logins);
         api.placement = Rc::new(self.placement);
+
         let mut serving = pin!(serve(api, stream, socket));
         // From its first poll on, the connection itself delays a shutdown.
         if futures::poll!(&mut serving).is_pending() {
@@ -308,11 +317,13 @@ pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals):
     if !shard.ctx.config.move_connections {
         return;
     }
+
     let resume = async {
         while let Some(arrive) = arrivals.recv().await {
             arrive(frontend.clone());
         }
     };
+
     let host = frontend.hosts.of(shard.index);
     let measure = async {
         loop {
@@ -320,6 +331,7 @@ pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals):
             let cpu_time = thread_cpu_time();
             sleep_ms(SHARD_LOAD_TICK_MS).await;
             let busy = thread_cpu_time().saturating_sub(cpu_time);
+
             let load = ShardLoad {
                 busy_percent: (100.0 * busy.div_duration_f64(began.elapsed())) as u64,
                 memory_percent: shard.memory.fullest_share_percent(),
@@ -331,5 +343,6 @@ pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals):
             host.send_back.store(quota.send_back, Relaxed);
         }
     };
+
     join(resume, measure).await;
 }

@@ -65,12 +65,14 @@ impl Api {
         if !*self.ctx().confirmed.borrow() && state.names.is_empty() {
             return Err(faults::node_starting("the topics"));
         }
+
         let mut shown = state
             .topics
             .iter_from(&from)
             .map(|(_, topic)| topic)
             .filter(|topic| self.may_see_topic(topic.name.as_str()));
         let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
+
         let views = if detail == ListDetail::Statistics {
             self.full_describe_topics(&ids, Retention::default()).await
         } else {
@@ -81,6 +83,7 @@ impl Api {
                 .map(|topic| view_with_optional_partitions(&state, topic, placed).into())
                 .collect()
         };
+
         let views = views.into_iter().map(|view| self.redact_full_topic(view));
         Ok((views.collect(), shown.next().map(|topic| topic.id)))
     }
@@ -249,6 +252,7 @@ impl Api {
         topic: &TopicView,
     ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
         let _permit = self.enter(Operation::Look, &topic.name).await?;
+
         let filled = topic
             .partitions
             .iter()
@@ -273,6 +277,7 @@ impl Api {
             .ok()?;
             Some((partition.index, batch.records.first()?.1.get().time))
         });
+
         Ok(futures::stream::iter(reads)
             .buffer_unordered(READS_AT_ONCE)
             .filter_map(std::future::ready)
@@ -290,6 +295,7 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.check_topic_settings(name, &settings).await?;
         self.may_name(change.iter().copied()).await?;
+
         let found = resolve_topic(self.ctx(), name).await?;
         let topic = found.id;
         let state = self.ctx().applied_metadata();
@@ -297,6 +303,7 @@ impl Api {
             state.is_dead_letter_topic_missing(&found) && !change.contains(&Setting::DeadLetter);
         let held_back =
             stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
+
         let command = if stays_missing && !held_back {
             Command::AlterWithoutDeadLetter {
                 topic,
@@ -310,6 +317,7 @@ impl Api {
                 change,
             }
         };
+
         self.change(command).await.map_err(|fault| {
             if held_back && fault.code == ErrorCode::Invalid {
                 return fault.hint(
@@ -319,6 +327,7 @@ impl Api {
             }
             fault
         })?;
+
         let state = self.ctx().applied_metadata();
         let altered = state
             .topics

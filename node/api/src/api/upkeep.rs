@@ -48,6 +48,7 @@ impl Api {
         if full.peek().is_none() {
             return;
         }
+
         let state = self.ctx().applied_metadata();
         let mut sizes = BTreeMap::<String, u64>::new();
         let mut worst = (0, String::new(), 0, 0);
@@ -71,12 +72,14 @@ impl Api {
             }
             *sizes.entry(name).or_default() += figures.bytes;
         }
+
         // On a small disk, even a few acked bytes that an unacked record keeps from deletion
         // matter.
         let is_much = worst.0
             >= UNDELETABLE_ACKED_WARN_BYTES
                 .min(sizes.values().sum::<u64>() / 4)
                 .max(1);
+
         let mut sizes: Vec<_> = sizes
             .into_iter()
             .filter(|(name, _)| self.may_see_topic(name))
@@ -87,6 +90,7 @@ impl Api {
             .take(LARGEST_NAMED)
             .map(|(name, bytes)| format!("{name} {}", narad_text::units::format_size(*bytes)))
             .collect();
+
         let mut advice = format!(
             "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
             self.ctx().id,
@@ -103,6 +107,7 @@ impl Api {
                 narad_text::units::format_size(bytes)
             );
         }
+
         full.for_each(|fault| fault.hint.push_str(&advice));
     }
 
@@ -111,6 +116,7 @@ impl Api {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
         let lines = |text: String| text.lines().map(Value::from).collect::<Value>();
+
         let machine: BTreeMap<_, _> = [
             "/etc/os-release",
             "/proc/version",
@@ -127,6 +133,7 @@ impl Api {
             )
         })
         .into();
+
         let settings = lines(format!("{:#?}", ctx.config));
         let metrics = lines(ctx.render_metrics().await);
         Ok(

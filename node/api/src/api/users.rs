@@ -118,6 +118,7 @@ impl Api {
             let change = Box::new(self.with_partition_quota(*change));
             return Command::WithQueue { queue, change };
         }
+
         let state = self.ctx().applied_metadata();
         let has_quota = |name: &&str| {
             state
@@ -138,12 +139,14 @@ impl Api {
             }
             _ => None,
         };
+
         let user = self
             .caller
             .who
             .user()
             .filter(has_quota)
             .or_else(|| creator().filter(has_quota));
+
         match (&command, user) {
             (
                 Command::CreateTopic { .. }
@@ -209,6 +212,7 @@ impl Api {
         // A node that has just started may not know every member yet.
         self.ctx().raft_read_barrier().await?;
         self.require(Feature::Access).await?;
+
         // An unknown user name may be a secret in the wrong place, so it reaches neither Raft nor
         // the audit log.
         match change {
@@ -222,6 +226,7 @@ impl Api {
                 self.local_user_view(user)?;
             }
         }
+
         self.change(Command::ChangeAccess {
             user: user.into(),
             change,

@@ -22,16 +22,19 @@ pub(super) async fn produce(
                 .map_err(|why| why.with_location(format_args!("object {number}")))
         });
     let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
+
     let request = to.build_produce_request(
         call,
         decoded.iter().map(DecodedJsonRecord::as_ref).collect(),
     )?;
     drop(decoded);
     drop(body);
+
     let placed = call.count_in_metrics(
         narad_base::metrics::Call::Produce,
         call.caller_api_session().await?.produce(request).await,
     )?;
+
     let outcomes = placed.into_iter().map(|outcome| match outcome {
         ProducedRecordOutcome::Committed {
             partition,
@@ -158,6 +161,7 @@ pub(super) async fn replay(
                 }),
             ));
         }
+
         query.offset = batch.next.0;
     }
 }

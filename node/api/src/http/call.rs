@@ -139,6 +139,7 @@ pub(super) async fn read_body(
     let bounded =
         |bytes| narad_base::faults::check_size_limit("the length of the body", bytes, max_bytes);
     bounded(body.size_hint().lower() as usize)?;
+
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
     let mut charge = api
@@ -146,12 +147,14 @@ pub(super) async fn read_body(
         .reserve_memory(MemoryShare::Requests, most_bytes)
         .await;
     api.connection.set_incoming_request_bytes(most_bytes);
+
     let read = async {
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|why| Problem::unparsable_request("the body", why))?;
             let data = frame.into_data().unwrap_or_default();
             bounded(whole.len() + data.len())?;
+
             if whole.is_empty() && body.is_end_stream() {
                 return Ok(data);
             }
@@ -162,6 +165,7 @@ pub(super) async fn read_body(
         }
         HandlerResult::Ok(whole.into())
     };
+
     let read = read.await;
     api.connection.set_incoming_request_bytes(0);
     let whole = read?;
@@ -206,6 +210,7 @@ pub(super) fn refuse_compressed_body(headers: &HeaderMap) -> HandlerResult<()> {
         "xz",
         "aws-chunked",
     ];
+
     for (name, key) in [
         ("Content-Encoding", CONTENT_ENCODING),
         ("Transfer-Encoding", TRANSFER_ENCODING),
@@ -227,6 +232,7 @@ pub(super) fn refuse_compressed_body(headers: &HeaderMap) -> HandlerResult<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -248,6 +254,7 @@ pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
     if !headers.keys().any(|name| marks.contains(&name.as_str())) {
         return false;
     }
+
     match joined_header_values(headers, "sec-fetch-site").as_str() {
         "same-origin" => false,
         site @ ("" | "none") => {

@@ -78,12 +78,14 @@ pub(super) async fn detach(
     let api = call.caller_api_session().await?;
     let name = call.args[1];
     let parent = Some(call.args[0]);
+
     let detached = async {
         let touched = AffectedTopicsResponse::from_removal_preview(
             api.preview_detach_child(name, parent).await,
         )?;
         api.detach_child_topic(name, parent).await.map(|()| touched)
     };
+
     match detached.await {
         Ok(touched) => Ok(touched),
         Err(fault)

@@ -128,12 +128,14 @@ pub(super) async fn decommission(
 ) -> HandlerResult<Either<Json<Drain>, Json<Drain, 202>>> {
     let api = call.caller_api_session().await?;
     let id = node(call)?;
+
     let drain = |removed: bool| Drain {
         draining: !removed,
         id: id.0.clone(),
         removed,
     };
     let removed = || Ok(Either::Left(Json(drain(true))));
+
     if query.if_possible {
         let blocked = match api.decommission_plan(&id, true).await {
             Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
@@ -150,6 +152,7 @@ pub(super) async fn decommission(
             ));
         }
     }
+
     match api.set_draining(&id, true).await {
         Ok(()) => Ok(Either::Right(Json(drain(false)))),
         Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => removed(),
@@ -199,12 +202,14 @@ pub(super) async fn forget(
 ) -> HandlerResult<Json<Forgotten>> {
     let api = call.caller_api_session().await?;
     let id = node(call)?;
+
     if !query.accept_loss {
         return Err(Problem::bad_request(
             format!("giving {id} up loses what only its disk holds"),
             "GET this path lists it; POST it with ?accept_loss=true to do it",
         ));
     }
+
     let deaths = query.deaths.map(|named| {
         named.parse().map_err(|_| {
             Problem::bad_request(
@@ -213,6 +218,7 @@ pub(super) async fn forget(
             )
         })
     });
+
     api.forget_node(&id, deaths.transpose()?)
         .await
         .map_err(not_done)?;
@@ -316,6 +322,7 @@ fn not_done(fault: WireFault) -> Problem {
     let Some(refusal) = refusal else {
         return fault.into();
     };
+
     let (status, code) = match refusal {
         Refusal::TargetHoldsOldCopy => {
             return fault.hint("GET this path shows what is lost").into();

@@ -151,6 +151,7 @@ impl HttpConnection {
                 })
             }
         };
+
         // A node without users or required logins ignores a header that was meant for a proxy in
         // front of it.
         let required = self.ctx.config.security.access == AccessControlMode::Required;
@@ -159,17 +160,20 @@ impl HttpConnection {
         else {
             return Ok(anonymous.clone());
         };
+
         if let Some((known, api)) = &*self.session.borrow()
             && known.as_bytes().ct_eq(header.as_bytes()).into()
         {
             return Ok(api.clone());
         }
+
         let (user, secret) = credentials(header).unwrap_or_default();
         let api = match Box::pin(anonymous.login(&user, &secret)).await {
             Ok(session) => Rc::new(session),
             Err(fault) if required => return Err(fault),
             Err(_) => anonymous.clone(),
         };
+
         // Copy the header value, because a clone would keep hyper's read buffer alive.
         let known = HeaderValue::from_bytes(header.as_bytes()).expect("it is a header's value");
         self.session.replace(Some((known, api.clone())));
@@ -212,16 +216,19 @@ impl HttpConnection {
             has_waited.set(true);
             self.until_hung_up().await;
         };
+
         let Either::Left((leased, _)) = select(pin!(api.consume(request)), pin!(hung_up)).await
         else {
             return Ok(Default::default());
         };
+
         self.ctx.metrics.count_call(Call::Consume, &leased);
         let leased = leased?;
         // Dropping the records releases their leases.
         if leased.records.is_empty() || (has_waited.get() && self.has_hung_up()) {
             return Ok(Default::default());
         }
+
         leased.guard.disarm();
         Ok((leased.topic, leased.records))
     }

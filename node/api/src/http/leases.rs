@@ -208,6 +208,7 @@ impl SettleParams for Ack {
                 return Err(Problem::bad_request(message, hint));
             }
         };
+
         if self.longer.visibility.is_some() && !matches!(how, Settle::Extend { .. }) {
             return Err(Problem::bad_request("visibility needs extend=true", hint));
         }
@@ -236,6 +237,7 @@ async fn settle(
     let topic = call.args[0];
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<HandlerResult<Vec<_>>>()?.into_iter();
+
     let counted = match &mut how {
         Settle::Ack | Settle::AckInTime => Counted::Ack,
         // To the owner, 0 asks for the topic's backoff.
@@ -254,6 +256,7 @@ async fn settle(
             Counted::Extend
         }
     };
+
     // Workers also put results into lines that they ack, so a reason counts only for a nack or
     // reject.
     let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
@@ -263,6 +266,7 @@ async fn settle(
     if !matches!(how, Settle::Extend { .. }) && !verdict.consumer().is_empty() {
         call.ignored.note("consumer");
     }
+
     let mut settled = Vec::with_capacity(lines.len());
     let runs = lines.chunk_by(|line, next| !has_failed || line.reason == next.reason);
     for run in runs.chain(lines.is_empty().then_some(lines)) {
@@ -273,11 +277,13 @@ async fn settle(
         let own = own
             .cloned()
             .map(narad_text::json::scalar::json_to_unquoted_text);
+
         let said = messages::SettleAction::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
         let results = api.settle_or_extend_leases(topic, said, leases, false, verdict.consumer());
         settled.extend(call.count_in_metrics(counted, results.await)?);
     }
+
     let explained = settled
         .into_iter()
         .map(|result| result.map_err(|fault| gone(fault, topic)));

@@ -50,10 +50,12 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
             }
             json!({ "name": name, "in": "query", "required": required, "schema": schema })
         });
+
     let mut operation = json!({ "parameters": parameters.collect::<Value>() });
     if let Some(body) = body {
         operation["requestBody"] = body;
     }
+
     for (status, content) in responses {
         let reason = hyper::StatusCode::from_u16(status)
             .ok()
@@ -61,6 +63,7 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
         operation["responses"][status.to_string()] =
             json!({ "description": reason, "content": content });
     }
+
     operation
 }
 

@@ -181,6 +181,7 @@ impl RouteInputs {
         let mut all = self
             .gather(decode_url_pairs(query), ignored)
             .map_err(|why| why.with_location("the query"))?;
+
         if !body.is_empty() {
             let given = self.of_body(body, ignored).or_else(|why| {
                 let mended = self
@@ -196,6 +197,7 @@ impl RouteInputs {
                 }
             }
         }
+
         let is_given = |name| all.get(name).is_some_and(|handles| handles != "");
         if (is_given("ack") || is_given("acks"))
             && let Some(name) = all.keys().find(|name| !self.query.accepts(name))
@@ -205,6 +207,7 @@ impl RouteInputs {
                 "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
             ));
         }
+
         Ok(all.into())
     }
 
@@ -235,14 +238,17 @@ impl RouteInputs {
                 "put the parameters into the query",
             ));
         }
+
         if !text.starts_with(['{', '[']) || text == "[]" {
             return self.gather(decode_url_pairs(text), ignored);
         }
+
         let Ok(Members(members)) = serde_json::from_str(text) else {
             let hint =
                 "put the parameters into the query; acks, nacks and extends take many leases";
             return Err(InputError::new("it is not one JSON object", hint));
         };
+
         let is_lease = self.query.accepts("receipt_handle");
         let has = |field: &&str| members.iter().any(|(name, _)| name == field);
         let was_read = READ_RECORD_FIELDS.iter().all(has);
@@ -254,6 +260,7 @@ impl RouteInputs {
             }
             !printed && !value.is_null()
         });
+
         self.gather(
             asked.map(|(name, value)| {
                 (name.into(), Some(json_to_unquoted_text(value).into_bytes()))
@@ -275,12 +282,14 @@ impl RouteInputs {
                     "send fewer",
                 ));
             }
+
             let text = value.as_deref().map(String::from_utf8_lossy);
             let asks = || {
                 !text
                     .as_ref()
                     .is_some_and(|text| is_no_op_value(&name, text))
             };
+
             if let Some(parameter) = self
                 .parameters
                 .iter()
@@ -318,6 +327,7 @@ impl RouteInputs {
                 }
             }
         }
+
         Ok(all)
     }
 }

@@ -46,6 +46,7 @@ pub(super) async fn purge(
     let purged = api
         .purge_topic(call.args[0], query.dry_run, query.forget_ids)
         .await?;
+
     let view = purged.view;
     let ids_still_count = purged.ids_still_count.then_some(true);
     if view.unreached.is_empty() || query.dry_run {
@@ -88,12 +89,14 @@ pub(super) async fn cancel(
             .find(|raw| !raw.is_empty())
             .unwrap_or(text.into())
     };
+
     let key = which
         .key
         .filter(|key| !key.is_empty())
         .map(|key| bytes("key", key));
     let named = which.partition.map(PartitionIndex);
     let id = bytes("dedup_id", which.dedup_id);
+
     let found = call
         .caller_api_session()
         .await?
@@ -218,6 +221,7 @@ pub(super) async fn jobs(
             "state is ready, in_flight or delayed",
         )
     })?;
+
     let place = |token: String| {
         let (partition, offset) = token.split_once(':')?;
         let place = (partition.parse().ok()?, offset.parse().ok()?);
@@ -234,6 +238,7 @@ pub(super) async fn jobs(
             "send it as it was answered, with the same partition",
         )
     })?;
+
     let query = JobsQuery {
         state,
         partition,
@@ -246,6 +251,7 @@ pub(super) async fn jobs(
         .await?
         .list_unacked_jobs(call.args[0], query)
         .await?;
+
     let jobs = view.jobs.into_iter().map(|job| Job::new(call.args[0], job));
     Ok(Json(Jobs {
         jobs: jobs.collect(),

@@ -160,6 +160,7 @@ impl Destination {
         if call.head.headers.contains_key("idempotency-key") {
             call.ignored.note("Idempotency-Key");
         }
+
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| query_values_as_bytes(call, "key").next());
         let all = self.extras(call)?;
@@ -169,6 +170,7 @@ impl Destination {
         if all.as_ref().has_dedup_id() && without_id.nth(1).is_some() {
             return Err(extras::shared_dedup_id_error().into());
         }
+
         let merged: Vec<Extras> = match all.as_ref().is_empty() {
             true => Vec::new(),
             false => {
@@ -180,6 +182,7 @@ impl Destination {
                     .collect()
             }
         };
+
         let records = records
             .into_iter()
             .enumerate()
@@ -192,6 +195,7 @@ impl Destination {
                 extras: merged.get(index).map_or(record.extras, Extras::as_ref),
                 ..record
             });
+
         let partition = self.partition.map(PartitionIndex);
         Ok(ParsedProduceRequest::new(
             call.args[0].into(),
@@ -213,9 +217,11 @@ impl Destination {
                 (self.at.as_deref(), None),
             )?
         };
+
         if self.header.is_empty() && fields == Fields::default() {
             return Ok(Extras::default());
         }
+
         let given: Vec<Vec<u8>> = query_values_as_bytes(call, "header")
             .filter(|text| !text.is_empty())
             .collect();
@@ -278,12 +284,14 @@ pub(super) async fn produce(
             "send the record as the body",
         ));
     }
+
     let record = RecordRef {
         value: &body,
         ..RecordRef::default()
     };
     let request = to.build_produce_request(call, vec![record])?;
     drop(body);
+
     match call
         .count_in_metrics(
             Counted::Produce,
@@ -383,12 +391,14 @@ impl LeaseParams {
                 "leave one of them out",
             ));
         }
+
         if self.consumer.is_some() {
             call.ignored.note("consumer");
         }
         if self.redrive.is_some() {
             call.ignored.note("redrive");
         }
+
         let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
         let until = Instant::now() + Duration::from_millis(wait_ms.into());
         loop {
@@ -441,6 +451,7 @@ pub(super) async fn consume(
     (): (),
 ) -> HandlerResult<Either<Json<Message>, EmptyResponse>> {
     let topic = call.args[0];
+
     let message = match (query.offset, query.params.partition) {
         (None, _) => query
             .params
@@ -469,11 +480,13 @@ pub(super) async fn consume(
                     format!("go on at offset {}", batch.next),
                 ));
             }
+
             batch.records.first().map(|(offset, record)| {
                 Message::from_stored_record(topic, partition, *offset, record.get())
             })
         }
     };
+
     Ok(message.map_or(Either::Right(EmptyResponse), |message| {
         Either::Left(Json(message.with_json_payload()))
     }))

@@ -65,6 +65,7 @@ fn view(api: &Api, redrive: Redrive) -> RedriveView {
         }
         shown
     };
+
     let (status, failure) = match redrive.status {
         RedriveStatus::Running => (RedriveState::Running, None),
         RedriveStatus::Cancelling => (RedriveState::Cancelling, None),
@@ -72,6 +73,7 @@ fn view(api: &Api, redrive: Redrive) -> RedriveView {
         RedriveStatus::Completed => (RedriveState::Completed, None),
         RedriveStatus::Failed(why) => (RedriveState::Failed, Some(screened(why))),
     };
+
     let report = redrive.report.unwrap_or_default();
     RedriveView {
         status,

@@ -171,11 +171,13 @@ impl From<WireFault> for Problem {
             }
             _ => (status(fault.code), code_name(fault.code)),
         };
+
         let hint = if fault.hint.is_empty() {
             "try again; see /v1/cluster/members if it lasts".into()
         } else {
             fault.hint
         };
+
         Self {
             status,
             code,

@@ -265,9 +265,11 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
             "send fewer or shorter headers",
         ))
     };
+
     if head.headers.len() > limits::HTTP_HEADERS_MAX {
         return too_large("too many headers");
     }
+
     let url = head.uri.path_and_query().map_or("", |url| url.as_str());
     let header_bytes: usize = head
         .headers
@@ -286,6 +288,7 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
     {
         return too_large("the head of the request is too large");
     }
+
     if !is_safe && is_cross_origin(&head.headers) {
         return Err(Problem::new(
             403,
@@ -294,6 +297,7 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
             "use narad, curl or another program",
         ));
     }
+
     // Ignoring a method override header would turn the DELETE that cancels a decommission into the
     // POST that starts one.
     if let Some((_, method)) = head
@@ -307,6 +311,7 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
             "send the request with that method",
         ));
     }
+
     Ok(connection
         .caller
         .authorize(&connection.ctx, Operation::Greet, "")?)
@@ -324,6 +329,7 @@ fn no_route(path: &str) -> Reply {
             }
         })
         .collect();
+
     if methods.is_empty() {
         let hint = "see /healthz /readyz /metrics /v1/cluster/members /v1/cluster/moves /v1/cluster/plan /v1/cluster/pause /v1/topics";
         return Problem::new(
@@ -337,6 +343,7 @@ fn no_route(path: &str) -> Reply {
         )
         .into_http_response();
     }
+
     let allowed = methods.join(", ");
     let mut reply = Problem::new(
         405,

@@ -106,6 +106,7 @@ fn run(
 async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, unread: Bytes) {
     let connection = &*connection;
     let activity = &IoActivity::default();
+
     // Each request holds a clone until its whole response is with hyper.
     let requests = Rc::new(());
     let stays_open = &Cell::new(false);
@@ -124,6 +125,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
             }))
         }
     });
+
     let io = HyperIoAdapter {
         stream: MonitoredStream::new(&mut stream, connection.state.clone()),
         unread,
@@ -135,6 +137,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
         .header_read_timeout(None)
         .max_buf_size(limits::BUFFER_MAX_BYTES)
         .serve_connection(io, service);
+
     let planned = poll_fn(|cx| {
         if let Poll::Ready(ended) = served.poll_unpin(cx) {
             return Poll::Ready(ended.map(|()| None));
@@ -146,6 +149,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
             None => Poll::Pending,
         }
     });
+
     match planned.await {
         Ok(Some((departure, login))) => {
             let unread = served.into_parts().read_buf;
@@ -156,6 +160,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
         Ok(None) => {}
         Err(error) => tracing::debug!(%error, "an HTTP connection ended"),
     }
+
     drop(served);
     accept::close_gracefully(&mut stream).await;
     connection.wait_until_sent().await;

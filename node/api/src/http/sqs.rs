@@ -94,6 +94,7 @@ pub(super) async fn handle_sqs_request(
         may_stay: false,
         ignored: IgnoredNames::default(),
     };
+
     let outcome = match checked.and_then(|()| refuse_compressed_body(&parts.headers)) {
         Ok(()) => exchange
             .run(parts, body)
@@ -101,6 +102,7 @@ pub(super) async fn handle_sqs_request(
             .map_err(|SqsCallError(error)| error),
         Err(problem) => Err(problem.into_sqs_error()),
     };
+
     match outcome {
         // A GET without an action, such as a queue's URL opened in a browser, gets a 404 as at AWS.
         Err(error) if error.kind == Kind::MissingAction && parts.method == Method::GET => {
@@ -123,6 +125,7 @@ impl Exchange<'_> {
         let connection = self.connection;
         let head = self.head;
         connection.set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
+
         let signature = Signature::read(&head);
         let plain = connection
             .api_session_for(
@@ -132,18 +135,21 @@ impl Exchange<'_> {
                     .filter(|_| signature.is_none()),
             )
             .await?;
+
         let signer = match &signature {
             Some(signature) => self.signer(&plain, signature).await?,
             None => None,
         };
         let holder = signer.as_ref().and_then(|signer| signer.holder.as_ref());
         let mut api = holder.map_or(&*plain, |(holder, _)| &holder.session);
+
         api.authorize_before_reading_body(Operation::Locate, "")
             .await?;
         let (body, _charge) = read_body(api, body, REQUEST_MAX_BYTES)
             .await
             .map_err(Problem::into_sqs_error)?;
         connection.set_client_timeout(None);
+
         if let (Some(signature), Some((_, key))) = (&signature, holder)
             && let Err(error) = signature
                 .check(&head, wall_ms())
@@ -158,6 +164,7 @@ impl Exchange<'_> {
             }
             api = &plain;
         }
+
         self.may_stay = true;
         let region = signature.as_ref().and_then(Signature::region);
         let answered = self.act(api, &body, region.unwrap_or(DEFAULT_REGION)).await;
@@ -177,6 +184,7 @@ impl Exchange<'_> {
         if !self.needs_login() && access.users.is_empty() {
             return Ok(None);
         }
+
         let is_current = |known: &CachedSqsAccessKey| {
             let has_scope = known
                 .holder
@@ -187,12 +195,14 @@ impl Exchange<'_> {
         if let Some(known) = self.connection.signer.take().filter(is_current) {
             return Ok(Some(known));
         }
+
         let holder = Box::pin(plain.find_access_key_user(key_id, self.needs_login())).await?;
         if holder.is_none() && self.needs_login() {
             plain.report_failed_login("", denied::WRONG_SECRET);
             let message = "No user has this access key. An administrator can make one: narad user add NAME GRANT --access-key";
             return Err(Kind::InvalidClientTokenId.says(message).into());
         }
+
         let holder = holder.map(|holder| {
             let key = DayKey::new(&holder.secret.0, signature.scope());
             (holder, key)
@@ -211,6 +221,7 @@ impl Exchange<'_> {
             (self.protocol == Protocol::Json).then(|| head.header(TARGET).unwrap_or_default());
         let request = Request::read(target, head.path, head.query, body)?;
         self.action = Some(request.action);
+
         let is_host = |host: &&str| {
             !host.is_empty()
                 && host
@@ -220,6 +231,7 @@ impl Exchange<'_> {
         let is_forwarded = head
             .header("x-forwarded-proto")
             .is_some_and(|scheme| scheme.starts_with("https"));
+
         let call = SqsCall {
             api,
             request: &request,
@@ -233,11 +245,13 @@ impl Exchange<'_> {
             },
             trace: head.header("x-amzn-trace-id"),
         };
+
         let mut answer = narad_sqs::answer::Answer::begin(self.protocol, request.action);
         call.run_action(&mut answer, async |request| {
             connection.lease_while_connected(api, request).await
         })
         .await?;
+
         // Unknown parameters are not refused: AWS ignores them, and clients rely on that.
         if !answer.has_failed_entry() {
             request.for_each_unread(&mut |name| self.ignored.note(name));
@@ -257,6 +271,7 @@ impl Exchange<'_> {
             .sqs_calls
             .get_or_create(&labels)
             .inc();
+
         let body = outcome.unwrap_or_else(|error| {
             narad_sqs::answer::Answer::error(self.protocol, &error, &self.request_id)
         });
@@ -265,6 +280,7 @@ impl Exchange<'_> {
             self.protocol.content_type(),
             body,
         );
+
         let ours = |text: String| HeaderValue::try_from(text).expect("it is ASCII");
         let code = failed.filter(|_| self.protocol == Protocol::Json);
         let closes = !self.may_stay || self.connection.state.unauthenticated_bytes_left().is_some();
@@ -277,6 +293,7 @@ impl Exchange<'_> {
         ] {
             value.map(|value| reply.headers_mut().insert(name, value));
         }
+
         let route = self.action.map_or("none", Action::name);
         super::reply::report_ignored_names(
             &self.ignored,
@@ -284,6 +301,7 @@ impl Exchange<'_> {
             route,
             self.connection.caller.from,
         );
+
         if closes {
             reply
                 .headers_mut()

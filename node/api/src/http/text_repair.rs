@@ -11,10 +11,12 @@ pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
     if detect_compression(body).is_some() || matches!(utf8(body), Err(NotUtf8::Wide(_))) {
         return None;
     }
+
     let text = String::from_utf8_lossy(body);
     if !skip_whitespace_and_bom(&text).starts_with(['{', '[']) {
         return Some(text.into_owned());
     }
+
     let mut all = String::with_capacity(text.len());
     let mut rest = &*text;
     let mut is_in_string = false;
@@ -34,6 +36,7 @@ pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
         }
         rest = &rest[length..];
     }
+
     Some(all)
 }
 

@@ -70,6 +70,7 @@ impl Topic {
             .topics
             .get(&TopicId(view.id))
             .and_then(|topic| state.attached_parent(topic));
+
         Self {
             retention_ms: view.settings.retention_ms,
             visibility_timeout_ms: view.settings.visibility_ms,
@@ -124,6 +125,7 @@ pub(super) async fn list(
     };
     let from = TopicId(paging.page_token.unwrap_or(0));
     let limit = paging.limit.map_or(usize::MAX, usize::from);
+
     let (topics, next) = call
         .caller_api_session()
         .await?
@@ -170,6 +172,7 @@ pub(super) async fn describe(
     (): (),
 ) -> HandlerResult<Json<Topic>> {
     let view = describe_topic_in_url(call).await?;
+
     if let Some(index) = which
         .partition
         .filter(|index| *index as usize >= view.partitions.len())
@@ -181,6 +184,7 @@ pub(super) async fn describe(
         )
         .into());
     }
+
     // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty
     // partition.
     let mut asked = view
@@ -191,6 +195,7 @@ pub(super) async fn describe(
         let message = narad_text::names::explain_missing_partition_stats(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
+
     let times = if call.go {
         call.caller_api_session()
             .await?
@@ -199,6 +204,7 @@ pub(super) async fn describe(
     } else {
         Default::default()
     };
+
     let stats = view
         .partitions
         .iter()
@@ -213,6 +219,7 @@ pub(super) async fn describe(
             oldest_segment_at: times.get(&partition.index).map(|time| time.0 / 1_000),
             owner_node: partition.owner.clone(),
         });
+
     Ok(Json(Topic {
         partition_stats: Some(stats.collect()),
         ..Topic::from_topic_view(call, view)
@@ -235,6 +242,7 @@ pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResul
         .partitions
         .iter()
         .filter(|partition| partition.ready() + partition.backlog.blocked > 0);
+
     // An owner that has not read its oldest record yet reports an age of 0.
     let (aged, unread): (Vec<_>, Vec<_>) =
         due.partition(|partition| partition.backlog.oldest_ready_ms > 0);
@@ -245,6 +253,7 @@ pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResul
         .partitions
         .iter()
         .filter(|partition| !partition.known || !partition.failure.is_empty());
+
     Ok(Json(Age {
         unknown_partitions: unknown.count() + unread.count(),
         oldest_waiting_ms: aged
@@ -305,6 +314,7 @@ impl TopicRequest {
                 "leave the schema out, and validate in the producer",
             ));
         }
+
         self.visibility_ms = merge_alias_fields([
             ("visibility_ms", self.visibility_ms),
             ("visibility_timeout_ms", self.visibility_timeout_ms),
@@ -323,6 +333,7 @@ impl TopicRequest {
                 self.max_acked_ahead_per_partition,
             ),
         ])?;
+
         let (mut view, named) = self.named();
         view.retry_backoff = narad_text::units::normalize_backoff_text(&view.retry_backoff)
             .map_err(|why| {
@@ -344,9 +355,11 @@ pub(super) async fn create(
     let (settings, _) = wanted.settings()?;
     let name = parse_topic_name(&wanted.name.unwrap_or_default())?;
     let partitions = wanted.partitions.filter(|count| *count > 0);
+
     if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
         call.ignored.note("owner");
     }
+
     let view = match (
         wanted.parent.filter(|parent| !parent.is_empty()),
         wanted.fanout_delay_ms.unwrap_or(0),
@@ -376,6 +389,7 @@ pub(super) async fn create(
             ));
         }
     };
+
     if api.caller.who.user().is_none() {
         // This only records `created_at`, and may fail while a member runs an older release.
         let _ = api.record_topic_creation(TopicId(view.id)).await;
@@ -390,6 +404,7 @@ pub(super) async fn alter(
 ) -> HandlerResult<Json<Topic>> {
     let api = call.caller_api_session().await?;
     let (settings, change) = wanted.settings()?;
+
     if wanted.name.is_some() || wanted.parent.is_some() || wanted.fanout_delay_ms.is_some() {
         return Err(Problem::bad_request(
             "name, parent and delay cannot be changed here",
@@ -402,6 +417,7 @@ pub(super) async fn alter(
             "grant the user admin on the topic",
         ));
     }
+
     // Refuse early, or the setting would be changed and adding partitions would then fail.
     if settings.dedup_until_done
         && let Some(wanted @ 1..) = wanted.partitions
@@ -417,6 +433,7 @@ pub(super) async fn alter(
             "add the partitions first, in a request of its own",
         ));
     }
+
     let mut view = None;
     if !change.is_empty() {
         view = Some(api.alter_topic(call.args[0], settings, change).await?);
@@ -424,6 +441,7 @@ pub(super) async fn alter(
     if let Some(partitions) = wanted.partitions.filter(|count| *count > 0) {
         view = Some(api.grow_topic(call.args[0], partitions).await?);
     }
+
     Ok(Json(Topic::from_topic_view(
         call,
         view.ok_or_else(|| Problem::unparsable_request("the body", "nothing to change"))?,

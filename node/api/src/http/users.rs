@@ -73,6 +73,7 @@ impl From<UserView> for User {
                     patterns: Some(patterns),
                 })
             });
+
         Self {
             grants: grants.collect(),
             root: view.grants.iter().any(|grant| grant == "admin:*"),
@@ -153,6 +154,7 @@ pub(super) async fn add(
             ));
         }
     };
+
     let (user, token) = call
         .caller_api_session()
         .await?

@@ -75,9 +75,11 @@ pub(super) async fn decommission(
     let id = parse_node_id(params.get_node()?.to_str()?)?;
     let draining = !params.get_cancel();
     let dry_run = params.get_dry_run();
+
     if !dry_run {
         api.set_draining(&id, draining).await?;
     }
+
     let plan = match api.decommission_plan(&id, draining).await {
         Ok(plan) => plan,
         Err(fault) if dry_run => return Err(fault),
@@ -87,6 +89,7 @@ pub(super) async fn decommission(
             ..PlanView::default()
         },
     };
+
     write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
     Ok(())
 }

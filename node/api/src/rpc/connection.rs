@@ -45,6 +45,7 @@ async fn serve_new(
 ) {
     let shard = frontend.router.shard.clone();
     let ctx = &shard.ctx;
+
     match Endpoint::read_preamble(&mut stream).await {
         Ok(Endpoint::Shard) => {
             let socket = stream.as_raw_fd();
@@ -97,6 +98,7 @@ async fn serve(
         new_shared_client(api.clone()),
         api.connection.clone(),
     );
+
     if let Some((rpc, logins)) = moved {
         let successors = logins.into_iter().map(|(address, who)| {
             let session = who.map(|who| api.resume_session(who).into_shared_session());
@@ -104,6 +106,7 @@ async fn serve(
         });
         server.resume(rpc, &successors.collect());
     }
+
     // Any other capability, such as that of a peer, keeps the connection here.
     let login_at = |address| match address == Rc::as_ptr(&api).addr() {
         true => Some((address, None)),
@@ -114,6 +117,7 @@ async fn serve(
         let logins: Option<Vec<_>> = capabilities().into_iter().map(login_at).collect();
         Some((logins?, api.depart(destination, socket)?))
     };
+
     if let Some(Suspended { stream, rpc, plan }) = server.serve(plan_move).await? {
         let (logins, departure) = plan;
         departure.send(stream, move |api, stream, socket| {

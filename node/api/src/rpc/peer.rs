@@ -67,9 +67,11 @@ impl PeerServer {
     ) -> RpcResult {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
+
         let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
         let room = self.connection.charge(MemoryShare::Requests, cost as u64);
         let _permit = self.gate.acquire_call_permit().await?;
+
         let ctx = self.shard.ctx.clone();
         // Run in a separate task, so that the whole batch is appended even if the sender
         // disconnects.
@@ -88,6 +90,7 @@ impl PeerServer {
         let (end, duplicates) = appended
             .await
             .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))?;
+
         results.get().set_end(end.0);
         results.get().set_duplicates(duplicates);
         let is_full = self.shard.ctx.full_of_delays.refusal_if_full(key).is_some();
@@ -103,6 +106,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let key = read_partition_key(params.get_partition()?);
     let seqs = params.get_seqs()?;
     let list = params.get_records()?;
+
     check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     if seqs.len() != list.len() {
         return Err(faults::invalid(
@@ -114,6 +118,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
             "send one sequence a record",
         ));
     }
+
     let mut records = Vec::with_capacity(list.len() as usize);
     let mut bytes = 0usize;
     let mut last = WalSeq(0);
@@ -131,6 +136,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
         check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
         records.push((last, record));
     }
+
     Ok((
         key,
         Epoch(params.get_epoch()),
@@ -181,21 +187,25 @@ async fn relay(
     results: &mut peer::RelayResults,
 ) -> RpcResult {
     let (key, batch) = read_relay(params)?;
+
     let count = batch.len();
     let cost = batch.bytes() + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
     let room = server.connection.charge(MemoryShare::Requests, cost as u64);
     let _permit = server.gate.acquire_call_permit().await?;
+
     let is_full = || server.ctx().full_of_delays.refusal_if_full(key).is_some();
     if count == 0 {
         results.get().set_full_of_delays(is_full());
         return Ok(());
     }
+
     let shard = server.shard.clone();
     let appended = task::finish_even_if_cancelled("a relayed append", async move {
         let _room = room;
         shard.append_relayed(key, batch).await
     });
     let appended = appended.await?;
+
     results.get().set_full_of_delays(is_full());
     let mut slots = results.get().init_slots(list_len(count));
     for index in 0..list_len(count) {

@@ -96,9 +96,11 @@ pub(super) async fn jobs(
         one_partition: params.get_one_partition(),
         max_records: params.get_max_records(),
     };
+
     let view = api
         .list_unacked_jobs(params.get_topic()?.to_str()?, query)
         .await?;
+
     let sizes = view
         .jobs
         .iter()
@@ -108,12 +110,14 @@ pub(super) async fn jobs(
         with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || {
             results.get()
         });
+
     write_fields!(answer.reborrow(), view; unreached[unreached]);
     if let Some((partition, offset)) = view.next {
         answer.set_more(true);
         answer.set_next_partition(partition);
         answer.set_next_offset(offset);
     }
+
     let mut list = answer.init_jobs(list_len(view.jobs.len()));
     for (index, job) in (0..).zip(&view.jobs) {
         let mut entry = list.reborrow().get(index);

@@ -100,19 +100,23 @@ pub(super) async fn consume(
             ..LeaseRequest::default()
         },
     };
+
     let acks = read_leases(params.get_acks()?)?;
     drop(message);
+
     let mut acked = Vec::new();
     if !acks.is_empty() {
         acked = api
             .settle_or_extend_leases(&request.topic, Settle::Ack.into(), acks, true, "")
             .await?;
     }
+
     let leased = match api.consume(request).await {
         // An error would hide that the acks succeeded. The client's next consume gets the error.
         Err(_) if !acked.is_empty() => None,
         leased => Some(leased?),
     };
+
     let room = leased.as_ref().map_or(0, LeasedRecords::rpc_response_bytes)
         + results_message_bytes(acked.len());
     let mut answer = with_message_capacity(room, || results.get());
@@ -180,6 +184,7 @@ pub(super) async fn nack(
             ));
         }
     };
+
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
     let verdict = SettleAction::new(how, &reason)?;
     settle!(api, params, results, verdict, "")

@@ -79,6 +79,7 @@ pub(super) async fn alter(
     let params = params.get()?;
     let name = params.get_name()?.to_str()?;
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
+
     let list = params.get_change()?;
     if list.is_empty() || list.len() > SETTINGS_PER_REQUEST_MAX {
         return Err(faults::invalid(
@@ -86,6 +87,7 @@ pub(super) async fn alter(
             "name each setting that is to be changed once",
         ));
     }
+
     let change: Result<_, _> = list
         .iter()
         .map(|setting| setting.map(setting_from_wire))
@@ -96,6 +98,7 @@ pub(super) async fn alter(
             "upgrade the node first",
         )
     })?;
+
     let topic = api.alter_topic(name, settings, change).await?;
     write_topic(results.get().init_topic(), &topic);
     Ok(())

@@ -66,6 +66,7 @@ pub(super) fn cache_receive_response(
         .iter()
         .map(|record| (record.lease, record.deliveries, record.first))
         .collect();
+
     let now = mono_ms();
     let mut kept = kept();
     if kept.by_age.len() >= KEPT_MAX
@@ -75,6 +76,7 @@ pub(super) fn cache_receive_response(
     {
         kept.by_key.remove(&oldest);
     }
+
     kept.by_age.push_back((now, key.clone()));
     kept.by_key.insert(
         key,

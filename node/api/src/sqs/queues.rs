@@ -90,16 +90,19 @@ impl SqsCall<'_> {
                 )
             })
         };
+
         let token = self
             .params()
             .text("NextToken")?
             .filter(|token| !token.is_empty());
         let after = token.map(read).transpose()?.unwrap_or_default();
         let max = asked.unwrap_or(LISTED_MAX) as usize;
+
         let found = self
             .api
             .list_sqs_queue_names(&after, max + 1, wanted)
             .await?;
+
         answer.texts(
             [field, "QueueUrl"],
             found.iter().take(max).map(|name| self.site.url(name)),
@@ -136,12 +139,14 @@ impl SqsCall<'_> {
                 .iter()
                 .any(|wanted| *wanted == name || *wanted == "All")
         };
+
         // Workers and autoscalers poll the message counts often, and reading those needs no call to
         // the Raft leader.
         let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
             true => self.topic(Operation::Locate).await?,
             false => self.api.get_up_to_date_topic(self.request.queue()?).await?,
         };
+
         let mut draft = Draft::of(&topic);
         if let Some(name) = draft
             .settings
@@ -152,6 +157,7 @@ impl SqsCall<'_> {
             *name = TopicName(HIDDEN_TOPIC.into());
         }
         let mut all = draft.attributes(&self.site);
+
         let is_known = |name: &str| {
             name == "All"
                 || COUNTS.contains(&name)
@@ -160,6 +166,7 @@ impl SqsCall<'_> {
         if let Some(name) = asked.iter().find(|name| !is_known(name)) {
             return Err(unknown(name).into());
         }
+
         if COUNTS.into_iter().any(is_asked) {
             self.api.await_dispatch_to_owners(&topic).await;
             let counts = self.api.count_queue_records(&topic).await?;
@@ -170,6 +177,7 @@ impl SqsCall<'_> {
                 ),
             );
         }
+
         let given = all
             .into_iter()
             .filter_map(|(name, text)| Some((name, text.filter(|_| is_asked(name))?)));

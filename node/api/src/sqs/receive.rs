@@ -42,6 +42,7 @@ impl SqsCall<'_> {
         let wanted = Wanted::read(params)?;
         let visibility_s = params.number("VisibilityTimeout", VISIBILITY_S)?;
         let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
+
         let request = ConsumeCallParams {
             topic: topic.name.0.clone(),
             wait_ms: wait_s
@@ -60,6 +61,7 @@ impl SqsCall<'_> {
                 ..LeaseRequest::default()
             },
         };
+
         let attempt =
             read_id(params, "ReceiveRequestAttemptId")?.filter(|_| topic.settings.ordered);
         let attempt = attempt
@@ -69,6 +71,7 @@ impl SqsCall<'_> {
             Some(earlier) => Box::pin(self.repeat(&topic, earlier, visibility_ms)).await?,
             None => None,
         };
+
         let (leased, receipt) = match repeated {
             Some(repeated) => repeated,
             None => {
@@ -79,6 +82,7 @@ impl SqsCall<'_> {
                 (leased, (id, wall_ms(), visibility_ms / 1_000))
             }
         };
+
         let mut messages: Vec<_> = leased
             .iter()
             .map(|delivered| received(delivered, receipt))
@@ -86,6 +90,7 @@ impl SqsCall<'_> {
         if topic.settings.ordered {
             sort_groups(&mut messages);
         }
+
         answer.reserve(
             leased
                 .iter()
@@ -93,6 +98,7 @@ impl SqsCall<'_> {
                 .sum(),
         );
         narad_sqs::received::write(answer, &messages, &topic, &wanted, &self.site);
+
         if !leased.is_empty() {
             attempt
                 .into_iter()
@@ -115,11 +121,13 @@ impl SqsCall<'_> {
             visibility_ms: visibility_ms.into(),
         };
         let leases = earlier.leases.iter().map(|held| held.0).collect();
+
         let mut leased = Vec::new();
         let extended = self
             .api
             .settle_or_extend_leases(name, how.into(), leases, false, SQS_CONSUMER_NAME)
             .await?;
+
         for ((lease, deliveries, first), extended) in earlier.leases.into_iter().zip(extended) {
             match extended {
                 Err(fault) if fault.code == narad_wire::error::ErrorCode::StaleLease => {
@@ -127,6 +135,7 @@ impl SqsCall<'_> {
                 }
                 other => other?,
             }
+
             let read = self
                 .api
                 .replay(
@@ -143,6 +152,7 @@ impl SqsCall<'_> {
                 first,
             }));
         }
+
         Ok(Some((leased, earlier.handle_fields)))
     }
 }

@@ -50,10 +50,12 @@ impl SqsCall<'_> {
             .entries("SendMessageBatchRequestEntry")?
             .into_iter()
             .unzip();
+
         for entry in &entries {
             check_fifo(*entry, &topic)
                 .map_err(|lacking| Kind::InvalidParameterValue.says(lacking.message))?;
         }
+
         let messages: Vec<_> = entries
             .into_iter()
             .map(|entry| Message::read(entry, &topic))
@@ -63,6 +65,7 @@ impl SqsCall<'_> {
             let message = format!("A batch has at most {MESSAGE_MAX_BYTES} bytes, not {bytes}.");
             return Err(Kind::BatchRequestTooLong.says(message).into());
         }
+
         let messages = messages
             .into_iter()
             .map(|message| message?.check_size(&topic));
@@ -70,6 +73,7 @@ impl SqsCall<'_> {
             .into_iter()
             .zip(self.store(&topic, messages.collect()).await?)
             .collect();
+
         answer.reserve(outcomes.len() * ENTRY_BYTES);
         Ok(answer.batch("SendMessageBatchResultEntry", &outcomes, Sent::write)?)
     }
@@ -93,6 +97,7 @@ impl SqsCall<'_> {
             .into_iter()
             .map(|message| message.map(&mut named))
             .collect();
+
         let name = topic.name.as_str();
         let sender = self.api.caller.who.user();
         let extras: Vec<_> = all
@@ -103,6 +108,7 @@ impl SqsCall<'_> {
         if extras.is_empty() {
             return Ok(all);
         }
+
         let records = all
             .iter()
             .flatten()
@@ -118,6 +124,7 @@ impl SqsCall<'_> {
             )?)
             .await;
         self.api.ctx().metrics.count_call(Counted::Produce, &placed);
+
         for (outcome, placed) in all
             .iter_mut()
             .filter(|outcome| outcome.is_ok())
@@ -145,6 +152,7 @@ impl SqsCall<'_> {
                 (ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted, _) => {}
             }
         }
+
         Ok(all)
     }
 }

@@ -30,6 +30,7 @@ impl<'a> Wish<'a> {
         let handle = params.required(HANDLE)?;
         let receipt = Receipt::read(handle, topic.id)?;
         let age_s = receipt.age_ms(wall_ms()) / 1_000;
+
         let how = if matches!(action, Action::DeleteMessage | Action::DeleteMessageBatch) {
             // Before the original visibility timeout ends, a stale lease can only mean that this
             // delete is a repeat.
@@ -50,12 +51,14 @@ impl<'a> Wish<'a> {
                     "a message is hidden for at most 12 hours from its receive",
                 ));
             }
+
             // Unlike a nack, extending the lease keeps the receipt handle valid for a later
             // `DeleteMessage`.
             Settle::Extend {
                 visibility_ms: visibility_to_lease_ms(seconds).into(),
             }
         };
+
         let Receipt {
             partition,
             offset,
@@ -130,6 +133,7 @@ impl SqsCall<'_> {
                 Wish::read(*entry, topic, self.request.action).map(|wish| wishes.push((at, wish))),
             );
         }
+
         for same in wishes.chunk_by(|wish, next| wish.1.how == next.1.how) {
             let how = same[0].1.how;
             let leases = same.iter().map(|(_, wish)| wish.lease).collect();
@@ -143,6 +147,7 @@ impl SqsCall<'_> {
                     SQS_CONSUMER_NAME,
                 )
                 .await;
+
             let counted = if let Settle::Extend { visibility_ms } = how {
                 wait_for_lease_expiry(visibility_ms).await;
                 Counted::Extend
@@ -150,10 +155,12 @@ impl SqsCall<'_> {
                 Counted::Ack
             };
             self.api.ctx().metrics.count_call(counted, &settled);
+
             for ((at, wish), settled) in same.iter().zip(settled?) {
                 outcomes[*at] = wish.outcome(settled);
             }
         }
+
         Ok(outcomes)
     }
 }

@@ -83,6 +83,7 @@ impl SqsCall<'_> {
                 "FAILED"
             }
         };
+
         let to = task.to.as_ref().map(|to| {
             if self.api.may_see_topic(to.as_str()) {
                 to.as_str()
@@ -90,6 +91,7 @@ impl SqsCall<'_> {
                 HIDDEN_TOPIC
             }
         });
+
         fields.text("Status", status);
         fields.text(SOURCE, source);
         fields.optional(DESTINATION, to.map(|to| self.site.arn(to)));

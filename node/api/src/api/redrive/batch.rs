@@ -66,6 +66,7 @@ pub(super) fn group_by_destination<'a>(
 ) -> DeadLettersByDestination<'a> {
     let sources = dead_letter_sources(state, from);
     let mut sorted = DeadLettersByDestination::default();
+
     for delivered in leased {
         let letter = delivered.record.to_record();
         let name = match &redrive.to {
@@ -77,6 +78,7 @@ pub(super) fn group_by_destination<'a>(
             sorted.homeless.push(delivered);
             continue;
         };
+
         let (partitions, skips_delay) = partitions_and_delay(state, from, name);
         let redriven = match redrive.is_sqs_move_task() {
             true => RedriveRecord {
@@ -86,6 +88,7 @@ pub(super) fn group_by_destination<'a>(
             },
             false => RedriveRecord::new(letter, name, partitions, skips_delay),
         };
+
         let way = RedriveDestination {
             topic: name.into(),
             partition: redriven.partition,
@@ -97,6 +100,7 @@ pub(super) fn group_by_destination<'a>(
             .or_default()
             .push((delivered, redriven.record));
     }
+
     sorted
 }
 
@@ -146,6 +150,7 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
         way.needs_hand_over.into(),
     );
     drop(records);
+
     let mut stored = Vec::new();
     let mut refused = Vec::new();
     match async { api.produce(request?).await }.await {
@@ -165,6 +170,7 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
             }
         }
     }
+
     let acks = ack(api, from, stored).await;
     RedriveSendResult { way, refused, acks }
 }
@@ -173,6 +179,7 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
 async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResults {
     let until = mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS);
     let mut acks = Vec::new();
+
     while !leases.is_empty() {
         let asked = std::mem::take(&mut leases);
         let settled = api.settle_or_extend_leases(
@@ -185,16 +192,19 @@ async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResult
         let settled = settled
             .await
             .unwrap_or_else(|fault| vec![Err(fault); asked.len()]);
+
         for (lease, outcome) in asked.into_iter().zip(settled) {
             match outcome {
                 Err(fault) if is_transient(&fault) && mono_ms() < until => leases.push(lease),
                 outcome => acks.push(outcome),
             }
         }
+
         if !leases.is_empty() {
             sleep_ms(REDRIVE_IDLE_PAUSE_MS).await;
         }
     }
+
     acks
 }
 

@@ -36,6 +36,7 @@ impl Api {
     ) -> Result<String, WireFault> {
         let from = self.dead_letters(name).await?;
         self.require(Feature::RedriveOne).await?;
+
         if place.0.0 as usize >= from.partitions.len() {
             return Err(faults::unknown_partition(
                 name,
@@ -51,16 +52,19 @@ impl Api {
             let message = format!("a redrive of {name} runs, which may take the record too");
             return Err(refused(message, "wait for its end, or cancel it"));
         }
+
         let letter = self.read_dead_letter(&from, place).await?;
         let (to, request) = self.way_back(&from, place, letter)?;
         let allowed = self.authorize(Operation::Produce, &to).await;
         allowed.map_err(|fault| self.redact_refusal(fault))?;
+
         self.audit(json!({ "command": "redrive_job", "name": name, "partition": place.0, "offset": place.1, "to": to }));
         let api = self.clone();
         task::finish_even_if_cancelled("a redrive of one record", async move {
             let claim = QueueCommand::Claim { place };
             api.send_command_to_owner(&from, place.0, claim).await?;
             failpoint::crash_or_pause_before_redrive();
+
             let sent = api.store_and_ack(request, &from, place, &to).await;
             // The caller may have stopped waiting.
             if let Err(fault) = &sent {
@@ -103,6 +107,7 @@ impl Api {
             ..ReplayRange::single_record(place)
         };
         let batch = self.replay(from.name.as_str(), range, false).await?;
+
         let found = batch.records.iter().find(|(offset, _)| *offset == place.1);
         found.map(|(_, record)| record.to_record()).ok_or_else(|| {
             let why = match batch.skipped {
@@ -135,6 +140,7 @@ impl Api {
                 "narad topic redrive --to sends dead letters to any topic",
             )
         })?;
+
         let (partitions, skips_delay) = batch::partitions_and_delay(&state, from, to);
         let back = RedriveRecord::new(letter, to, partitions, skips_delay);
         let records = [back.record.as_ref()].into_iter().collect();

@@ -59,6 +59,7 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
     let mut meta = ctx.meta.clone();
     let mut ids = BTreeSet::new();
     let mut running = FuturesUnordered::new();
+
     if ctx
         .confirmed
         .clone()
@@ -68,6 +69,7 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
     {
         return;
     }
+
     loop {
         let state = meta.borrow_and_update().clone();
         for topic in state.topics_of_kind(TopicKind::HasActiveRedrive) {
@@ -79,6 +81,7 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
             }
         }
         drop(state);
+
         let changed = async {
             sleep_ms(REDRIVE_DISCOVERY_INTERVAL_MS).await;
             meta.changed().await
@@ -89,6 +92,7 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
                 None => std::future::pending().await,
             }
         };
+
         match select(pin!(changed), pin!(ended)).await {
             Either::Left((Err(_), _)) => return,
             Either::Left((Ok(()), _)) => {}
@@ -122,9 +126,11 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
     let Some(mut runner) = Runner::new(frontend, id) else {
         return id;
     };
+
     runner.report(None).await;
     let mut reported_at = mono_ms();
     let mut end = None;
+
     while let Some(status) = runner.status() {
         let began = mono_ms();
         let before = runner.redrive.moved;
@@ -134,12 +140,14 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
                 runner.finish(end).await;
             }
         }
+
         let is_first = before == 0 && runner.redrive.moved > 0;
         if end.is_some() || is_first || mono_ms().since(reported_at) >= REDRIVE_PROGRESS_INTERVAL_MS
         {
             reported_at = mono_ms();
             runner.report(end.as_ref()).await;
         }
+
         if let Some(rate) = runner
             .redrive
             .records_per_s
@@ -149,6 +157,7 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
             sleep_ms(share_ms.saturating_sub(mono_ms().since(began))).await;
         }
     }
+
     if !runner.unreported.is_empty() {
         runner.report(None).await;
     }
@@ -162,6 +171,7 @@ impl Runner {
         let state = shard.ctx.applied_metadata();
         let topic = state.topics.get(&id)?.clone();
         let redrive = own_redrive(ctx, &state, &topic)?.clone();
+
         let who = redrive
             .user
             .clone()
@@ -178,11 +188,13 @@ impl Runner {
             encrypted: true,
             who,
         };
+
         let api = Api::new(
             frontend.clone(),
             caller,
             ShardMemory::for_current_shard(ctx).register_connection(),
         );
+
         let is_resumed = redrive
             .report
             .as_ref()
@@ -221,11 +233,13 @@ impl Runner {
                 format!("{REDRIVE_HELD_LEASES_MAX} records cannot go; use narad topic redrive");
             return Some(RedriveStatus::Failed(why));
         }
+
         self.leftovers.renew_leases().await;
         let has_more = match self.round.pop() {
             Some(partition) => self.move_batch(partition).await.map(|()| true),
             None => self.begin_round().await,
         };
+
         match has_more {
             Ok(has_more) => (!has_more).then_some(RedriveStatus::Completed),
             Err(fault) if is_transient(&fault) => {
@@ -256,6 +270,7 @@ impl Runner {
                 .min(partition.waiting())
         };
         self.leftovers.later = counts.partitions.iter().map(later).sum();
+
         self.open = counts.partitions;
         self.open
             .retain(|partition| partition.frontier < end(partition));
@@ -264,12 +279,14 @@ impl Runner {
                 .iter()
                 .map(|partition| PartitionIndex(partition.index)),
         );
+
         let unknown = counts.unknown.iter().find(|partition| end(partition) > 0);
         if self.open.is_empty() && unknown.is_none() {
             return Ok(false);
         } else if !std::mem::replace(&mut self.is_idle, true) {
             return Ok(true);
         }
+
         let is_task = self.redrive.is_sqs_move_task();
         self.check_stall(
             is_task
@@ -287,6 +304,7 @@ impl Runner {
         } else if !is_task && !self.leftovers.should_poll_again(&self.open, ends) {
             return Ok(false);
         }
+
         sleep_ms(REDRIVE_IDLE_PAUSE_MS).await;
         Ok(true)
     }
@@ -319,6 +337,7 @@ impl Runner {
         let is_task = self.redrive.is_sqs_move_task();
         let rate = self.redrive.records_per_s;
         let end = self.redrive.ends[partition.0 as usize];
+
         let request = ConsumeCallParams {
             topic: self.topic.name.0.clone(),
             consumer: if is_task { "SQS move task" } else { "redrive" }.into(),
@@ -336,6 +355,7 @@ impl Runner {
                 ..LeaseRequest::default()
             },
         };
+
         // Dropping the leased batch releases the records that are not acked.
         let leased = match (self.api.consume(request).await, &mut self.redrive.report) {
             (Err(fault), Some(report)) if is_unreadable_partition_error(&fault) => {
@@ -346,13 +366,16 @@ impl Runner {
             }
             (leased, _) => leased?,
         };
+
         if leased.topic != self.topic.id {
             return Err(faults::topic_id_gone(self.topic.id));
         } else if leased.records.is_empty() {
             return Ok(());
         }
+
         self.is_idle = false;
         self.leftovers.reset_idle_rounds();
+
         // `below` does not filter redeliveries, so records newer than the redrive can still arrive.
         let is_wanted = |letter: &&DeliveredRecord| is_task || letter.lease.offset < end;
         let (wanted, later): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
@@ -360,6 +383,7 @@ impl Runner {
         staying.extend(later.into_iter().map(|letter| (letter, None)));
         self.leftovers.keep_leased(staying);
         leased.guard.disarm();
+
         self.round.push(partition);
         self.waits_for = None;
         Ok(())
@@ -381,6 +405,7 @@ impl Runner {
             .buffer_unordered(CONCURRENT_PRODUCES_MAX)
             .collect()
             .await;
+
         let mut staying = Vec::new();
         let mut failure = None;
         for RedriveSendResult { way, refused, acks } in sent {
@@ -388,12 +413,14 @@ impl Runner {
                 self.redrive.moved += moved;
                 *self.unreported.entry(way.topic.clone()).or_default() += moved;
             }
+
             // A record with an expired lease is redelivered, unless another consumer has acked it.
             let mut unacked = acks.into_iter().filter_map(Result::err);
             failure = failure.or(unacked.find(|fault| fault.code != ErrorCode::StaleLease));
             if refused.is_empty() {
                 self.failing.remove(&way);
             }
+
             for (letter, fault) in refused {
                 if is_task {
                     failure.get_or_insert(fault);
@@ -413,6 +440,7 @@ impl Runner {
                 }
             }
         }
+
         if let Some(letter) = sorted.homeless.first().filter(|_| is_task) {
             failure.get_or_insert(batch::no_destination_error(&state, &self.topic, letter));
         }
@@ -462,8 +490,10 @@ impl Runner {
         let is_own = queue.active_redrive().is_some() && self.status().is_some();
         let stored = queue.redrives.first_mut();
         let stored = stored.filter(|stored| stored.id == self.redrive.id)?;
+
         let added: u64 = self.unreported.values().sum();
         stored.moved = self.redrive.moved.max(stored.moved + added);
+
         if let (Some(report), Some(own)) = (&mut stored.report, &self.redrive.report) {
             for (topic, records) in &self.unreported {
                 if report.moved.len() < REDRIVE_REPORT_DESTINATIONS_MAX
@@ -480,6 +510,7 @@ impl Runner {
                 stored.ends.clone_from(&self.redrive.ends);
             }
         }
+
         if let Some(end) = end.filter(|_| is_own) {
             stored.status = end.clone();
             stored.ends.clear();

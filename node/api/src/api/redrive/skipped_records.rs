@@ -149,6 +149,7 @@ impl RedriveSkippedRecords {
     pub(super) fn count_undelivered(&mut self, unmoved: u64, open: Option<&[PartitionView]>) {
         let mut rest = unmoved.saturating_sub(self.reasons.values().sum());
         let mut why = "The redrive stopped early.".to_owned();
+
         if let Some(open) = open {
             let sum = |figure: &dyn Fn(&PartitionView) -> u64| open.iter().map(figure).sum::<u64>();
             let leased = sum(&|partition| self.with_others(partition));
@@ -158,6 +159,7 @@ impl RedriveSkippedRecords {
             if let records @ 1.. = gone.min(self.later) {
                 self.reasons.insert(PUT_BACK.into(), records);
             }
+
             let mut unexplained = rest;
             let mut causes = Vec::new();
             for (records, cause) in [
@@ -174,6 +176,7 @@ impl RedriveSkippedRecords {
             let causes = causes.join(", ");
             why = format!("Not available: {causes}. Start again later.");
         }
+
         if rest > 0 {
             self.reasons.insert(why, rest);
         }

@@ -24,6 +24,7 @@ pub(in crate::rpc) async fn open(
     let key = read_partition_key(params.get_partition()?);
     let target = parse_node_id(params.get_target()?.to_str()?)?;
     server.sender.check_claimed_id(target.as_str())?;
+
     let request = |answer| MoveStepRequest::OpenCopy {
         key,
         epoch: Epoch(params.get_epoch()),
@@ -36,6 +37,7 @@ pub(in crate::rpc) async fn open(
         .shard_for_partition(key)
         .send_and_await_reply(request)
         .await??;
+
     results.get().set_sends_pieces(true);
     fill(results.get().init_manifest(), view);
     Ok(())
@@ -48,6 +50,7 @@ pub(in crate::rpc) async fn refresh(
 ) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
+
     let request = |answer| MoveStepRequest::RefreshCopy {
         key,
         move_id: MoveId(params.get_move_id()),
@@ -63,6 +66,7 @@ pub(in crate::rpc) async fn refresh(
         .shard_for_partition(key)
         .send_and_await_reply(request)
         .await??;
+
     results
         .get()
         .set_steering(server.ctx().steered.steering_for_partition(key).is_some());
@@ -110,6 +114,7 @@ pub(in crate::rpc) async fn recheck(
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?).id;
+
     let request = |answer| MoveStepRequest::Recheck {
         key,
         move_id: MoveId(params.get_move_id()),
@@ -121,6 +126,7 @@ pub(in crate::rpc) async fn recheck(
         .shard_for_partition(key)
         .send_and_await_reply(request)
         .await??;
+
     results.get().set_changed(found.changed);
     results.get().set_removed(found.removed);
     let list = results.get().init_damaged(list_len(found.damaged.len()));
@@ -138,6 +144,7 @@ pub(in crate::rpc) async fn freeze(
     let staged = params
         .has_staged()
         .then_some(read_segment(params.get_staged()?));
+
     let request = |answer| MoveStepRequest::Freeze {
         staged,
         key,
@@ -150,8 +157,10 @@ pub(in crate::rpc) async fn freeze(
         .shard_for_partition(key)
         .send_and_await_reply(request)
         .await??;
+
     results.get().set_settle_us(capture.settle_us);
     write_manifest(results.get().init_capture(), &capture.manifest);
+
     if let Some(tail) = capture.tail {
         results.get().set_tail(&tail.bytes);
         let metrics = &server.ctx().metrics;
@@ -213,6 +222,7 @@ pub(in crate::rpc) async fn lease_update(
         key: read_partition_key(params.get_partition()?),
         epoch: Epoch(params.get_epoch()),
     };
+
     let request = |answer| MoveStepRequest::LeaseUpdate {
         copy,
         bulk_token: params.get_bulk_token(),
@@ -229,6 +239,7 @@ pub(in crate::rpc) async fn lease_update(
         .shard_for_partition(copy.key)
         .send_and_await_reply(request)
         .await??;
+
     results.get().set_update(&update);
     Ok(())
 }
