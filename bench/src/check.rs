@@ -148,10 +148,12 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
             topic.name
         )));
     }
+
     let children = children::create(&servers, &topic, args.children).await?;
     let load = Load::new(&args.topic, None, run_name());
     load.job_time.set(args.job_time);
     load.ledger.borrow_mut().carried = args.carried;
+
     let seen = Rc::new(RefCell::new(BTreeMap::new()));
     let running_moves = Rc::new(Cell::new(0));
     let consumers: Vec<_> = (0..CONSUMERS)
@@ -169,6 +171,7 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
         glommio::spawn_local(async move { watch_moves(&load, &servers, &seen, &running).await })
     };
     let jobs = glommio::spawn_local(check_jobs(args.clone(), load.clone(), servers.clone()));
+
     let began = Instant::now();
     let ender = {
         let load = load.clone();
@@ -178,10 +181,12 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
             end_in_time(&load, &stop, seconds, began, &running_moves).await
         })
     };
+
     load::produce(&load, &servers, &mut lines, args.rate, None).await;
     let produced_for = began.elapsed();
     let within = Duration::from_secs(args.drain_seconds) + DELAY_MAX * args.carried.delays.into();
     let drained = drain(&load, &servers, within).await;
+
     load.done.set(true);
     for consumer in consumers {
         consumer.await;
@@ -192,12 +197,14 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
     if let Some(error) = load.failure.borrow_mut().take() {
         return Err(error);
     }
+
     eprintln!("check: reading all partitions back");
     let partitions = u32::try_from(topic.partitions.len()).expect("partitions are numbered by u32");
     let replayed = replay::all(&load, &servers, partitions).await?;
     let totals = load.ledger.borrow().totals(true);
     let until = Instant::now() + Duration::from_secs(args.drain_seconds);
     let children = children::read_back(&load, &servers, children, until).await?;
+
     let ledger = load.ledger.borrow();
     let finished: Vec<MoveView> = seen.borrow().values().cloned().collect();
     Ok(Outcome {
@@ -328,6 +335,7 @@ async fn watch_moves(
                 }
             }
         }
+
         if last {
             return;
         }
@@ -369,6 +377,7 @@ impl Outcome {
         let mut row = |name: &str, value: String| {
             rows.add_row(vec![name.to_owned(), value]);
         };
+
         row(
             "moves",
             format!("{} ({} converged)", self.moves.moves, self.moves.converged),
@@ -391,6 +400,7 @@ impl Outcome {
         for (part, spread) in &self.moves.split_us {
             row(&format!("  {part}"), format!("{} ms", spread_ms(spread)));
         }
+
         row(
             "produced",
             format!("{} ({} MiB)", totals.acked, mib(self.bytes)),
@@ -405,6 +415,7 @@ impl Outcome {
         if let Some(repeated) = totals.repeated {
             row("repeated on purpose", repeated.to_string());
         }
+
         row("delivered", totals.delivered.to_string());
         if self.jobs_max > 0 {
             row("most jobs in progress", self.jobs_max.to_string());
@@ -416,6 +427,7 @@ impl Outcome {
         row("found in the logs", self.replayed.records.to_string());
         row("answers unknown at the end", totals.unknown.to_string());
         row("wrong content", totals.wrong.to_string());
+
         for child in &self.children {
             row(
                 &format!("found in {}", child.name),
@@ -440,6 +452,7 @@ impl Outcome {
                 jobs.repeats_told + jobs.repeats_accepted
             ));
         }
+
         if !self.drained {
             text.push_str(
                 "\nconsumers did not get everything in time; --drain-seconds gives them more",
@@ -457,6 +470,7 @@ impl Outcome {
                 self.lost_numbers
             ));
         }
+
         for (name, count) in self.breaches() {
             text.push_str(&format!("\n{name}: {count}"));
         }

@@ -161,6 +161,7 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
     let dir = splice.dir().to_owned();
     let mut read_send = Cluster::start_with(&narad, &dir, 2, &["--copy-path", "read-send"])?;
     read_send.keep = args.keep;
+
     let certs = dir.join("certs");
     let tls = certificates(&narad, &certs).map_err(cannot_use(&certs))?;
     // Nodes dial each other with TLS, while this program may stay in clear text.
@@ -174,10 +175,12 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
     ];
     let mut encrypted = Cluster::start_with(&narad, read_send.dir(), 2, &flags)?;
     encrypted.keep = args.keep;
+
     narad_storage::prepare_executor(&dir).await?;
     let source = dir.join("raw-source");
     disk::source_file(&source, args.size).map_err(cannot_use(&source))?;
     let lines = text_lines(args.input.as_ref())?;
+
     let movers = [
         mover(&splice, stop).await?,
         mover(&read_send, stop).await?,
@@ -192,12 +195,14 @@ async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcom
         // The first one fills the partition; it does not count.
         side.copy().await?;
     }
+
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
         eprintln!("copy: round {} of {}", round + 1, args.rounds);
         stop.check()?;
         rounds.push(one_round(args, &dir, &source, &mut sides, &tls).await?);
     }
+
     let mut lost = 0;
     for side in sides {
         lost += side.partition.end().await?.lost;
@@ -228,6 +233,7 @@ async fn one_round(
     };
     let disk =
         |from, to| disk::settle(dir).and_then(|()| disk::bandwidth(from, to, size, Aligned::huge));
+
     Ok(Round {
         splice: splice.copy().await?,
         bare_splice: bare(Way::Splice).await?,

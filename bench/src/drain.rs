@@ -97,6 +97,7 @@ pub struct DrainArgs {
 pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let link = args.link.open(1 + RECEIVERS as usize)?;
+
     let mut args = args.clone();
     let room_bytes = u64::from(args.partitions.iter().copied().max().unwrap_or(0))
         * PARTITION_ROOM_BYTES
@@ -107,6 +108,7 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
     if let Some(link) = link {
         return over_link(args, &link, machine, stop).await;
     }
+
     let mut drains = Vec::new();
     let mut created = Vec::new();
     for &count in &args.partitions {
@@ -118,6 +120,7 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
         create(cluster.client(), count, 1, stop).await?;
         created.push((count, began.elapsed().as_secs_f64()));
     }
+
     let mut all = bars(
         "partitions drained",
         drains
@@ -141,6 +144,7 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
         all.push(against_baseline(None, args, stop).await?);
     }
     all.extend(bars("topics created", created.clone(), TOPIC_MAX_MS));
+
     Ok(BarReport {
         command: "drain",
         machine,
@@ -162,6 +166,7 @@ async fn over_link(
         for _ in 0..args.rounds {
             rounds.push(once(Some(link), &args.cluster, count, args.per_topic, stop).await?);
         }
+
         let times = |ms: fn(&Drained) -> f64| rounds.iter().map(ms).collect::<Vec<_>>();
         let name = format!("{count} partitions: until the last has moved");
         let most = (count == JUDGED_PARTITIONS).then_some(DRAIN_TRIPS_MAX);
@@ -176,9 +181,11 @@ async fn over_link(
         ));
         drains.extend(rounds);
     }
+
     if args.baseline.is_some() {
         bars.push(against_baseline(Some(link), args, stop).await?);
     }
+
     let mut report = BarReport {
         command: "drain",
         machine,
@@ -347,12 +354,14 @@ pub(crate) async fn once(
         cluster.grow()?;
     }
     cluster.fresh("beside", RECEIVERS).await?;
+
     let staying = &cluster.servers()[1..];
     let client = Client::new(staying.to_vec());
     let beside = Rc::new(call(
         "connecting",
         ProduceCaller::connect(staying, staying.len(), "beside", (1, 1 << 10)).await,
     )?);
+
     let cpu = cluster.cpu();
     drive::closed(&beside, staying.len(), drive::Until::Calls(30), cpu, stop).await?;
     let before = drive::open(
@@ -364,6 +373,7 @@ pub(crate) async fn once(
         stop,
     )
     .await?;
+
     eprintln!("drain: draining");
     let over = Cell::new(false);
     let (took, meanwhile) = futures::join!(
@@ -382,9 +392,11 @@ pub(crate) async fn once(
             stop
         )
     );
+
     let (moved, left) = took?;
     let seconds = left.as_millis() as f64 / 1e3;
     let finished = call("asking for the moves", client.moves().await)?.finished;
+
     eprintln!("drain: {seconds} s; reading back");
     each(partitions, stop, async |number| {
         let (topic, partition, value) = nth(number, per_topic);
@@ -425,6 +437,7 @@ async fn decommission(
         "resuming the controller",
         client.pause_rebalance(Some(false)).await,
     )?;
+
     let mut progress = (u32::MAX, began);
     while !stop.wanted() {
         let members = call("asking for the members", client.members().await)?.members;
@@ -439,6 +452,7 @@ async fn decommission(
                 left,
             ));
         };
+
         if member.owned != progress.0 {
             progress = (member.owned, Instant::now());
         }
@@ -448,6 +462,7 @@ async fn decommission(
                 member.owned
             )));
         }
+
         // Each look counts all partitions.
         glommio::timer::sleep(look_every * (1 + member.owned / 500).min(8)).await;
     }

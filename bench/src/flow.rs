@@ -195,6 +195,7 @@ async fn over_rpc(
     } else {
         vec![args.cluster.server.len()]
     };
+
     let mut bars = Vec::new();
     for (turn, nodes) in sizes.into_iter().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
@@ -206,16 +207,19 @@ async fn over_rpc(
         }
         cluster.delete(TOPIC).await?;
     }
+
     if let Some(program) = &args.baseline {
         let (bar, told) = baseline::measure(args, program, stop).await?;
         bars.push(bar);
         figures.insert("baseline".into(), told);
     }
+
     if args.backlog > 0 && args.cluster.server.is_empty() {
         let (more, told) = fan_out::measure(args, stop).await?;
         bars.extend(more);
         figures.insert("fan_out".into(), told);
     }
+
     if args.moving > 0 && args.cluster.server.is_empty() {
         let told = moving::measure(args, stop).await?;
         figures.insert("while_8_partitions_move".into(), told);
@@ -237,11 +241,13 @@ async fn pairs(
 ) -> Result<(Vec<f64>, Value), RigError> {
     let calls = args.calls();
     let partitions = PARTITIONS * u32::try_from(nodes).unwrap_or(1);
+
     let alone = async || {
         cluster.fresh(TOPIC, partitions).await?;
         let caller = producer(cluster, Marks::None).await?;
         produce(&caller, calls, cluster, stop).await
     };
+
     let mut times = Value::Null;
     let flow = async || {
         cluster.fresh(TOPIC, partitions).await?;
@@ -249,10 +255,12 @@ async fn pairs(
         times = told;
         Ok((slot.records as f64 / seconds, slot))
     };
+
     let label = format!("flow on {nodes} nodes");
     let (alones, flows) = Turns::warm(args.pairs).of_pair(&label, alone, flow).await?;
     let (rates, flows): (Vec<_>, Vec<_>) = flows.into_iter().unzip();
     let ratios = ratios(&rates, &each(&alones, Slot::records_per_s));
+
     let told = json!({
         "produce_alone": slots(&alones),
         "produce_in_flow": slots(&flows),
@@ -290,8 +298,10 @@ pub(crate) async fn flow(
 ) -> Result<(Slot, f64, Value), RigError> {
     let caller = producer(cluster, marks).await?;
     let (consumers, tasks) = consume(cluster.servers(), TOPIC).await?;
+
     let began = Instant::now();
     let slot = produce(&caller, calls, cluster, stop).await?;
+
     consumers.last.set(Instant::now());
     while consumers.acked.get() < slot.records {
         stop.check()?;
@@ -309,6 +319,7 @@ pub(crate) async fn flow(
         glommio::timer::sleep(Duration::from_millis(1)).await;
     }
     let seconds = began.elapsed().as_secs_f64();
+
     consumers.stopped.set(true);
     for task in tasks {
         task.await;

@@ -186,11 +186,13 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
         let why = "--rtt needs --nodes 3 or more, for moves whose target does not lead";
         return Err(RigError::Failed(why.into()));
     }
+
     let link = args.link.open(count)?;
     let link = link.as_ref();
     let mut disk = args.dir.clone();
     let _mounted = MemoryDisk::replace(&mut disk, args.in_memory, args.room_bytes())?;
     let machine = Machine::of(&disk);
+
     let cluster = ClusterArgs {
         narad: args.narad.clone(),
         dir: disk,
@@ -199,6 +201,7 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     };
     let cluster = Measured::start_on(link, &cluster, count, &[]).await?;
     let mover = Mover::new(cluster.servers(), stop).await?;
+
     // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes
     // elsewhere.
     let bare = cluster
@@ -206,10 +209,12 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
         .filter(|_| link.is_none())
         .map(bare::Bare::new);
     let mut bare = bare.transpose().map_err(cannot_replay)?;
+
     let measured = mover.borrow(async {
         let jobs = jobs::measure(args, &mover, stop).await?;
         Ok((all(args, link, &mover, &lines, &mut bare).await?, jobs))
     });
+
     let (mut points, jobs) = measured.await?;
     points.sort_by(|a, b| {
         (a.throttled, a.sibling, a.size)
@@ -268,6 +273,7 @@ async fn all(
     for partition in sizes {
         points.push(partition.end().await?);
     }
+
     if !args.is_limited_by_link() {
         mover.throttle(Some((args.bandwidth, false))).await?;
     }

@@ -77,6 +77,7 @@ fn delivery(line: &Value) -> Option<Delivery<FullRecord>> {
             ),
         };
     }
+
     let mut handle = line["receipt_handle"].as_str()?.split(':');
     Some(Delivery {
         lease: Lease {
@@ -163,6 +164,7 @@ impl Http {
                 Some(sender) => sender,
                 None => Box::pin(self.connect()).await?,
             };
+
             sender.ready().await.map_err(lost)?;
             let (head, body) = sender
                 .send_request(request)
@@ -170,6 +172,7 @@ impl Http {
                 .map_err(lost)?
                 .into_parts();
             let body = body.collect().await.map_err(lost)?.to_bytes();
+
             if head.status.is_success() {
                 self.idle.borrow_mut().push_back(sender);
                 return Ok((head.status.as_u16(), body));

@@ -71,6 +71,7 @@ pub async fn run(
         is_ending: Cell::new(false),
     };
     run.fill().await?;
+
     let mut produced = Ok(());
     let producing = async { produced = run.produce(stop, patience).await };
     let worker = servers.next().worker(&topics, WorkerOptions::new(16));
@@ -79,6 +80,7 @@ pub async fn run(
         .await
         .1?;
     produced?;
+
     let report = run.ledger.take().report();
     if report.is_good() {
         for topic in topics.split(',') {
@@ -94,6 +96,7 @@ impl Run<'_> {
         let client = self.servers.next();
         let mut settings = Settings::default();
         client.ensure_topic(&self.dead, 1, &settings).await?;
+
         settings.max_deliveries = 2;
         settings.dead_letter = self.dead.clone();
         settings.delete_acked = true;
@@ -104,6 +107,7 @@ impl Run<'_> {
         let normal = client
             .ensure_topic(&self.normal, PARTITIONS, &settings)
             .await?;
+
         // The quickstart drains the first node, so the partition with the large jobs moves.
         let first = normal
             .partitions
@@ -113,6 +117,7 @@ impl Run<'_> {
         let key = (0..u32::MAX)
             .map(u32::to_le_bytes)
             .find(|key| partition_for_key(key, PARTITIONS).0 == first);
+
         for nth in 0..LARGE_JOBS {
             let kind = match nth % UNFINISHED_EVERY {
                 0 => Kind::Cancelled,
@@ -127,6 +132,7 @@ impl Run<'_> {
             }
             self.store(&self.normal, &record).await?;
         }
+
         for _ in 0..4 * PARTITIONS {
             let record = self.ledger.borrow_mut().add(Kind::Plain, 0);
             let is_there = self.store(&self.urgent, &record).await?.place != Produced::Accepted;

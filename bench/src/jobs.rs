@@ -53,6 +53,7 @@ pub async fn run(args: &JobsArgs, stop: &Stop) -> Result<BarReport, RigError> {
     let machine = Machine::of(&args.cluster.dir);
     let mut bars = Vec::new();
     let mut figures = json!({});
+
     if args.waiting > 0 {
         let bar = |name, bytes| Bar::single(name, "bytes", bytes, Bound::AtMost(64.0));
         let all = Waiting::new(args, args.waiting, &[PUT_OFF], stop).await?;
@@ -66,11 +67,13 @@ pub async fn run(args: &JobsArgs, stop: &Stop) -> Result<BarReport, RigError> {
             sparse.record_bytes,
         ));
     }
+
     if args.dead_letters > 0 {
         let (bar, told) = dead_letters(args, stop).await?;
         bars.push(bar);
         figures["dead_letters"] = told;
     }
+
     Ok(BarReport {
         command: "jobs",
         machine,
@@ -119,6 +122,7 @@ impl Waiting {
         let mut restarts_ms = Vec::new();
         let mut moves_ms = Vec::new();
         self.stock.fill(2 * REPEATS as u64, SMALL_BYTES).await?;
+
         for _ in 0..REPEATS {
             let began = Instant::now();
             self.cluster.own().restart_first()?;
@@ -135,12 +139,14 @@ impl Waiting {
             self.take_fresh().await?;
             restarts_ms.push(ms_since(began));
         }
+
         call(
             "pausing the controller",
             self.cluster.client().pause_rebalance(Some(true)).await,
         )?;
         self.cluster.grow()?;
         let mover = Mover::new(self.cluster.servers(), stop).await?;
+
         for _ in 0..REPEATS {
             mover.reclaimed().await;
             let moved = mover.all(TOPIC).await?;
@@ -148,6 +154,7 @@ impl Waiting {
             self.take_fresh().await?;
             moves_ms.push(moved.moves[0].elapsed_ms as f64 + ms_since(began));
         }
+
         Ok(json!({
             "waiting": self.records,
             "restart_ms": Pairs::of(&restarts_ms).map(|times| times.median),
@@ -216,6 +223,7 @@ async fn move_letters(
     let source = Stock::create(cluster.client(), TOPIC, &settings, stop).await?;
     source.fill(records, LETTER_BYTES).await?;
     let held = stock::leases(&source.take(if by_owner { records } else { 0 }).await?);
+
     let began = Instant::now();
     if by_owner {
         // The leases run out now, and nobody polls.
@@ -231,6 +239,7 @@ async fn move_letters(
             source.settle(&leases, Settle::Ack).await?;
         }
     }
+
     dead.until("all dead letters", |partition| partition.hwm >= records)
         .await?;
     source
@@ -239,6 +248,7 @@ async fn move_letters(
         })
         .await?;
     let took_ms = ms_since(began);
+
     source.delete().await?;
     dead.delete().await?;
     Ok(took_ms)

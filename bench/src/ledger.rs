@@ -270,6 +270,7 @@ impl Ledger {
             out_of_order: self.carried.ordered.then_some(self.order.out_of_order),
             ..Totals::default()
         };
+
         for entry in &self.entries {
             match entry.sent {
                 Sent::Unknown => totals.unknown += 1,
@@ -284,6 +285,7 @@ impl Ledger {
             totals.delivered += u64::from(entry.delivered > 0);
             totals.duplicates += u64::from(entry.delivered.saturating_sub(1));
         }
+
         totals.stored_twice = self.stored_twice;
         if self.carried.dedup {
             let copies = self

@@ -226,6 +226,7 @@ fn batch(
     let mut records = Vec::new();
     let mut bytes = 0;
     let now = wall_ms();
+
     while records.len() < BATCH_RECORDS && bytes < max_bytes {
         let payload = payload(lines, load.shape.record_bytes);
         let key = if ledger.carried.ordered {
@@ -244,6 +245,7 @@ fn batch(
         };
         records.push(ledger.equip(number, record, now));
     }
+
     if ledger.carried.dedup {
         load.repeats
             .borrow_mut()
@@ -269,6 +271,7 @@ pub async fn produce(
         0 => BATCH_BYTES,
         _ => (worth as usize).clamp(1, BATCH_BYTES),
     };
+
     while !load.stop.get() && limit.is_none_or(|limit| sent_bytes < limit) {
         if load.free_lanes.borrow().is_empty() {
             glommio::timer::sleep(Duration::from_millis(1)).await;
@@ -281,6 +284,7 @@ pub async fn produce(
                 continue;
             }
         }
+
         let lane = load.free_lanes.borrow_mut().pop().expect("one is free");
         let left = limit.map_or(usize::MAX, |limit| (limit - sent_bytes) as usize);
         let (numbers, records, bytes) = batch(load, lane, lines, max_bytes.min(left));
@@ -293,6 +297,7 @@ pub async fn produce(
         })
         .detach();
     }
+
     while load.free_lanes.borrow().len() < load.shape.in_flight {
         glommio::timer::sleep(Duration::from_millis(1)).await;
     }
@@ -336,12 +341,14 @@ async fn send(
             }
             Err(error) => error,
         };
+
         failures += 1;
         load.count_failed("produce", &error);
         if error.outcome_unknown() {
             load.sent_again
                 .set(load.sent_again.get() + records.len() as u64);
         }
+
         // An ordered topic refuses a key until its owner is back.
         let may_pass = error.is_transient() || error.code() == Some(ErrorCode::Dead);
         if failures >= RETRIES || !(may_pass || error.outcome_unknown()) {
@@ -355,6 +362,7 @@ async fn send(
         }
         glommio::timer::sleep(RETRY_PAUSE).await;
     }
+
     if load.measure.get() {
         let us = us_since(began);
         load.produce_us
@@ -384,6 +392,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         if deliveries.is_empty() {
             continue;
         }
+
         let mut leases = Vec::with_capacity(deliveries.len());
         let mut numbers = Vec::new();
         {
@@ -408,6 +417,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
             }
             ledger.check_order(&numbers);
         }
+
         if load.job_time.get().is_zero() {
             ack(load, servers, &leases, &numbers).await;
         } else {

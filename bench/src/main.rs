@@ -107,6 +107,7 @@ fn main() -> ExitCode {
     narad_storage::memory::keep_freed();
     let cli = Cli::parse();
     let stop = Stop::install();
+
     if matches!(cli.command, Command::Echo { bare: true }) {
         narad_wire::runtime::rings::make_as_asked();
     }
@@ -114,6 +115,7 @@ fn main() -> ExitCode {
         eprintln!("narad-bench: {refused}");
         return ExitCode::FAILURE;
     }
+
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .io_memory(256 << 10)
         .name("bench")
@@ -127,6 +129,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     match executor.run(run(cli, &stop)) {
         Ok(is_good) => ExitCode::from(u8::from(!is_good)),
         Err(error) => {
@@ -143,6 +146,7 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
         !check || report.is_good()
     };
     let with = |text: fn(&BarReport) -> String, report| (text(&report), report);
+
     Ok(match &cli.command {
         Command::Check { server, http, args } => {
             let servers = Rc::new(Servers::from_env(server, *http).await?);

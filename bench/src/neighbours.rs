@@ -128,12 +128,14 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
     let narad = crate::rig::place::program(args.cluster.narad.as_ref());
     let mut place = Cluster::start(&narad, &args.cluster.dir, 0)?;
     place.keep = args.cluster.keep;
+
     let certs = place.dir().join("certs");
     certificates(
         &narad,
         &certs,
         &[&["node", "b1"], &["user", "quiet"], &["user", "loud"]],
     )?;
+
     let flags = [
         "--certs-dir",
         &certs.to_string_lossy(),
@@ -143,6 +145,7 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
         &args.memory,
     ];
     let start = |program: &Path| Cluster::start_with(program, place.dir(), 1, &flags);
+
     let mut bars = Vec::new();
     if let Some(baseline) = &args.baseline {
         let rates = Turns::USUAL.of_two("the loud user alone", async |side| {
@@ -155,9 +158,11 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
             Bound::AtLeast(0.95),
         );
     }
+
     let mut cluster = start(&narad)?;
     cluster.keep = args.cluster.keep;
     let turns = side_by_side(&cluster, certs.clone(), args, stop).await?;
+
     let over_bound = |[alone, beside, ..]: &[f64; 4]| beside / P99_MAX.0.max(P99_MAX.1 * alone);
     let shares = each(&turns, over_bound);
     bars.push(Bar::paired(
@@ -165,6 +170,7 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
         &shares,
         Bound::AtMost(1.0),
     ));
+
     let of = |at: usize| Pairs::of(&each(&turns, |turn| turn[at]));
     let figures = json!({"p99_alone_us": of(0), "p99_beside_us": of(1), "beside_over_alone": of(2), "loud_bytes_per_s": of(3)});
     Ok(BarReport {
@@ -208,6 +214,7 @@ async fn side_by_side(
     let server = cluster.servers().remove(0);
     let time = Duration::from_millis(args.slot_ms);
     let quiet = User::new("quiet", &server, &certs, 1, 1)?;
+
     let create = async |name| {
         let settings = TopicSettingsView::default();
         call(
@@ -218,10 +225,12 @@ async fn side_by_side(
         )
     };
     create("quiet").await?;
+
     let p99_us = async || {
         let slot = drive::open(&quiet, 1, QUIET_RATE, time, &Cpu::default(), stop).await?;
         Ok::<_, RigError>(slot.us(0.99) as f64)
     };
+
     // One side only, because the loud user always begins after the quiet one was measured alone.
     let turns = Turns::USUAL.of_many("neighbours", 1, async |_| {
         create("loud").await?;
@@ -231,6 +240,7 @@ async fn side_by_side(
         let beside = p99_us().await;
         let loud = loud.join().expect("the loud user does not panic")?;
         let beside = beside?;
+
         call(
             "deleting a topic",
             quiet.clients[0].delete_topic("loud").await,

@@ -97,6 +97,7 @@ pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), R
     let machine = Machine::of(&args.cluster.dir);
     let port = narad_launch::ports::claim()?;
     let mut bars = Vec::new();
+
     let version = narad_version(args.cluster.narad.as_ref())?;
     let mut sides = vec![format!("Narad {version}, every record synced")];
     let mut versions = json!({ "Narad": version });
@@ -110,12 +111,14 @@ pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), R
         sides.push(format!("baseline: Narad {version}"));
         versions["baseline"] = version.into();
     }
+
     let (mut tables, jobs) = jobs::run(args, port, &mut bars, stop).await?;
     let mut figures = json!({ "sides": sides, "versions": versions, "jobs": jobs });
     if !args.only_jobs {
         tables += "\n\n";
         tables += &produce_and_moves(args, port, &mut bars, &mut figures, stop).await?;
     }
+
     let report = BarReport {
         command: "peers",
         machine,
@@ -145,7 +148,9 @@ async fn produce_and_moves(
     // It comes last, so that the others keep their places in the figures.
     sides.push(peer(REDIS_EVERYSEC));
     let (servers, sides): (Vec<_>, Vec<_>) = sides.into_iter().unzip();
+
     let mut rows = table(&[&["records of 1 KiB, median (quartiles)"], &servers[..]].concat());
+
     // One turn has all kinds of work, because bars compare one kind with another.
     let all = WORK.len() * sides.len();
     let rates = Turns::cold(PAIRS_MIN).of_many("produce", all, async |at| {
@@ -155,6 +160,7 @@ async fn produce_and_moves(
         Ok(slot.records_per_s())
     });
     let rates = rates.await?;
+
     let works = Vec::from_iter(rates.chunks(sides.len()));
     let mut produced = Vec::new();
     for ((name, _), rates) in WORK.into_iter().zip(&works) {
@@ -166,6 +172,7 @@ async fn produce_and_moves(
         rows.add_row(std::iter::once(name.to_owned()).chain(cells));
         produced.push(json!({"work": name, "servers": servers, "records_per_s": rates}));
     }
+
     let batches = works[0];
     let tasks = works[1];
     let clients = works[2];
@@ -175,6 +182,7 @@ async fn produce_and_moves(
         let best = Vec::from_iter((0..ours.len()).map(best));
         bars.push(Bar::paired(name, &ratios(ours, &best), bound));
     };
+
     let peers = [redis, nats, everysec];
     let name = "batches / the best peer's";
     bar(name, &batches[narad], &peers.map(|at| &batches[at]), LEAD);
@@ -189,6 +197,7 @@ async fn produce_and_moves(
         let bound = Bound::AtLeast(1.0);
         bar(name, &batches[narad], &[&batches[at_baseline]], bound);
     }
+
     let moved = if args.no_moves {
         Vec::new()
     } else {
@@ -211,6 +220,7 @@ async fn measure(
 ) -> Result<Slot, RigError> {
     let shape = (records, RECORD_BYTES);
     disk::settle(&args.cluster.dir)?;
+
     if let Some(kind) = peer {
         let server = Server::start(kind, &args.cluster.dir, port)?;
         let caller = PeerCaller::connect(kind, &server.addr, connections, shape).await;
@@ -223,6 +233,7 @@ async fn measure(
         )
         .await;
     }
+
     let cluster = Measured::start(narad, 1).await?;
     cluster.fresh(TOPIC, PARTITIONS).await?;
     if connections == 1 {
@@ -273,6 +284,7 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
     if outcome.lost() > 0 {
         return Err(RigError::Failed(outcome.text()));
     }
+
     let mut rows = Vec::new();
     for point in &outcome.points {
         let figures = MoveFigures::of(&point.moves);
@@ -291,6 +303,7 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
             format!("{} ms", spread_ms(&figures.freeze_us)),
         ]);
     }
+
     let drained = crate::drain::once(None, cluster, DRAINED_PARTITIONS, 100, stop).await?;
     rows.push([
         format!("{DRAINED_PARTITIONS} small partitions leave a node"),

@@ -131,6 +131,7 @@ impl Chart {
             .light_line_style(RGBColor(235, 235, 235))
             .bold_line_style(RGBColor(205, 205, 205))
             .draw()?;
+
         for (at, series) in self.series.iter().enumerate() {
             let colour = COLOURS[series.colour % COLOURS.len()];
             let points: Vec<(f64, f64)> = series
@@ -148,6 +149,7 @@ impl Chart {
                     });
                 continue;
             }
+
             chart
                 .draw_series(LineSeries::new(points.clone(), colour.stroke_width(3)))?
                 .label(&series.name)
@@ -163,6 +165,7 @@ impl Chart {
                 _ => chart.draw_series(marks.map(|p| Cross::new(p, 7, colour.stroke_width(3))))?,
             };
         }
+
         chart
             .configure_series_labels()
             .position(if self.falling {
@@ -207,6 +210,7 @@ mod tests {
                 },
             ],
         };
+
         chart.save(&dir, "freeze").unwrap();
         let svg = std::fs::read_to_string(dir.join("freeze.svg")).unwrap();
         assert!(svg.contains("Freeze against W/B") && svg.contains("model"));
@@ -214,6 +218,7 @@ mod tests {
         assert_eq!(&png[..4], b"\x89PNG");
         // The letters of the title are dark pixels: without a font there would be far fewer bytes.
         assert!(png.len() > 10_000, "{} bytes", png.len());
+
         let nothing = Chart {
             series: Vec::new(),
             ..chart

@@ -110,10 +110,12 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
     Turns::check("--pairs", args.pairs)?;
     let place = temp_dir_in(&args.cluster.dir)?;
     let machine = Machine::of(place.path());
+
     let failed = |error| RigError::Failed(format!("the echo process: {error}"));
     let start = |kind| EchoProcess::start(kind).map_err(failed);
     let echo = start(EchoKind::Bare)?;
     let own_echo = start(EchoKind::Own)?;
+
     let sizes = if args.cluster.server.is_empty() {
         args.nodes.clone()
     } else {
@@ -122,6 +124,7 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let mut bars: Vec<Bar> = Vec::new();
     let mut rows: Vec<Row> = Vec::new();
     let mut figures = Map::new();
+
     for (turn, nodes) in sizes.into_iter().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
         let bench = Bench {
@@ -143,12 +146,14 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
         }
         cluster.delete(TOPIC).await?;
     }
+
     let wanted: Vec<_> = sqs::PRODUCE
         .into_iter()
         .filter(|row| args.wants(row.name))
         .collect();
     let slot = args.slot();
     bars.extend(sqs::bars(&args.cluster, &wanted, args.pairs, slot, &mut figures, stop).await?);
+
     figures.insert("matrix".into(), json!(rows));
     Ok(Outcome {
         report: BarReport {

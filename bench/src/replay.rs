@@ -51,6 +51,7 @@ pub(crate) async fn topic(
             };
             let batch = servers.next().replay_once_full(name, ask).await;
             let batch = call("reading a partition back", batch)?;
+
             let mut ledger = load.ledger.borrow_mut();
             for stored in &batch.records {
                 if ledger.check_headers(&stored.record) {
@@ -59,6 +60,7 @@ pub(crate) async fn topic(
             }
             sum.records += batch.records.len() as u64;
             sum.skipped += batch.skipped;
+
             let stands = batch.next <= at;
             at = batch.next;
             if stands || batch.is_done(Offset(u64::MAX)) {

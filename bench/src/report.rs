@@ -111,6 +111,7 @@ impl MoveFigures {
         let bytes: u64 = flipped.iter().map(|view| view.bytes_done).sum();
         let elapsed_ms: u64 = flipped.iter().map(|view| view.elapsed_ms).sum();
         let frozen = |view: &&&MoveView| view.freeze_us > 0;
+
         Self {
             moves: flipped.len() as u64,
             not_flipped: (finished.len() - flipped.len()) as u64,

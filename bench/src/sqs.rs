@@ -195,6 +195,7 @@ pub(crate) async fn bars(
         }
         return Ok(bars);
     }
+
     let (_dir, node) = Measured::start_with_logins(args, &[])?;
     let client = node.client();
     let grants = ["create", "produce", "consume"].map(|action| format!("{action}:{QUEUE}"));
@@ -206,6 +207,7 @@ pub(crate) async fn bars(
         "adding a user",
         client.add_user("http", &grants, &NewSecret::Token).await,
     )?;
+
     let http = async || {
         call(
             "looking for the HTTP port",
@@ -216,6 +218,7 @@ pub(crate) async fn bars(
         "sending a wrong signature",
         Signed::expect_refusal(http().await?, &key).await,
     )?;
+
     let creator = Signed::new(http().await?, &key, 1);
     let run = Run {
         node: &node,
@@ -223,11 +226,13 @@ pub(crate) async fn bars(
         time,
         stop,
     };
+
     for row in rows {
         let signed = Rc::new(Worker(Signed::new(http().await?, &key, row.batch), *row));
         let ours = Rc::new(Worker(Ours::new(http().await?, &token, row.batch), *row));
         let sides = Turns::warm(pairs).of_pair(row.name, || run.slot(&signed), || run.slot(&ours));
         let (signed, ours) = &sides.await?;
+
         let rates = [signed, ours].map(|side| each(side, Slot::records_per_s));
         compare(&mut bars, row.name, rates, row.bound);
         let told = json!({ "sqs": slots(signed), "http": slots(ours) });

@@ -51,6 +51,7 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError>
     let place = Place::new(&args.dir)?;
     narad_storage::prepare_executor(place.dir()).await?;
     let machine = Machine::of(place.dir());
+
     let mut figures = Figures::default();
     let mut bars: Vec<Bar> = Vec::new();
     let pairs = args.pairs;
@@ -59,6 +60,7 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError>
             .as_ref()
             .is_none_or(|text| name.contains(text.as_str()))
     };
+
     for shape in append::BARS.iter().chain(&append::FIGURES) {
         if wanted(shape.name) {
             stop.check()?;
@@ -69,6 +71,7 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError>
             }
         }
     }
+
     if wanted("one 1 KiB append") {
         stop.check()?;
         bars.push(append::single(&place, pairs, &mut figures).await?);
@@ -86,6 +89,7 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError>
         let opened = opening::growth(&place, args.small, args.large, stop, &mut figures).await?;
         bars.extend(opened);
     }
+
     if bars.is_empty() {
         let only = args.only.as_deref().unwrap_or_default();
         return Err(RigError::Failed(format!("no bar has '{only}' in its name")));

@@ -156,6 +156,7 @@ async fn slot(
         Ok(())
     })
     .await?;
+
     let before = Ticks::now();
     if kind == Kind::Quiet {
         let quiet = async {
@@ -170,6 +171,7 @@ async fn slot(
             stolen_percent: Ticks::now().stolen_since(before),
         });
     }
+
     let (times, done) = beside(cluster, load, stop, mover.all(MOVING)).await?;
     let bytes: u64 = done.moves.iter().map(|finished| finished.bytes_done).sum();
     Ok(Measure {
@@ -223,6 +225,7 @@ fn bars(turns: &[Round]) -> Vec<Bar> {
         let name = format!("p99 of {of}, 8 partitions moving");
         Bar::median(name, "ms", &values, Bound::AtMost(P99_MAX_MS))
     };
+
     vec![
         Bar::paired(
             "p99 of produce, 8 partitions moving / none",
@@ -312,6 +315,7 @@ mod tests {
                 ]
             })
             .collect();
+
         let values: Vec<_> = bars(&turns)
             .iter()
             .map(|b| (b.value.unwrap(), b.ok))
@@ -319,6 +323,7 @@ mod tests {
         let near = |at: usize, wanted: f64| (values[at].0 - wanted).abs() < 0.01 && values[at].1;
         assert!(near(0, 1.4) && near(1, 1.4) && near(2, 0.6), "{values:?}");
         assert!(near(3, 7.0) && near(4, 7.0), "{values:?}");
+
         let bad: Vec<Round> = (0..9)
             .map(|_| {
                 [

@@ -162,6 +162,7 @@ async fn receive(
         }
         _ => Either::Right(inward),
     };
+
     let mut pending: VecDeque<glommio::Task<io::Result<DmaBuffer>>> = VecDeque::new();
     for (begin, len) in of {
         for at in (begin..begin + len).step_by(CHUNK_BYTES) {
@@ -170,6 +171,7 @@ async fn receive(
             // Only the last chunk is shorter.
             buffer.trim_to_size(len);
             inward.read_exact(buffer.as_bytes_mut()).await?;
+
             if free.is_empty()
                 && let Some(oldest) = pending.pop_front()
             {
@@ -183,6 +185,7 @@ async fn receive(
             }));
         }
     }
+
     for write in pending {
         write.await?;
     }
@@ -211,6 +214,7 @@ pub(super) async fn copy(
             .collect()
     };
     let buffers = (0..streams).map(of_stream).collect();
+
     let used = cpu::own();
     let ticks = cpu::Ticks::now();
     let began = Instant::now();
@@ -221,6 +225,7 @@ pub(super) async fn copy(
     let synced = target.fdatasync().await;
     let took = began.elapsed().as_secs_f64();
     let machine = cpu::Ticks::now().busy_seconds_since(ticks);
+
     let mut source = 0.0;
     for sender in senders {
         source += sender.join().expect("a sender does not panic")?;
@@ -229,6 +234,7 @@ pub(super) async fn copy(
     // Freeing the file's space is no part of the copy.
     let used = cpu::own() - used;
     std::fs::remove_file(to)?;
+
     let gib = bytes as f64 / f64::from(1 << 30);
     Ok(Copied {
         bytes_per_s: bytes as f64 / took,
@@ -276,6 +282,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
     let addr = listener.local_addr()?;
     let stream_bytes = bytes / streams as u64;
     let began = Instant::now();
+
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for _ in 0..streams {
@@ -300,6 +307,7 @@ pub(super) fn loopback(streams: usize, bytes: u64) -> io::Result<f64> {
         let mut ends = threads.into_iter().map(|thread| thread.join());
         ends.try_for_each(|end| -> io::Result<()> { end.expect("a stream does not panic") })
     })?;
+
     Ok((stream_bytes * streams as u64) as f64 / began.elapsed().as_secs_f64())
 }
 

@@ -51,9 +51,11 @@ pub(super) async fn run(
         &[],
     )?;
     cluster.keep = args.keep;
+
     let mover = mover(&cluster, stop).await?;
     let lines = text_lines(args.input.as_ref())?;
     let mut side = Side::new(&cluster, &mover, &lines, args.size);
+
     let mut copies = Vec::new();
     let mut streams = Vec::new();
     let mut times_ms = Vec::new();
@@ -66,6 +68,7 @@ pub(super) async fn run(
         streams.push(stream.map_err(cannot_link)?);
     }
     let lost = side.partition.end().await?.lost;
+
     let speed = |name, rates: &[f64]| {
         let rates: Vec<f64> = rates.iter().map(|rate| rate / f64::from(1 << 20)).collect();
         Bar::median(name, "MiB/s", &rates, Bound::None)
@@ -79,6 +82,7 @@ pub(super) async fn run(
         Bar::paired("B / bare TCP stream", &ratios(&copies, &streams), bound),
         Bar::single("records lost", "count", lost as f64, Bound::AtMost(0.0)),
     ]);
+
     let mut report = BarReport {
         command: "copy",
         machine,

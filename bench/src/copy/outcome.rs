@@ -134,6 +134,7 @@ fn bars(rounds: &[Round], lost: u64, in_memory: bool) -> Vec<Bar> {
             judged(Bound::AtMost(1.25)),
         ));
     }
+
     bars.push(Bar::paired(
         "B / bare TLS loop, TLS",
         &ratios(&|r| r.tls.bytes_per_s / r.bare_tls.bytes_per_s),
@@ -153,6 +154,7 @@ impl Outcome {
                 "target_cpu_s_per_gib": copied.target_cpu,
             })
         };
+
         let figures = json!({
             "size_bytes": args.size,
             "streams": args.streams,
@@ -175,10 +177,12 @@ impl Outcome {
             })).collect::<Vec<_>>(),
             "lost": lost,
         });
+
         let mut bars = bars(&rounds, lost, args.in_memory);
         if args.in_memory {
             bars.extend(memory_bars(&rounds));
         }
+
         let report = BarReport {
             command: "copy",
             machine,
@@ -240,6 +244,7 @@ impl report::Outcome for Outcome {
             ">CPU s/GiB at the source",
             ">at the target",
         ]);
+
         let speed = |p: Option<Pairs>| {
             p.map_or(["-".into(), "-".into()], |p| {
                 let spread = format!("{} .. {}", mib(p.q1 as u64), mib(p.q3 as u64));
@@ -247,6 +252,7 @@ impl report::Outcome for Outcome {
             })
         };
         let seconds = |p: Option<Pairs>| p.map_or("-".into(), |p| format!("{:.3}", p.median));
+
         for (name, of) in COPIES {
             let [median, spread] = speed(self.spread(|r| Some(of(r).bytes_per_s)));
             out.add_row(vec![
@@ -267,6 +273,7 @@ impl report::Outcome for Outcome {
                 "-".into(),
             ]);
         }
+
         let checksum = seconds(self.spread(|r| Some(r.checksum_cpu)));
         let share = share_of_limit(&self.rounds).map_or(String::new(), |(name, p)| {
             format!(
@@ -274,6 +281,7 @@ impl report::Outcome for Outcome {
                 p.median, p.q1, p.q3
             )
         });
+
         format!(
             "copies of {} MiB, each with its syncs; medians of {} rounds; the checksum alone costs {checksum} \
              CPU s/GiB\n\n{}{share}\n\n{}\n\nlost: {}",
@@ -321,10 +329,12 @@ mod tests {
             rsync: None,
             checksum_cpu: 0.1,
         };
+
         let bars = bars(&[round; 9], 0, false);
         let ok: Vec<bool> = bars.iter().map(|bar| bar.ok).collect();
         assert_eq!(ok, [true, true, true, false, false, true, true, true]);
         assert!((bars[2].value.unwrap() - 1.25).abs() < 1e-9);
+
         let limit = |round| share_of_limit(&[round; 9]).map(|(name, share)| (name, share.median));
         assert_eq!(limit(round), Some(("disk", 0.95)));
         let disk_copy = f64::MAX;

@@ -51,22 +51,26 @@ pub(super) async fn measure(
     let mut cluster = Measured::start_with(args, case.partitions as usize, &[&shards]).await?;
     cluster.fresh(TOPIC, case.partitions).await?;
     let workers = WaitingWorkers::start(&cluster, case.protocol, count).await?;
+
     let client = cluster.client().clone();
     let arrive_ms = async |partition, jobs| {
         let arrived = workers.send_to_all(&client, PartitionIndex(partition), jobs);
         Ok::<_, RigError>(call("sending jobs", arrived.await)?.as_secs_f64() * 1e3)
     };
+
     // This opens the logs.
     for partition in 0..case.partitions {
         arrive_ms(partition, 1).await?;
     }
     sleep(SETTLE).await;
+
     let polled = polls(&mut cluster);
     let began = Instant::now();
     let packets_before = packets();
     let cpu_before = cluster.cpu().seconds();
     let quiet_from = Instant::now();
     sleep(IDLE).await;
+
     let per_s = |now: Option<f64>, before: Option<f64>| {
         now.zip(before).map_or(f64::NAN, |(now, before)| {
             (now - before) / quiet_from.elapsed().as_secs_f64()
@@ -83,6 +87,7 @@ pub(super) async fn measure(
             (polls(&mut cluster) - polled) / began.elapsed().as_secs_f64(),
         ),
     ];
+
     let mut singles = Vec::new();
     for job in 0..SINGLE_JOBS {
         singles.push(arrive_ms(job % case.partitions, 1).await?);

@@ -102,6 +102,7 @@ pub(super) async fn jobs(
         Work::Paced => Some(PACED_SHARE * peaks.of(args, case, stop).await?),
         _ => None,
     };
+
     let shards = format!("--shards={}", case.shards);
     let mut flags = vec![shards.as_str()];
     flags.extend((!case.moves_connections).then_some("--move-connections=false"));
@@ -112,6 +113,7 @@ pub(super) async fn jobs(
         _ => (None, Measured::start_with(cluster, 1, &flags).await?),
     };
     node.fresh(TOPIC, case.partitions).await?;
+
     let (count, jobs) = match case.work {
         Work::OneWorker | Work::Waiting => (1, args.jobs.div_ceil(4)),
         _ => (args.workers.into(), args.jobs),

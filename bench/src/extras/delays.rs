@@ -68,6 +68,7 @@ pub(super) async fn lateness(
     // A first such record opens the log and waits for Raft, which is not lateness.
     fill(&stock, 1, wall_ms(), 1).await?;
     stock.work_off(1, &[Settle::Ack]).await?;
+
     let began = Instant::now();
     let mut random = SmallRng::seed_from_u64(0);
     let produce = async {
@@ -81,6 +82,7 @@ pub(super) async fn lateness(
         }
         Ok(dues_ms)
     };
+
     let consume = async {
         let mut came_ms = Vec::new();
         while came_ms.len() < LATE_RECORDS {
@@ -95,11 +97,13 @@ pub(super) async fn lateness(
         Ok::<_, RigError>(came_ms)
     };
     let (dues_ms, came_ms) = futures::try_join!(produce, consume)?;
+
     let both = came_ms.iter().zip(dues_ms);
     let late_ms: Vec<f64> = both.map(|((_, came), due)| came - due).collect();
     let told = Pairs::of(&late_ms);
     let latest_ms = told.map_or(f64::NAN, |all| all.highest);
     let early = late_ms.iter().filter(|ms| **ms < 0.0).count() as f64;
+
     bars.extend([
         Bar::single(
             "the latest delayed record",
@@ -122,10 +126,12 @@ pub(super) async fn not_due(
     let (mut cluster, stock) = start(args, stop).await?;
     let empty = Stock::create(cluster.client(), EMPTY_TOPIC, &stock::settings(), stop).await?;
     let pid = cluster.own().pids()[0];
+
     // Plain records fill the log's cache first, which is not memory of a record that waits.
     stock.fill(records, SMALL_BYTES).await?;
     stock.work_off(records, &[Settle::Ack]).await?;
     ready_ms(&empty, 1).await?;
+
     let at_rest = async || {
         sleep(FREED_WITHIN).await;
         let seconds = || cluster.cpu().seconds().unwrap_or(f64::NAN);
@@ -135,15 +141,18 @@ pub(super) async fn not_due(
             false => Err(too_soon()),
         }
     };
+
     let (before_bytes, before_cpu_ms) = at_rest().await?;
     fill(&stock, records, WallMs(wall_ms().0 + HOUR_MS), 11 * HOUR_MS).await?;
     let first_ready_ms = ready_ms(&stock, 1).await?;
     let (bytes, cpu_ms) = at_rest().await?;
+
     let sides = Turns::USUAL.of_two("ready records", async |side| {
         ready_ms([&stock, &empty][side], READY_RECORDS).await
     });
     let name = "time of a ready record: behind those not due / on an empty topic";
     let [behind, alone] = compare(bars, name, sides.await?, SAME);
+
     let name = "server CPU at rest: with those not due / before";
     bars.push(Bar::single(name, "ratio", cpu_ms / before_cpu_ms, SAME));
     let name = "memory of a record that is not due";
@@ -154,6 +163,7 @@ pub(super) async fn not_due(
         record_bytes,
         Bound::AtMost(64.0),
     ));
+
     Ok(json!({
         "records": records,
         "first_ready_ms": first_ready_ms,

@@ -37,6 +37,7 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
             bars.push(over_size(small, large));
         }
     }
+
     let ratios: Vec<&Point> = points.iter().filter(|p| p.throttled).collect();
     let at_rest = ratios.iter().find(|p| p.ratio == 0.0);
     if let Some(at_rest) = at_rest {
@@ -54,6 +55,7 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
             Bar::paired(name, &freezes_over(at_rest, p), Bound::None)
         }));
     }
+
     let converges = |p: &&&Point| !p.sibling && p.ratio <= CONVERGES_UP_TO;
     bars.extend(ratios.iter().filter(converges).map(|p| {
         let times: Vec<f64> = p
@@ -63,6 +65,7 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
         let name = format!("freeze, W/B = {}", p.ratio);
         Bar::median(name, "ms", &times, Bound::AtMost(FREEZE_MAX_MS))
     }));
+
     let converging: Vec<&&Point> = ratios
         .iter()
         .filter(|p| p.ratio > 0.0 && p.ratio <= CONVERGES_UP_TO)
@@ -70,6 +73,7 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
     if !converging.is_empty() {
         bars.push(tails(&converging));
     }
+
     bars.extend(failures(points));
     bars
 }
@@ -87,6 +91,7 @@ pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
             bars.extend(link.timed(&format!("freeze in a {name}"), &freezes, None));
             continue;
         }
+
         let converges = !point.sibling && point.ratio <= CONVERGES_UP_TO;
         let most = match point.route {
             Route::Leader => TO_LEADER_TRIPS_MAX,
@@ -95,6 +100,7 @@ pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
         };
         let name = format!("freeze, W/B = {}", point.label());
         bars.extend(link.timed(&name, &freezes, converges.then_some(most)));
+
         if converges && point.ratio > 0.0 {
             let name = format!("W that the writer reached / wanted, W/B = {}", point.ratio);
             let reached = point.reached() / point.ratio;
@@ -113,6 +119,7 @@ pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
             }));
         }
     }
+
     bars.extend(failures(points));
     bars
 }

@@ -104,6 +104,7 @@ pub(super) async fn measure(
     if leases + waiting == 0 {
         return Ok(None);
     }
+
     let create = async |topic, how| {
         eprintln!("freeze: filling {topic}");
         let stock = Stock::create(mover.servers.next(), topic, &stock::settings(), stop).await?;
@@ -112,19 +113,23 @@ pub(super) async fn measure(
         let held = stock::leases(&stock.take(leases).await?);
         Ok::<_, RigError>((stock, held))
     };
+
     let (with, held) = create("freeze-jobs", PUT_OFF).await?;
     let (without, done) = create("freeze-no-jobs", Settle::Ack).await?;
     without.settle(&done, Settle::Ack).await?;
+
     let mut stocks = [with, without];
     let mut next_offsets = [waiting + leases; 2];
     let flips = Turns::cold(args.moves as usize).of_two("freezes with jobs", async |side| {
         one_move(mover, &mut stocks[side], &mut next_offsets[side]).await
     });
     let [with, without] = flips.await?;
+
     stocks[0].settle(&held, Settle::Ack).await?;
     for stock in stocks {
         stock.delete().await?;
     }
+
     Ok(Some(Compared {
         leases: args.leases,
         waiting,
@@ -147,6 +152,7 @@ async fn one_move(
     mover.servers.prefer(mover.addr(&owner));
     stock.client = mover.servers.next().clone();
     let bytes = mover.log_bytes(stock.topic).await?;
+
     let over = Cell::new(false);
     let (taken, to_ack) = mpsc::unbounded();
     let moving = async {
@@ -161,11 +167,13 @@ async fn one_move(
         take_each(stock, next_offset, &over, taken),
         ack_each(stock, to_ack)
     );
+
     let (ordered, moved) = moved?;
     let gaps = gaps?;
     let acks = acks?;
     check_flipped(&moved)?;
     stock.fill(gaps.len() as u64, SMALL_BYTES).await?;
+
     let catch_up = Duration::from_millis(moved.elapsed_ms)
         .saturating_sub(Duration::from_micros(moved.freeze_us));
     let from = ordered + catch_up - MARGIN;

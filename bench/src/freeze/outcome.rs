@@ -37,8 +37,10 @@ impl Outcome {
             "points": points.iter().map(Point::json).collect::<Vec<_>>(),
             "jobs": jobs,
         });
+
         let mut bars = link.map_or_else(|| bars::of(&points), |link| bars::over(link, &points));
         bars.extend(jobs.iter().flat_map(Compared::bars));
+
         let mut report = BarReport {
             command: "freeze",
             machine,
@@ -71,6 +73,7 @@ impl Outcome {
             ">delivery",
             ">lost",
         ]);
+
         for point in &self.points {
             let moves = MoveFigures::of(&point.moves);
             let parts = moves.split_us.iter();
@@ -83,6 +86,7 @@ impl Outcome {
                     ms(inside.p99, inside.count)
                 )
             };
+
             out.add_row(vec![
                 mib(point.size),
                 point.label(),
@@ -135,6 +139,7 @@ impl Outcome {
             dashed,
             colour,
         };
+
         let freeze = |point: &Point| MoveFigures::of(&point.moves).freeze_us;
         let at_rest = self.ratios().find(|point| point.ratio == 0.0);
         let at_rest = at_rest.map_or(0.0, |point| freeze(point).p50 as f64 / 1e3);
@@ -142,6 +147,7 @@ impl Outcome {
             let tail = MoveFigures::of(&point.moves).tail_bytes.p50 as f64;
             at_rest + tail / point.bandwidth as f64 * 1e3
         };
+
         Chart {
             title: "How long a moving partition takes no appends".into(),
             x: "W/B: write rate over copy bandwidth".into(),

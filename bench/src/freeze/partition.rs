@@ -125,14 +125,17 @@ impl<'a> Partition<'a> {
                 self.fill().await?
             }
         };
+
         let (owner, _) = self.mover.owner(&self.topic).await?;
         self.prefer(&owner);
         let rate = self.rate();
+
         load.stop.set(false);
         load.done.set(false);
         let writer = self.writer(&load, rate);
         let consumer = self.consumer(&load, rate);
         let moved = self.measured(&load, rate).await;
+
         load.stop.set(true);
         load.done.set(true);
         writer.await;
@@ -174,9 +177,11 @@ impl<'a> Partition<'a> {
             )))
             .await;
         }
+
         let failed = load.failed_calls.get();
         let began = Instant::now();
         let before = load.acked_bytes.get();
+
         load.moving.set(true);
         let bytes = before.max(1);
         let moved = self
@@ -186,11 +191,13 @@ impl<'a> Partition<'a> {
         load.moving.set(false);
         load.measure.set(false);
         let (_, moved) = moved?;
+
         let wrote = (load.acked_bytes.get() - before) as f64 * self.overhead();
         self.point.written.0 += wrote as u64;
         self.point.written.1 += began.elapsed().as_secs_f64();
         self.point.failed_calls += load.failed_calls.get() - failed;
         self.prefer(&moved.target);
+
         eprintln!(
             "{}: {} MiB, W/B {}: {} to {} in {} ms, {} passes, tail {} KiB, freeze {:.2} ms",
             self.topic,
@@ -221,6 +228,7 @@ impl<'a> Partition<'a> {
         call("creating the topic", created.await)?;
         let (owner, _) = self.mover.owner(&self.topic).await?;
         self.prefer(&owner);
+
         self.lives += 1;
         let run = format!("{}-{}-{}", self.topic, self.lives, std::process::id());
         let shape = Shape {
@@ -231,16 +239,19 @@ impl<'a> Partition<'a> {
         };
         let load = Load::shaped(&self.topic, Some(0), run, shape);
         load.measure.set(false);
+
         let consumer = self.consumer(&load, self.rate());
         let mut lines = self.lines.clone();
         load::produce(&load, servers, &mut lines, 0, Some(self.point.size)).await;
         load.done.set(true);
         consumer.await;
         fail(&load)?;
+
         self.settled(&load).await?;
         if self.point.sibling {
             load.partition.set(None);
         }
+
         let bytes = load.acked_bytes.get();
         let log_bytes = self.mover.log_bytes(&self.topic).await?;
         self.filled = Some(Filled {

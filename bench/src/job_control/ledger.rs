@@ -150,6 +150,7 @@ impl Ledger {
             self.require(false, "a delayed, cancelled or altered job ran");
             return Step::Ack;
         };
+
         let must_be_dead = job.kind == Kind::Rejected && job.runs > 0;
         let Some(&step) = job
             .kind
@@ -164,6 +165,7 @@ impl Ledger {
                 Step::Ack
             };
         };
+
         job.runs += 1;
         let next = (step == Step::Postpone).then(|| now + POSTPONE_FOR - ROUNDING);
         if let Some(due) = std::mem::replace(&mut job.not_before, next) {
@@ -175,6 +177,7 @@ impl Ledger {
             !is_dead || (must_be_dead && has_reason),
             "a dead letter has another cause",
         );
+
         self.report.postponed += u64::from(step == Step::Postpone);
         self.report.rejected += u64::from(step == Step::Reject);
         step
@@ -233,6 +236,7 @@ mod tests {
                     began + Duration::from_secs(seconds),
                 );
             }
+
             let report = ledger.report();
             let found = (report.lost, report.duplicates, report.breaches.len());
             assert_eq!(found, lost_duplicates_breaches, "{kind:?} {deliveries:?}");

@@ -40,6 +40,7 @@ pub(super) async fn measure(
     let mover = Mover::new(cluster.servers(), stop).await?;
     mover.take_over().await?;
     let stocks = fill(&cluster, ids, stop).await?;
+
     let sides = Turns::USUAL.of_two("moves", async |side| {
         mover.reclaimed().await;
         glommio::timer::sleep(REST).await;
@@ -57,6 +58,7 @@ pub(super) async fn measure(
     });
     let sides = sides.await?;
     check_stored(&cluster, TOPICS[0], ids).await?;
+
     let figure = |side: usize, nth: usize| each(&sides[side], |figures| figures[nth]);
     let name = format!("freeze with {ids} ids / without");
     let [with, without] = compare(

@@ -253,6 +253,7 @@ async fn measure(
         let workers = call("connecting", within(&Glommio, CALL_DEADLINE, connect).await)?;
         warm_slot(workers, count, &cpu, args, stop).await
     };
+
     let mut rows = Vec::new();
     match side {
         Side::Narad(protocol) | Side::Baseline(protocol) => {
@@ -344,6 +345,7 @@ fn report(
         ">CPU µs",
         ">over the best synced peer",
     ]);
+
     let mut figures = Vec::new();
     for ((workers, name, leads), sides) in ROWS.into_iter().zip(all) {
         let rate = |side: usize, turn: usize| sides[side][turn].records_per_s();
@@ -354,6 +356,7 @@ fn report(
                 .fold(0.0, f64::max)
         };
         let ratios = |side| -> [f64; PAIRS_MIN] { from_fn(|turn| rate(side, turn) / best(turn)) };
+
         for (side, lead) in leads.into_iter().enumerate() {
             let by = ["by RPC, ", ""][side];
             bars.push(Bar::paired(
@@ -361,6 +364,7 @@ fn report(
                 &ratios(side),
                 lead,
             ));
+
             let mut over_redis = |label: &str, figure: fn(&Slot) -> f64, bound| {
                 let both = [side, 2].map(|side| each(&sides[side], figure));
                 compare(bars, &format!("{by}{label} / Redis's"), both, bound);
@@ -373,6 +377,7 @@ fn report(
                 over_redis("p99 of one connection", p99_us, TAIL_OVER_REDIS);
             }
         }
+
         for (side, ((server, _), runs)) in servers.iter().copied().zip(sides).enumerate() {
             let over = Pairs::of(&ratios(side)).expect("there are turns");
             let of = |figure: &dyn Fn(&Slot) -> f64| {
@@ -380,6 +385,7 @@ fn report(
             };
             let ms = |quantile| format!("{:.2}", of(&|slot| slot.us(quantile) as f64).median / 1e3);
             let Pairs { median, q1, q3, .. } = of(&Slot::records_per_s);
+
             rows.add_row([
                 name.into(),
                 server.into(),

@@ -69,6 +69,7 @@ impl Line {
             .split();
         let mut reader = BufReader::new(reader);
         let mut line = String::new();
+
         let append = match kind {
             Kind::Redis(_) => [
                 format!("*5\r\n$4\r\nXADD\r\n$1\r\ns\r\n$1\r\n*\r\n$1\r\nv\r\n${bytes}\r\n")
@@ -96,6 +97,7 @@ impl Line {
             }
             Kind::Beanstalkd | Kind::RabbitMq => unreachable!("they only run whole jobs"),
         };
+
         let (requests, queued) = mpsc::unbounded::<Rc<[u8]>>();
         let (waiters, mut waiting) = mpsc::unbounded::<Waiter>();
         let writing = glommio::spawn_local(async move {
@@ -110,6 +112,7 @@ impl Line {
                 }
             }
         });
+
         let reading = glommio::spawn_local(async move {
             while let Some((count, waiter)) = waiting.next().await {
                 let all = async {
@@ -121,6 +124,7 @@ impl Line {
                 let _ = waiter.send(all.await);
             }
         });
+
         Ok(Self {
             requests,
             waiters,

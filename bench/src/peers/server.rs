@@ -238,6 +238,7 @@ impl Server {
                 .children
                 .push(child.map_err(|error| kind.failed(error))?);
         }
+
         let began = Instant::now();
         while began.elapsed() < READY_WITHIN {
             std::thread::sleep(Duration::from_millis(100));

@@ -116,9 +116,11 @@ impl Small {
         let label = "64 clients, one record a call";
         let (echoes, produces) = bench.turns().of_pair(label, echoes, produce).await?;
         let (owns, echoes): (Vec<_>, Vec<_>) = echoes.into_iter().unzip();
+
         let rates = [&produces, &echoes].map(|side| each(side, Slot::calls_per_s));
         let peak = median(&rates[0]);
         compare(bars, RATE, rates, Bound::AtLeast(0.6));
+
         let cpus: Vec<f64> = produces
             .iter()
             .zip(&echoes)
@@ -128,6 +130,7 @@ impl Small {
         if cpus.len() == produces.len() {
             bars.push(Bar::paired(CPU, &cpus, Bound::AtMost(1.5)));
         }
+
         figures.insert("echo_64".into(), slots(&echoes));
         figures.insert("own_echo_64".into(), slots(&owns));
         figures.insert("produce_64".into(), slots(&produces));
@@ -220,6 +223,7 @@ async fn against_disk(
     let drive = async |caller: &Rc<ProduceCaller>, calls, cpu: &Cpu| {
         drive::closed(caller, concurrent, Until::Calls(calls), cpu, bench.stop).await
     };
+
     // A process that answers the same calls and stores nothing shows what a node could pass on to
     // the disk at most.
     let echo = [bench.own_echo.addr().to_owned()];
@@ -233,11 +237,14 @@ async fn against_disk(
         let bare = drive(&echo, calls, &Cpu::of(vec![bench.own_echo.pid()])).await?;
         Ok((bare, drive(&caller, calls, cluster.cpu()).await?))
     };
+
     let path = bench.place.path().join("bandwidth");
     let all = calls * (records * bytes) as u64;
     let raw = async || Ok(disk::bandwidth(None, Some(&path), all, Aligned::new)?);
+
     let (raws, produces) = bench.turns().of_pair(name, raw, produce).await?;
     let (bares, produces): (Vec<_>, Vec<_>) = produces.into_iter().unzip();
+
     let [carried, stored] = [&bares, &produces].map(|side| each(side, Slot::bytes_per_s));
     let mut told = slots(&produces);
     let shares = ratios(&stored, &raws);
@@ -247,6 +254,7 @@ async fn against_disk(
     told["bare_calls_over_produce"] = json!(Pairs::of(&ratios(&carried, &stored)));
     told["bare_calls"] = slots(&bares);
     figures.insert(format!("{records}_x_{bytes}"), told);
+
     let is_bar = bytes == RECORD_BYTES;
     Ok(is_bar.then(|| Bar::paired(name, &shares, Bound::AtLeast(DISK_SHARE))))
 }

@@ -68,6 +68,7 @@ pub(super) async fn bars(
                 continue;
             }
         };
+
         let (route, body) = match records {
             1 => ("produce", payload.clone()),
             _ => (
@@ -81,6 +82,7 @@ pub(super) async fn bars(
             body: body.into(),
             records: records as u64,
         });
+
         let cluster = bench.cluster;
         let until = Until::Time(bench.args.slot());
         let rpc = Rc::new(
@@ -88,6 +90,7 @@ pub(super) async fn bars(
                 .producer(TOPIC, connections, (records, RECORD_BYTES))
                 .await?,
         );
+
         let sides = bench.turns().of_two(name, async |side| {
             cluster.fresh(TOPIC, PARTITIONS).await?;
             match side {
@@ -96,6 +99,7 @@ pub(super) async fn bars(
             }
         });
         let [over_http, over_rpc] = &sides.await?;
+
         let rates = [over_http, over_rpc].map(|side| each(side, Slot::records_per_s));
         compare(&mut bars, name, rates, Bound::AtLeast(least));
         figures.insert(

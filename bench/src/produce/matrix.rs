@@ -59,6 +59,7 @@ pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigErr
                 .cluster
                 .producer(TOPIC, concurrent, (batch, RECORD_BYTES));
             let caller = Rc::new(caller.await?);
+
             let cpu = bench.cluster.cpu();
             let until = Until::Time(bench.args.slot());
             let mut slots = Vec::new();
@@ -68,12 +69,14 @@ pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigErr
                     slots.push(slot);
                 }
             }
+
             let rates: Vec<f64> = slots.iter().map(drive::Slot::records_per_s).collect();
             let cpus: Option<Vec<f64>> = slots.iter().map(drive::Slot::cpu_s_per_million).collect();
             let rates = Pairs::of(&rates);
             let rate = rates.map_or(1.0, |r| r.median) / batch as f64 * TIMED_AT;
             let time = bench.args.slot() * 2;
             let timed = drive::open(&caller, concurrent, rate, time, cpu, bench.stop).await?;
+
             rows.push(Row {
                 nodes,
                 concurrent,
@@ -106,6 +109,7 @@ pub fn text(rows: &[Row]) -> String {
         ">max ms",
         ">stolen %",
     ]);
+
     let whole = |value: f64| format!("{value:.0}");
     let ms = |us: u64| format!("{:.2}", us as f64 / 1_000.0);
     for row in rows {

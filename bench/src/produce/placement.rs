@@ -55,6 +55,7 @@ pub(super) async fn keyed(
                 produce_slot(bench, KEYED_PARTITIONS, records, marks).await
             })
             .await?;
+
         let bare: Vec<_> = bare.into_iter().skip(1).collect();
         let other = if records == 1 { &bare } else { &sides[1] };
         if !other.is_empty() {
@@ -62,6 +63,7 @@ pub(super) async fn keyed(
             let bound = if has_bare { Bound::None } else { KEYED_SHARE };
             compare(&mut bars, name, rates, bound);
         }
+
         let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]), "bare": has_bare.then(|| slots(&bare)) });
         figures.insert(format!("keys_{records}"), told);
         if records > 1 && bench.args.cluster.server.is_empty() {
@@ -69,6 +71,7 @@ pub(super) async fn keyed(
             figures.insert("keys_bare_disk_share".into(), json!(share));
         }
     }
+
     for (partitions, least) in KEYED_OVER_ONE {
         let name =
             format!("keys over {partitions} partitions, one record a call: share of one partition");
@@ -151,6 +154,7 @@ pub(super) async fn spread(
     if !bench.args.wants(&name) {
         return Ok(None);
     }
+
     eprintln!("measuring: {name}");
     let mut runs = Vec::new();
     let mut deviations = Vec::new();
@@ -170,6 +174,7 @@ pub(super) async fn spread(
             )
             .await?,
         );
+
         let topic = call(
             "looking at the topic",
             cluster.client().describe_topic(TOPIC).await,
@@ -185,6 +190,7 @@ pub(super) async fn spread(
                 partition.hwm * RECORD_BYTES as u64;
         }
     }
+
     let told = json!({ "produce": slots(&runs), "bytes_by_node": bytes_by_node });
     figures.insert(format!("spread_{nodes}"), told);
     Ok(Some(Bar::median(

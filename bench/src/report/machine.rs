@@ -126,6 +126,7 @@ impl Disk {
         let Ok(meta) = fs::metadata(dir) else {
             return unknown;
         };
+
         let number = format!(
             "{}:{}",
             nix::sys::stat::major(meta.dev()),
@@ -138,6 +139,7 @@ impl Disk {
                 ..unknown
             };
         };
+
         // A partition has no queue of its own; the disk that it is on has.
         let whole = Some(block.join("queue"))
             .filter(|q| q.exists())
@@ -147,6 +149,7 @@ impl Disk {
                 .map_or_else(|| UNKNOWN.into(), |n| n.to_string_lossy().into_owned())
         };
         let entry = |parts: &str| -> String { line(whole.join(parts)) };
+
         Self {
             device: name(&block),
             model: entry("device/model"),

@@ -93,6 +93,7 @@ impl Measured {
         let program = super::place::program(args.narad.as_ref());
         let certs = dir.path().join("certs");
         certificates(&program, &certs, &[&["node", "b1"]])?;
+
         let flags = [
             "--certs-dir",
             &certs.to_string_lossy(),
@@ -101,12 +102,14 @@ impl Measured {
         ];
         let mut own = Cluster::start_with(&program, dir.path(), 1, &[&flags, more].concat())?;
         own.keep = args.keep;
+
         let holder = Principal::Node(NodeId("b1".into()));
         let tls = Tls::load(&certs, holder, TlsMode::Required).map_err(std::io::Error::other)?;
         let credentials = Credentials {
             tls: Some(tls),
             login: None,
         };
+
         let node = Self {
             client: Client::secure(
                 Glommio,

@@ -153,6 +153,7 @@ pub async fn closed<C: Caller + 'static>(
     let begun = Rc::new(Cell::new(0_u64));
     let before = cpu.seconds();
     let began = Instant::now();
+
     let mut tasks = Vec::with_capacity(concurrent);
     for at in 0..concurrent {
         let caller = caller.clone();
@@ -175,9 +176,11 @@ pub async fn closed<C: Caller + 'static>(
             }
         }));
     }
+
     for task in tasks {
         task.await;
     }
+
     let seconds = began.elapsed().as_secs_f64();
     stop.check()?;
     tally.slot(caller.record_bytes(), seconds, (before, cpu.seconds()))
@@ -216,6 +219,7 @@ pub async fn open_while<C: Caller + 'static>(
     let room = std::sync::Arc::new(Semaphore::new(OPEN_IN_FLIGHT));
     let before = cpu.seconds();
     let began = Instant::now();
+
     for n in (0..).take_while(|n| more(*n)) {
         let due = began + Duration::from_secs_f64(n as f64 / rate);
         let early = due.saturating_duration_since(Instant::now());
@@ -225,6 +229,7 @@ pub async fn open_while<C: Caller + 'static>(
         if stop.wanted() || tally.failed.get() > 0 {
             break;
         }
+
         let permit = room.clone().acquire_owned().await;
         let caller = caller.clone();
         let tally = tally.clone();
@@ -235,9 +240,11 @@ pub async fn open_while<C: Caller + 'static>(
         })
         .detach();
     }
+
     let all = u32::try_from(OPEN_IN_FLIGHT).expect("it fits");
     let _ended = room.acquire_many(all).await;
     stop.check()?;
+
     let seconds = began.elapsed().as_secs_f64();
     tally.slot(caller.record_bytes(), seconds, (before, cpu.seconds()))
 }

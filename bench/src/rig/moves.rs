@@ -206,6 +206,7 @@ impl Mover {
             let Some(id) = ids.iter().find(|id| !has_ended(id)) else {
                 return Ok(view.finished);
             };
+
             self.stop.check()?;
             if began.elapsed() > within {
                 let running = view
@@ -240,6 +241,7 @@ impl Mover {
             )?;
             Ok::<_, RigError>(self.target(&owner, route, &members.leader))
         };
+
         // A partition has to leave the leader before it can move there.
         if route == Route::Leader && target().await?.is_none() {
             Box::pin(self.once(topic, Route::Next, bytes, bandwidth)).await?;
@@ -248,11 +250,13 @@ impl Mover {
             let why = "the leader has changed or is gone; --keep leaves the nodes' logs";
             return Err(RigError::Failed(why.into()));
         };
+
         let (id, ..) = self.order(topic, 0, target).await?;
         let speed = Some(bandwidth)
             .filter(|set| *set > 0)
             .unwrap_or(SLOWEST_BYTES_PER_S);
         let within = MOVED_WITHIN + Duration::from_secs_f64(PATIENCE * bytes as f64 / speed as f64);
+
         let answered = Instant::now();
         let mut ended = self.ended(&[id], within, LOOK_AT_ONE_EVERY).await?;
         Ok((answered, ended.remove(0)))

@@ -148,6 +148,7 @@ impl Ring {
         let mut idle = Vec::from_iter(0..DEPTH);
         let mut flying = 0;
         let mut result = Ok(());
+
         loop {
             for slot in idle.drain(..).filter(|_| result.is_ok()) {
                 let (at, from) = match held[slot] {
@@ -157,6 +158,7 @@ impl Ring {
                         None => continue,
                     },
                 };
+
                 let bytes = &mut buffers[slot][..part(at)];
                 let entry = match from {
                     Some(from) => {
@@ -172,6 +174,7 @@ impl Ring {
                 unsafe { self.push(entry, slot) };
                 flying += 1;
             }
+
             if flying == 0 {
                 return result;
             }

@@ -101,6 +101,7 @@ pub(super) async fn bandwidth(
         .map(|_| Aligned::new(shape.batch))
         .collect();
     let mut positions = (0..).step_by(shape.batch);
+
     let mut seed = 0;
     let before = log.stats();
     let raw = async || {
@@ -112,11 +113,13 @@ pub(super) async fn bandwidth(
         }
         Ok(watch.stop(shape.turn_bytes as u64))
     };
+
     let append = async || {
         seed += 1;
         append_all(log.clone(), *shape, seed).await
     };
     let (raw, ours) = Turns::warm(pairs).of_pair(shape.name, raw, append).await?;
+
     let stats = log.stats();
     let with_making = |(log, making): &(Sample, Sample)| Sample {
         seconds: log.seconds + making.seconds,
@@ -124,6 +127,7 @@ pub(super) async fn bandwidth(
     };
     let with_making: Vec<_> = ours.iter().map(with_making).collect();
     let (ours, making): (Vec<_>, Vec<_>) = ours.into_iter().unzip();
+
     let name = format!("{}, preallocated", shape.name);
     figures.insert(
         name.clone(),
@@ -140,8 +144,10 @@ pub(super) async fn bandwidth(
             "filled_bytes": stats.filled_bytes - before.filled_bytes,
         }),
     );
+
     place.remove(log).await?;
     std::fs::remove_file(&path)?;
+
     let bound = if shape.batch < 1 << 20 {
         Bound::None
     } else {
@@ -191,6 +197,7 @@ pub(super) async fn single(
     let path = place.dir().join("raw");
     let file = disk::create(&path, Space::Written, SINGLE_SPACE_BYTES)?;
     let mut ring = Ring::new()?;
+
     // The log's own size of such a write, in whole blocks: found, not assumed.
     let before = log.stats();
     log.append(records(0, 1, RECORD_BYTES), None).await?;
@@ -200,6 +207,7 @@ pub(super) async fn single(
     log.append(records(0, 1, RECORD_BYTES), None).await?;
     let len = log.stats().written_bytes - second.written_bytes;
     assert!(len > 0 && len < first_block, "an append writes its blocks");
+
     let buffer = Aligned::new(len as usize);
     let mut at = 0;
     let raw = async || {
@@ -210,6 +218,7 @@ pub(super) async fn single(
         })
         .await
     };
+
     let append = async || {
         let ready: Vec<_> = (0..SINGLE_APPENDS as u64)
             .map(|n| records(n, 1, RECORD_BYTES))
@@ -221,9 +230,11 @@ pub(super) async fn single(
         glommio::timer::sleep(REST).await;
         sample
     };
+
     let (raw, ours) = Turns::warm(pairs)
         .of_pair("one 1 KiB append", raw, append)
         .await?;
+
     let stats = log.stats();
     let name = "one 1 KiB append, written".to_owned();
     figures.insert(
@@ -237,6 +248,7 @@ pub(super) async fn single(
             "filled_bytes": stats.filled_bytes,
         }),
     );
+
     place.remove(log).await?;
     std::fs::remove_file(&path)?;
     let [ours, raw] = [ours, raw].map(|side| each(&side, |sample| sample.each_us));
@@ -272,11 +284,13 @@ pub(super) async fn shared(
     let mut per_sync = Vec::with_capacity(pairs);
     let done = Rc::new(Cell::new(0_u64));
     let mut rates = Vec::with_capacity(pairs);
+
     for turn in 0..pairs as u64 {
         // Records are generated before the clock starts.
         let ready: Vec<Vec<Record>> = (0..APPENDERS as u64)
             .map(|appender| records(turn << 32 | appender, APPENDS_EACH, RECORD_BYTES))
             .collect();
+
         let before = log.stats();
         let began = Instant::now();
         let appenders = ready.into_iter().map(|records| {
@@ -291,16 +305,19 @@ pub(super) async fn shared(
             }
         });
         try_join_all(appenders).await?;
+
         rates.push((APPENDERS * APPENDS_EACH) as f64 / began.elapsed().as_secs_f64());
         let after = log.stats();
         per_sync
             .push((after.appends - before.appends) as f64 / (after.syncs - before.syncs) as f64);
     }
+
     assert_eq!(
         done.get(),
         log.hwm().0,
         "what was acked is visible, and nothing else"
     );
+
     let name = format!("{APPENDERS} appenders, appends a sync");
     figures.insert(name.clone(), json!({"appends_per_s": median(&rates)}));
     place.remove(log).await?;

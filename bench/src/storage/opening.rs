@@ -34,14 +34,17 @@ pub(super) async fn growth(
     let mut log = Log::create(place.dir(), copy, &options).await?;
     let mut reports: Vec<RecoveryReport> = Vec::new();
     let mut times = Vec::new();
+
     for bytes in [small, large] {
         fill(&log, bytes, stop).await?;
         listed(&log).await?;
         // Nothing is closed or trimmed, as after a crash.
         drop(log);
+
         let began = Instant::now();
         let (again, report) = Log::open(place.dir(), copy, &options).await?;
         times.push(began.elapsed().as_secs_f64() * 1e3);
+
         figures.insert(
             format!("opening {} MiB", bytes >> 20),
             json!({
@@ -56,6 +59,7 @@ pub(super) async fn growth(
         log = again;
     }
     place.remove(log).await?;
+
     let growth = |of: fn(&RecoveryReport) -> f64| of(&reports[1]) / of(&reports[0]);
     Ok(vec![
         Bar::single(

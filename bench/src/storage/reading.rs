@@ -41,12 +41,14 @@ pub(super) async fn sequential(
     }
     log.close().await?;
     let (log, _) = Log::open(place.dir(), copy, &Options::default()).await?;
+
     let mut files = Vec::new();
     let mut ring = Ring::new()?;
     let mut buffers = chunks(Aligned::new);
     for (path, len) in log.durable_files() {
         files.push((disk::open(&path)?, len));
     }
+
     let raw = async || {
         let watch = Watch::start();
         for (file, len) in &files {
@@ -54,9 +56,11 @@ pub(super) async fn sequential(
         }
         Ok(watch.stop(files.iter().map(|(_, len)| len).sum()))
     };
+
     let name = "sequential read";
     let read = async || read_all(log.clone()).await;
     let (raw, ours) = Turns::warm(pairs).of_pair(name, raw, read).await?;
+
     figures.insert(name.into(), json!({"sides": sides(&ours, &raw)}));
     place.remove(log).await?;
     Ok(Bar::paired(name, &shares(&ours, &raw), BANDWIDTH))

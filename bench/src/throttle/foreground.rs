@@ -85,6 +85,7 @@ impl Running {
             let link = connect_link(&Glommio, addr, CALL_DEADLINE).await;
             links.push(call("connecting", link)?);
         }
+
         let load = Rc::new(Foreground {
             links,
             epoch: Instant::now(),
@@ -98,6 +99,7 @@ impl Running {
             stopped: Cell::new(false),
             failure: RefCell::default(),
         });
+
         let mut consumers = Vec::new();
         for addr in addrs().take(CONSUMERS) {
             let link = connect_link(&Glommio, addr, CALL_DEADLINE).await;
@@ -107,6 +109,7 @@ impl Running {
                 async move { load.consume(&link).await },
             ));
         }
+
         Ok(Self {
             load,
             consumers,

@@ -56,6 +56,7 @@ impl Worker {
         ]
         .concat();
         let publish = method([0, 60, 0, 40], &[&[0, 0, 0], &queue, &[0]]);
+
         let mut worker = Self {
             stream,
             frame: Vec::new(),
@@ -67,6 +68,7 @@ impl Worker {
             .concat(),
             take: method([0, 60, 0, 20], &[&[0, 0], &queue, &short("w"), &[8], &none]),
         };
+
         let login = method(
             [0, 10, 0, 11],
             &[
@@ -86,6 +88,7 @@ impl Worker {
         let confirms = method([0, 85, 0, 10], &[&[0]]);
         let declare = method([0, 50, 0, 10], &[&[0, 0], &queue, &[2], &quorum]);
         let prefetch_one = method([0, 60, 0, 10], &[&[0, 0, 0, 0, 0, 1, 0]]);
+
         for (request, answer) in [
             (b"AMQP\0\0\x09\x01".into(), [0, 10, 0, 10]),
             (login, [0, 10, 0, 30]),

@@ -48,11 +48,13 @@ fn serve(streams: &[TcpStream], mut store: impl FnMut(usize) -> io::Result<()>) 
         "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{job}",
         job.len()
     );
+
     let mut fds = Vec::new();
     for stream in streams {
         stream.set_nodelay(true)?;
         fds.push(PollFd::new(stream.as_fd(), PollFlags::POLLIN));
     }
+
     let mut request = [0; 2 * BODY.len()];
     let mut producers = Vec::new();
     loop {
@@ -68,6 +70,7 @@ fn serve(streams: &[TcpStream], mut store: impl FnMut(usize) -> io::Result<()>) 
                 _ => return Err(io::Error::other("a request has come in pieces")),
             }
         }
+
         if !producers.is_empty() {
             store(producers.len())?;
         }

@@ -64,6 +64,7 @@ impl Worker {
                 b"reserve\r\n".into(),
             ),
         };
+
         let mut worker = Self {
             kind,
             stream,
@@ -85,6 +86,7 @@ impl Worker {
             let hello = format!("CONNECT {{\"verbose\":false}}\r\nSUB in.{number} 1\r\n");
             self.stream.write_all(hello.as_bytes()).await?;
         }
+
         match self.kind {
             Kind::Redis(_) if number == 0 => {
                 self.stream
@@ -154,16 +156,20 @@ impl Worker {
             Kind::Nats => [&["MSG", "{"], &["MSG"], &[""], &[]],
             _ => [&["INSERTED"], &["RESERVED"], &[""], &["DELETED"]],
         };
+
         self.stream.write_all(&self.produce).await?;
         self.expect(stored).await?;
+
         let has_ack = !self.ack.is_empty();
         self.ack.extend(&self.take);
         self.stream.write_all(&self.ack).await?;
         if has_ack {
             self.expect(acked).await?;
         }
+
         let id = self.expect(id).await?.to_owned();
         check_body(self.expect(body).await?.as_bytes())?;
+
         let word = |nth| id.split(' ').nth(nth).unwrap_or_default();
         self.ack = match self.kind {
             Kind::Redis(_) => redis(&[b"XACK", self.queue.as_bytes(), b"g", id.as_bytes()]),
