@@ -253,6 +253,7 @@ impl Modules {
                 }
             }
         }
+
         let on_circle = edges.iter().filter(|((from, to), _)| {
             let mut reached = BTreeSet::new();
             let mut open = vec![to];
@@ -262,6 +263,7 @@ impl Modules {
             }
             reached.contains(from)
         });
+
         on_circle
             .map(|((from, to), (module, path))| {
                 format!(
@@ -381,6 +383,7 @@ fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
         let asked = ["if *", "while !*", "while *", "if !*"];
         copied || asked.iter().any(|begin| before.starts_with(begin))
     };
+
     let mut seen = 0;
     let mut look = |path: &Path, text: &str| {
         // openraft's own kind of watch has to hand the guard on.
@@ -394,10 +397,12 @@ fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
             }
         }
     };
+
     for dir in PROGRAM.into_iter().chain(["node/raft"]) {
         each_source(&root().join(dir).join("src"), &mut look);
     }
     assert!(seen >= 5, "{seen}");
+
     assert!(!harmless(
         "mover.reconcile(&meta.borrow_and_update().clone());"
     ));
@@ -418,6 +423,7 @@ fn decisions_know_nothing_of_the_machine() {
             "narad-core must not use {dependency}"
         );
     }
+
     let lib = std::fs::read_to_string(core.join("src/lib.rs")).expect("a crate");
     for attribute in ["#![no_std]", "#![forbid(unsafe_code)]"] {
         assert!(
@@ -425,6 +431,7 @@ fn decisions_know_nothing_of_the_machine() {
             "{attribute} is missing"
         );
     }
+
     // Anybody could bring the standard library back by name.
     let mut looked_at = 0;
     each_source(&core.join("src"), &mut |path, text| {

@@ -90,6 +90,7 @@ impl World {
                 client.pause_rebalance(Some(true)).await
             })
         })?;
+
         if self
             .load
             .topics
@@ -99,6 +100,7 @@ impl World {
             self.order(Action::Resume)?;
         }
         self.audit_waiting_jobs()?;
+
         if access::tls().is_some() {
             let recorder = self.load.recorder.clone();
             self.until(|world| {
@@ -107,15 +109,18 @@ impl World {
             let logins = self.until(|world| world.logins());
             recorder.get().violations.extend(logins.err());
         }
+
         // With them, "all consumed" shows that each partition takes records and gives them out.
         for key in self.keys() {
             self.until(|world| world.append(0, key, 0))?;
         }
+
         let files = self.until(|world| {
             world.age_staging();
             world.files()
         });
         self.load.recorder.get().violations.extend(files.err());
+
         // Twice: what waits in a WAL is told with a delay.
         self.until(|world| {
             world.rest()?;
@@ -123,7 +128,9 @@ impl World {
             world.rest()
         })?;
         drop(consumers);
+
         self.until(|world| world.read_logs())?;
+
         self.machines
             .iter_mut()
             .for_each(crate::machine::Machine::kill);
@@ -167,6 +174,7 @@ impl World {
                 || format!("not dispatched: {member:?}"),
             )?;
         }
+
         self.agreed()?
             .iter()
             .filter(|topic| topic.name != setup::SCRATCH)
@@ -254,6 +262,7 @@ impl World {
             }
             Ok(moves)
         })?;
+
         self.load.recorder.get().count("moves: completed", moves);
         Ok(())
     }
@@ -310,6 +319,7 @@ fn what_is_not_at_rest_is_named() {
         change(&mut partition);
         partition
     };
+
     assert_eq!(at_rest(&good), Ok(()));
     for (partition, kind) in [
         (changed(|partition| partition.known = false), "not served"),
@@ -323,6 +333,7 @@ fn what_is_not_at_rest_is_named() {
     ] {
         assert!(at_rest(&partition).unwrap_err().starts_with(kind));
     }
+
     let views = [changed(|partition| partition.owner = "n2".into()), good].map(|partition| {
         vec![TopicView {
             partitions: vec![partition],

@@ -33,6 +33,7 @@ fn round() {
         let is_always_old = std::env::var_os("NARAD_CHAOS_ALWAYS_OLD").is_some();
         let options = plan::options(seed, std::env::var(OLD_PROGRAM).ok(), is_always_old);
         let mut world = World::with(dir, number("NARAD_CHAOS_NODES") as usize, seed, &options);
+
         let played = begin(&mut world, &options).and_then(|()| {
             world.add_waiting_jobs()?;
             world.start(&[Job::Operate]);
@@ -52,6 +53,7 @@ fn round() {
                 })
         });
         world.load.recorder.get().violations.extend(played.err());
+
         let mut verdict = world.finish();
         verdict.counts.extend([
             ("rounds".into(), 1),
@@ -142,9 +144,11 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
         begin(&mut world, options).unwrap();
         play_all(&mut world, lines);
         world.until(|world| has_every_kind(world)).unwrap();
+
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
+
         for (is_expected, counter) in [
             (true, "moves: completed"),
             (true, "records: deliveries with headers"),
@@ -259,17 +263,21 @@ fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
                 world.until(|world| world.append(0, key, 0)).unwrap();
             }
         };
+
         world.start(&[Job::Produce, Job::Consume, Job::Hold]);
         world.order(Action::Pause).unwrap();
+
         // Nobody can consume these, so the purge has something to end, and the next ones have to
         // outlast it.
         append_to_all(&mut world);
         world.order(Action::Purge).unwrap();
         append_to_all(&mut world);
+
         world.aim = Some(PURGED);
         play_all(&mut world, &[("source_report", 0, &[(Blackout, Source)])]);
         world.aim = Some(SQS_QUEUE);
         play_all(&mut world, &[("install", 500, &[(Delay, Target)])]);
+
         world.order(Action::Resume).unwrap();
         for counter in [sqs::SENT, sqs::DELETED] {
             wait_for(counter, || {
@@ -283,6 +291,7 @@ fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
                     .filter(|count| *count >= 20)
             });
         }
+
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
@@ -339,6 +348,7 @@ fn runs_no_job_twice(options: &Options, restarts: usize) {
     sandboxed(|dir| {
         let mut world = pause_planner(World::with(dir, 3, 1, options));
         world.start(&[Job::Hold, Job::Produce, Job::Consume]);
+
         let mut answered = 0;
         for host in 0..restarts {
             world.load.clone().hold_across(|| move_all(&mut world));
@@ -352,10 +362,12 @@ fn runs_no_job_twice(options: &Options, restarts: usize) {
                 world.load.recorder.get().outages.push(Span(began, now()));
             });
         }
+
         for [yes, no] in world.machines.iter().map(|machine| machine.handovers()) {
             assert_eq!(no, 0, "unanswered handovers");
             answered += yes;
         }
+
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
@@ -411,10 +423,12 @@ fn leftovers_damage_and_deaths_are_found_out() {
                 .unwrap();
             fs::remove_dir(data.join(left)).unwrap();
         }
+
         world.machines[0].signal(Signal::SIGKILL);
         let sealed = &damage::segments(&list(&data.join("partitions"))[0])[0];
         // The world's recorder is not told.
         damage::flip_at(sealed, 100_000, 0, &Recorder::default()).unwrap();
+
         let found = world.finish().violations;
         for kind in ["node ended", "damage", "lost", "frontier ahead of acks"] {
             assert!(

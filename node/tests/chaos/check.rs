@@ -41,6 +41,7 @@ pub(crate) fn check(history: &mut History) {
             Err(violation) => history.violations.push(violation),
         }
     }
+
     let lost = history
         .violations
         .iter()
@@ -103,6 +104,7 @@ fn losses(history: &History) -> Vec<Finding> {
             .next()
             .is_some()
     };
+
     let acknowledged = history
         .sent
         .iter()
@@ -191,6 +193,7 @@ fn copies(history: &History) -> Vec<Finding> {
             .into_iter()
             .map(|((place, id), journey)| ((topic_of(place), id), (place, journey))),
     );
+
     places
         .iter()
         .filter(|(_, places)| places.len() > 1)
@@ -199,6 +202,7 @@ fn copies(history: &History) -> Vec<Finding> {
             if sent.extras.has_id && *topic == sent.topic {
                 return stored_again(history, *id, places);
             }
+
             let reason = if !sent.extras.has_id && places.len() <= sent.attempts {
                 "sent again by its producer"
             } else if places

@@ -85,6 +85,7 @@ pub(crate) fn flip(
         Part::Vote => data.join("raft/vote"),
         Part::Snapshot => data.join("raft/snapshot"),
     };
+
     let file = fs::read(&path).ok()?;
     let within = if matches!(part, Part::Sealed | Part::Active | Part::Wal) {
         let frames = frames(&file);
@@ -100,6 +101,7 @@ pub(crate) fn flip(
             .len()
             .min(512 * (1 + file.chunks(512).rposition(|block| block != [0; 512])?))
     };
+
     flip_at(
         &path,
         rng.random_range(within),
@@ -127,6 +129,7 @@ pub(crate) fn flip_at(path: &Path, at: usize, bit: u8, recorder: &Recorder) -> O
                 .filter(|at| bytes[*at] == b'r')
                 .filter_map(|at| id_at(&bytes[at..]))
                 .collect();
+
             let mut history = recorder.get();
             match key_of(dir) {
                 Some((topic, _)) if history.is_child(topic) => {
@@ -141,6 +144,7 @@ pub(crate) fn flip_at(path: &Path, at: usize, bit: u8, recorder: &Recorder) -> O
             }
         }
     }
+
     say(format_args!(
         "  flipping bit {bit} of byte {at} of {}",
         path.display()

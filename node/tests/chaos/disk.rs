@@ -289,6 +289,7 @@ impl Disk {
                 .success()
                 .then_some(())
         });
+
         let mut state = self.drive.0.lock().unwrap();
         let mut dropped = 0;
         for (mut at, bytes) in std::mem::take(&mut state.cache) {
@@ -305,6 +306,7 @@ impl Disk {
         }
         state.health = Health::Good;
         drop(state);
+
         if self.kind.mkfs.contains("^has_journal") {
             // As a boot does. 1 means that it has corrected something.
             let checked = command("e2fsck -fy")
@@ -313,6 +315,7 @@ impl Disk {
                 .unwrap();
             assert!(matches!(checked.status.code(), Some(0 | 1)), "{checked:?}");
         }
+
         self.mount();
         dropped
     }

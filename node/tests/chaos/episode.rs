@@ -55,6 +55,7 @@ impl World {
             cast.key,
             cast.hosts.map(|host| host + 1)
         ));
+
         let began = now();
         let held = self.reach(episode.step, &cast);
         // The way to some steps has faults of its own.
@@ -63,16 +64,19 @@ impl World {
         } else {
             began
         };
+
         let done =
             (held.is_some() || episode.step == ANY_TIME) && self.strike(episode, &cast, held);
         say(if done { "  healing" } else { "  missed" });
         let healed = self.heal();
+
         let mut history = self.load.recorder.get();
         history.outages.push(Span(began, now()));
         let faults = || episode.faults.iter().map(|(fault, _)| *fault);
         if struck == began || faults().any(Fault::breaks_connections) {
             history.breaks.push(Span(struck, now()));
         }
+
         if faults().any(|fault| fault == Fault::Clock) {
             history.leaps.push(Span(struck, now()));
             for (span, _) in &mut history.clocks {
@@ -118,6 +122,7 @@ impl World {
             .ask(async |client| Ok((client.describe_topic(&name).await?, client.members().await?)))
             .ok()?;
         let host = |id: &str| self.machines.iter().position(|machine| machine.id() == id);
+
         // The party gives as often as it takes.
         let party = self
             .party
@@ -132,6 +137,7 @@ impl World {
                 .as_ref()
                 .is_none_or(|(party, gives)| (id == party) != *gives)
         };
+
         let partition = topic
             .partitions
             .iter()
@@ -144,12 +150,14 @@ impl World {
                 member.id != partition.owner && !member.draining && member.status == "alive"
             })
             .filter(|member| may_take(&member.id));
+
         let source = host(&partition.owner)?;
         let target = host(&targets.choose(&mut self.rng)?.id)?;
         let leader = host(&view.leader)?;
         let other = (0..self.machines.len())
             .filter(|host| ![source, target, leader].contains(host))
             .choose(&mut self.rng);
+
         Some(Cast {
             topic: name,
             key: (topic.id, partition.index),
@@ -170,11 +178,13 @@ impl World {
             }
         })
         .ok()?;
+
         if step == ANY_TIME {
             drop(steps);
             sleep_ms(self.rng.random_range(0..1_000));
             return None;
         }
+
         let next = |step: &str| {
             // Enough for a forced promotion.
             let until = Instant::now() + Duration::from_secs(20);
@@ -193,6 +203,7 @@ impl World {
                 }
             }
         };
+
         for &(earlier, nudge) in detour(step) {
             let held = next(earlier)?;
             match nudge {
@@ -216,12 +227,14 @@ impl World {
             held = None;
             sleep_ms(episode.after_ms);
         }
+
         let mut all = true;
         for &(fault, role) in &episode.faults {
             if self.inject(fault, cast.host(role), cast).is_none() {
                 all = false;
                 continue;
             }
+
             let mut history = self.load.recorder.get();
             history.count(format!("faults: {fault:?}"), 1);
             let roles = if fault == Fault::Blackout {
@@ -233,6 +246,7 @@ impl World {
                 history.count(cell(episode.step, fault, role), 1);
             }
         }
+
         let has = |wanted| episode.faults.iter().any(|(fault, _)| *fault == wanted);
         if let Some(held) = held.take_if(|_| !has(Fault::Delay))
             && has(Fault::Error)
@@ -253,6 +267,7 @@ impl World {
             Fault::FullDisk | Fault::WriteErrors | Fault::DeadDisk
         );
         machine.trouble.raft |= fault.damages_raft();
+
         match fault {
             Fault::Error | Fault::Delay => {}
             Fault::Kill => machine.kill(),

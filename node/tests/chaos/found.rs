@@ -26,6 +26,7 @@ fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
     sandboxed(|dir| {
         let mut world = without_planner(dir, 3);
         let raft = world.machines[0].data().join("raft");
+
         // Enough entries for a snapshot.
         world
             .until(|world| {
@@ -41,6 +42,7 @@ fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
                     .map_err(|error| error.to_string())
             })
             .unwrap();
+
         for (host, places) in [&[100][..], &[100], &[100, 4_196]].into_iter().enumerate() {
             world
                 .until(|world| {
@@ -52,6 +54,7 @@ fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
                         .ok_or("not all vote".into())
                 })
                 .unwrap();
+
             let machine = &mut world.machines[host];
             machine.kill();
             machine.trouble.raft = true;
@@ -64,8 +67,10 @@ fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
             for at in places {
                 flip_at(file, *at, 0, &world.load.recorder).unwrap();
             }
+
             world.heal().unwrap();
         }
+
         let verdict = world.finish();
         verdict.assert_clean();
         assert_eq!(verdict.counts["nodes: refused damaged Raft files"], 3);
@@ -109,6 +114,7 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
             )
         };
         let before = wait_for("it is a member", || life(&world));
+
         world.machines[3].kill();
         // With a log as long as the others' it could become the leader.
         wait_for("it is declared dead", || {
@@ -118,12 +124,14 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
                 .any(|member| member.id == id && member.status == "dead")
                 .then_some(())
         });
+
         // It registers, but the leader cannot send it the log.
         (0..3).for_each(|other| world.network.set(other, 3, Link::NoCalls));
         world.machines[3].start();
         wait_for("it registers", || life(&world).filter(|now| *now != before));
         crate::sandbox::sleep_ms(500);
         world.network.set_both(3, 0..3, Link::Cut);
+
         wait_for("it is given up", || {
             world
                 .ask(async |client| {
@@ -133,6 +141,7 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
                 .ok()
                 .filter(|view| view.members.len() == 3)
         });
+
         world.heal().unwrap();
         assert_ne!(world.machines[3].id(), id);
     });
@@ -178,6 +187,7 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
                 .find(|partition| partition.owner == ids[host]);
             (topic.id, owned.unwrap().index)
         });
+
         let order = |(_, index), host: usize| {
             let index = PartitionIndex(index);
             wait_for("the move is ordered", || {
@@ -191,6 +201,7 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
             order(key, host);
             wait_for(step, || steps.try_iter().find(|held| held.step == step))
         };
+
         let copying = hold(coming, 0, "prepare");
         // The first host has one shard, whose queue stands still at this step.
         let held = hold(leaving, 1, "source_close");
@@ -200,10 +211,12 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
             world.machines[0].log().contains(&opened).then_some(())
         });
         drop(held);
+
         wait_for("the log has a record", || {
             let id = world.append(0, coming, 0).ok()?;
             world.load.recorder.get().sent[id].committed
         });
+
         let began = now();
         world.machines[0].trouble_begins();
         world.machines[0].trouble.disk = true;
@@ -212,6 +225,7 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
             let _ = world.append(0, coming, 0);
             (world.machines[0].log().matches(&opened).count() > 1).then_some(())
         });
+
         world.heal().unwrap();
         world.load.recorder.get().outages.push(Span(began, now()));
         world.finish().assert_clean();
@@ -229,6 +243,7 @@ fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
             client.create_topic(name, 1, None, &settings).await?;
             let records = vec![Record::new(b"job".to_vec()); 2];
             client.produce_once(name, &records, None).await?;
+
             let ask = ConsumeRequest {
                 max_records: 2,
                 max_bytes: 1 << 20,
@@ -241,9 +256,11 @@ fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
             client.settle_once(name, &[got[1].lease], Settle::Ack).await
         })
         .unwrap();
+
         world.machines[0].signal(Signal::SIGTERM);
         sleep_ms(1_000);
         world.heal().unwrap();
+
         let topic =
             world.until(|world| world.ask(async |client| client.describe_topic("saved").await));
         assert_eq!(topic.unwrap().partitions[0].backlog.acked_ahead, 1);
@@ -329,27 +346,32 @@ mod long {
                 .partitions
                 .iter()
                 .find(|partition| partition.owner == world.machines[owner].id());
+
             let take_for = async |client: &setup::Client, ms: u64| {
                 let end = now() + ms * 1_000;
                 while now() < end {
                     load.take(client, topic, 200, 2_000).await;
                 }
             };
+
             for _ in 0..3 {
                 let consumers = load.start(crate::load::Job::Consume, 0);
                 wait_for("all is consumed", || world.rest().ok());
                 drop(consumers);
+
                 setup::block_on(async {
                     let [relayed, direct] =
                         [relay, owner].map(|host| setup::worker([setup::addr(host)]));
                     futures::join!(take_for(&relayed, 6_000), async {
                         take_for(&direct, 1_000).await;
                         pause(50).await;
+
                         let began = now();
                         world.network.set(owner, relay, Link::Cut);
                         let mut ids = (0..10)
                             .map(|_| load.recorder.get().new_record(topic.id, 0))
                             .collect();
+
                         produce(
                             &direct,
                             &load.recorder,
@@ -358,6 +380,7 @@ mod long {
                             &mut ids,
                         )
                         .await;
+
                         pause(1_700).await;
                         world.network.heal();
                         load.recorder.get().breaks.push(Span(began, now()));
@@ -367,6 +390,7 @@ mod long {
                     futures::join!(relayed.close(), direct.close());
                 });
             }
+
             world.finish().assert_clean();
         });
     }

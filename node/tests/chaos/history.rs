@@ -227,6 +227,7 @@ impl History {
             self.violations.push(format!("invented: at {place:?}"));
             return None;
         };
+
         let mut wanted = FullRecord {
             time: got.time,
             ..self.record(id)
@@ -235,6 +236,7 @@ impl History {
         if let (1.., Some(at)) = (wanted.extras.as_ref().fields().delay_ms, got.extras.at()) {
             wanted = wanted.at(at);
         }
+
         let sent = &self.sent[id];
         if sent.extras.has_id {
             // That node also notes when it accepted an id. A child gets no ids.
@@ -250,6 +252,7 @@ impl History {
             wanted = wanted.header(SALVAGED, "true");
             self.salvaged.insert(id, place);
         }
+
         if (&got.key, &got.value) != (&wanted.key, &wanted.value) {
             self.violations.push(format!("altered: {id} at {place:?}"));
         } else if *got != wanted && self.sqs_topic != Some(topic) {

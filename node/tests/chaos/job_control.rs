@@ -57,6 +57,7 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
     client
         .create_topic_with(WAITING, 1, None, &settings)
         .await?;
+
     let mut jobs = vec![WaitingJob::default(); JOBS];
     for first in (0..JOBS).step_by(10) {
         let fillers = std::iter::repeat_n(FullRecord::new(vec![b'x'; FILLER_BYTES]), FILLERS);
@@ -69,6 +70,7 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
             stored?;
         }
     }
+
     let ask = ConsumeRequest {
         max_records: 100,
         max_bytes: 1 << 20,
@@ -83,6 +85,7 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
             return Err(WireError::timeout(Duration::from_secs(10)));
         }
         left = left.saturating_sub(got.len());
+
         let mut fillers = Vec::new();
         for delivery in got {
             match number_of(&delivery.record) {
@@ -162,6 +165,7 @@ async fn end_all(
             Some(_) => {}
         }
     }
+
     let mut options = WorkerOptions::new(16);
     options.until_empty = true;
     options.visibility_ms = 10_000;
@@ -185,6 +189,7 @@ async fn end_all(
         }
         Ok(())
     };
+
     client
         .worker(&format!("{WAITING},{DEAD}"), options)
         .run(handler, pending())
@@ -221,6 +226,7 @@ impl World {
         if recorder.get().waiting.is_empty() {
             return Ok(());
         }
+
         self.machines.iter().for_each(Machine::note_unanswered);
         let mut is_damaged = false;
         let mut events = BTreeSet::new();
@@ -235,10 +241,12 @@ impl World {
             let excuses = history.excuses.iter().filter(|excuse| excuse.key == key);
             events.extend(excuses.map(|excuse| excuse.reason));
         }
+
         let is_excused = is_damaged || events.contains(PROMOTION);
         if !is_excused {
             self.await_compaction()?;
         }
+
         // A dead letter may have waited in an ingress WAL.
         let may_lose = is_damaged || recorder.get().counts.contains_key("faults: Flip(Wal)");
         self.until(|world| {
@@ -255,6 +263,7 @@ impl World {
             });
             lost.map_or(Ok(()), |number| Err(format!("lost: waiting job {number}")))
         })?;
+
         let jobs = std::mem::take(&mut recorder.get().waiting);
         for (number, breach) in jobs
             .iter()
@@ -272,6 +281,7 @@ impl World {
                     .push(format!("{breach}: waiting job {number}")),
             }
         }
+
         for name in [WAITING, DEAD] {
             self.until(|world| {
                 world.ask(async |client| match client.delete_topic(name).await {

@@ -153,6 +153,7 @@ fn a_thousand_consumers_wait_and_each_gets_its_record() {
                 );
             }
             assert!(sockets(node.pid()) > clients.len());
+
             let polls = join_all(
                 clients
                     .iter()
@@ -166,6 +167,7 @@ fn a_thousand_consumers_wait_and_each_gets_its_record() {
                     .await
                     .unwrap()
             });
+
             let offsets: std::collections::BTreeSet<_> = got
                 .into_iter()
                 .map(|result| result.unwrap()[0].lease.offset)
@@ -320,6 +322,7 @@ fn what_is_too_large_is_refused_in_words() {
             "x".repeat(1 << 20)
         );
         let long_body = "POST /v1/cluster/members/n1/decommission HTTP/1.1\r\nHost: narad\r\nContent-Length: 9999999999\r\n\r\n";
+
         for (port, sent, said) in [
             (RPC, announce(1 << 30), "are allowed"),
             (
@@ -334,6 +337,7 @@ fn what_is_too_large_is_refused_in_words() {
             let answer = last_words(send(node, port, &sent));
             assert!(answer.contains(said), "{said}: {answer:?}");
         }
+
         let large = [Record::new(vec![1; 2 << 20])];
         let refused =
             setup::block_on(async { patient(node).produce_once("loud", &large, None).await });
@@ -353,6 +357,7 @@ fn connections_leave_descriptors_for_logs_and_raft() {
         setup::block_on(async {
             let client = patient(node);
             round_trip(&client, 100).await;
+
             run(&mut command(&format!(
                 "prlimit --pid={} --nofile=200:",
                 node.pid()
@@ -365,6 +370,7 @@ fn connections_leave_descriptors_for_logs_and_raft() {
             wait_for("it says what is wrong", || {
                 node.log().contains("open files").then_some(())
             });
+
             round_trip(&client, 100).await;
             // These need new files: segments, and snapshots of the metadata.
             for _ in 0..20 {
@@ -388,6 +394,7 @@ fn half_open_connections_are_given_up_on_every_port() {
         let world = World::new(dir, 1, 1);
         let pid = world.machines[0].pid();
         let before = sockets(pid);
+
         let mut held = Vec::new();
         for (port, said) in [
             (RPC, ""),
@@ -408,6 +415,7 @@ fn half_open_connections_are_given_up_on_every_port() {
         wait_for("they are accepted", || {
             (sockets(pid) >= before + held.len() / 2).then_some(())
         });
+
         world.network.set_both(0, [1], Link::Cut);
         wait_for("they are given up", || {
             (sockets(pid) <= before).then_some(())

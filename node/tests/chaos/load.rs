@@ -173,6 +173,7 @@ impl Load {
             } else {
                 setup::worker(addrs)
             };
+
             while go_on.load(Relaxed) {
                 let (lives, rest_ms) = match job {
                     Job::Produce => (
@@ -202,6 +203,7 @@ impl Load {
                         4_000,
                     ),
                 };
+
                 rest(rng.random_range(0..rest_ms), go_on).await;
                 if !lives || rng.random_ratio(1, 20) {
                     break;
@@ -225,6 +227,7 @@ impl Load {
             visibility_ms,
             local_only: false,
         };
+
         let began = now();
         let got = if topic.name == SQS_QUEUE {
             sqs::receive(client, topic.id, visibility_ms).await?
@@ -235,6 +238,7 @@ impl Load {
                 .collect()
         };
         let call = Span(began, now());
+
         let mut held = Vec::new();
         let mut history = self.recorder.get();
         for (record, lease, handle) in got {
@@ -281,6 +285,7 @@ impl Load {
             let mut take_one = async || {
                 let client = client(host);
                 held.extend(self.take(&client, topic, 10, ACROSS_LEASE_MS).await?);
+
                 // This call also tells the node that the answer has arrived.
                 let view = client.describe_topic(&topic.name).await.unwrap();
                 let here = client.info().await.unwrap().id;
@@ -293,17 +298,20 @@ impl Load {
                     .all(|partition| partition.owner != here);
                 (owns_none || held.iter().any(is_here)).then_some(())
             };
+
             wait_for(
                 "a job is held at each owner",
                 || setup::block_on(take_one()),
             );
         }
+
         event();
         wait_for("the held jobs are acked", || {
             setup::block_on(async { self.settle(&client(0), topic, &held, Settle::Ack).await });
             // An ack whose answer was lost is never confirmed, so the frontiers tell.
             let view =
                 setup::block_on(async { client(0).describe_topic(&topic.name).await }).ok()?;
+
             let history = self.recorder.get();
             held.retain(|(index, lease, _)| {
                 let place = history.deliveries[*index].place;
@@ -322,6 +330,7 @@ impl Load {
         let Some(mut held) = self.take(client, topic, 200, 0).await else {
             return false;
         };
+
         held.shuffle(rng);
         for part in held.chunks(held.len().div_ceil(2).max(1)) {
             match rng.random_range(0..30) {
@@ -362,6 +371,7 @@ impl Load {
                 _ => self.settle(client, topic, part, Settle::Ack).await,
             }
         }
+
         // The sooner a deletion is seen, the better its time is known.
         if (topic.settings.retention_ms > 0 || rng.random_ratio(1, 10))
             && let Ok(view) = client.describe_topic(&topic.name).await
@@ -380,6 +390,7 @@ impl Load {
             Settle::Nack { delay_ms } if !is_sqs && delay_ms % 2 == 0 => Some(delay_ms),
             _ => None,
         };
+
         let results = if is_sqs {
             sqs::settle(client, held.iter().map(|(.., handle)| handle), how).await
         } else {
@@ -391,6 +402,7 @@ impl Load {
             let results = noted(&self.recorder, results).unwrap_or_default();
             results.iter().map(Result::is_ok).collect()
         };
+
         let mut history = self.recorder.get();
         for (nth, &(index, ..)) in held.iter().enumerate() {
             let delivery = &mut history.deliveries[index];
@@ -400,6 +412,7 @@ impl Load {
             // SQS confirms a delete with an outdated handle too, and does nothing.
             let may_be_outdated = is_sqs && delivery.free.0 <= now() + ROUNDING_US;
             let confirmed = results.get(nth) == Some(&true) && !may_be_outdated;
+
             let free = match how {
                 Settle::Ack => delivery.free,
                 Settle::Nack { delay_ms } => (after_ms(began, delay_ms), "given back"),
@@ -410,6 +423,7 @@ impl Load {
             } else {
                 free.min(delivery.free)
             };
+
             if is_sqs && matches!(how, Settle::Ack) {
                 history.count(sqs::DELETED, confirmed.into());
             }

@@ -123,9 +123,11 @@ impl Machine {
         if self.disk.is_dead() || self.is_held {
             return;
         }
+
         if let Some(at) = self.crashed.take() {
             self.excuse("not yet durable at a crash", at);
         }
+
         let mut node = Node::new(&self.program, &self.id(), &self.data(), 0);
         node.log_file = self.disk.dir.with_extension("log");
         node.starter.clone_from(&self.enter);
@@ -140,12 +142,14 @@ impl Machine {
         if std::mem::take(&mut self.restore) {
             node.set_all(&["--restored"]);
         }
+
         node.next_env = vec![
             // Earlier releases refuse the flag.
             ("NARAD_MOVERS".into(), "2".into()),
             ("NARAD_STEP_SOCKET".into(), steps::socket(&self.id())),
             ("NARAD_CLOCK_FILE".into(), self.clock()),
         ];
+
         node.start();
         self.node = Some(node);
         self.stopping = false;
@@ -157,6 +161,7 @@ impl Machine {
         let log = self.log();
         let last = log.lines().rev().take(3).collect::<Vec<_>>().join(" / ");
         let dismissed = self.recorder.get().dismissed.contains(&id);
+
         let why = match status.code() {
             Some(0) | None if self.stopping => return,
             Some(1..) if self.trouble.raft && last.contains("corrupt at byte") => {
@@ -180,6 +185,7 @@ impl Machine {
                 "ended without a cause"
             }
         };
+
         self.crashed
             .get_or_insert(self.trouble.since.unwrap_or_else(now));
         say(format_args!("  {id} {why}"));

@@ -15,10 +15,12 @@ impl Load {
         let Some(member) = members.choose(rng).map(|member| &member.id) else {
             return Ok(());
         };
+
         let topic = self.topics.choose(rng).unwrap();
         let partition = PartitionIndex(topic.partitions.choose(rng).unwrap().index);
         let whole = members.len() == self.hosts && members.iter().all(|member| !member.draining);
         let soon_ms = rng.random_range(0..150);
+
         let order = match rng.random_range(0..40) {
             which @ 0..3 if whole => {
                 self.recorder.get().dismissed.insert(member.clone());
@@ -65,6 +67,7 @@ impl Load {
                 client.delete_topic(SCRATCH).await.map(|()| "delete")?
             }
         };
+
         say(format_args!("  order: {order}"));
         self.recorder.get().count(format!("orders: {order}"), 1);
         Ok(())

@@ -57,11 +57,13 @@ pub(crate) fn order(history: &History) -> Vec<Finding> {
     );
     let first_received = |id| received.get(&id)?.iter().copied().min();
     let acks = grouped(history.acks.iter().map(|ack| (ack.id, ack)));
+
     let all = history.sent.iter().enumerate();
     let keys = grouped(all.filter_map(|(id, sent)| Some((sent.order_key?, id))));
     let pairs = keys
         .values()
         .flat_map(|ids| ids.iter().flat_map(|a| ids.iter().map(|b| (*a, *b))));
+
     pairs
         .filter(|&(first, next)| precedes(history, first, next))
         .filter_map(|(first, next)| {
@@ -73,6 +75,7 @@ pub(crate) fn order(history: &History) -> Vec<Finding> {
             if let Some(reason) = why_late(history, first, acks) {
                 return Some(Ok(format!("order: pairs with a late one, {reason}")));
             }
+
             let kind = match first_received(first).is_some_and(|before| before <= at) {
                 true => "key not done",
                 false => "out of order",

@@ -71,6 +71,7 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
         wait_for("the topic is made", || {
             ask(node, "topic create t --partitions 2")
         });
+
         let mut acked = Vec::new();
         let mut rng = StdRng::seed_from_u64(1);
         for (round, survival) in [0.0, 0.5].into_iter().enumerate() {
@@ -86,10 +87,12 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
                         .flat_map(|producer| producer.join().unwrap()),
                 );
             });
+
             node.signal(Signal::SIGSTOP);
             disk.set(Health::Dead);
             node.kill();
             disk.cut_power(survival, &mut rng);
+
             node.start_ready();
             // A record that was accepted into the ingress WAL comes a little later.
             wait_for(&format!("every record is on {:?}", disk.dir), || {
@@ -104,6 +107,7 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
                     .then_some(())
             });
         }
+
         node.log().contains("a power cut can lose")
     })
 }

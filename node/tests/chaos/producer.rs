@@ -121,6 +121,7 @@ pub(crate) async fn produce(
         .iter()
         .any(|record| record.extras.dedup_id().is_some());
     let partition = partition.filter(|_| !has_ids);
+
     let began = now();
     // SQS names no partition, and tells no place.
     let results: Vec<_> = if topic.name == SQS_QUEUE && partition.is_none() {
@@ -144,6 +145,7 @@ pub(crate) async fn produce(
             .map(|result| result.map(|stored| (stored.place, stored.is_duplicate)))
             .collect()
     };
+
     let mut results = results.into_iter();
     ids.retain(|&id| {
         let history = &mut *recorder.get();
@@ -159,6 +161,7 @@ pub(crate) async fn produce(
                 return sent.unsupported.is_none();
             }
         };
+
         let place = match place {
             Produced::Committed { partition, offset } => Some(((topic.id, partition.0), offset.0)),
             Produced::Accepted => None,
@@ -168,6 +171,7 @@ pub(crate) async fn produce(
             sent.committed = place;
             sent.is_taken_at_once = sent.attempts == 1;
         }
+
         history.answers.push(Answer {
             id,
             place,

@@ -66,10 +66,12 @@ impl World {
         self.offer_extras(false)?;
         self.play_with_old_node(&OLD_FAULTS[..2])?;
         self.offer_extras(false)?;
+
         let began = now();
         self.replace_old_program()?;
         self.offer_extras(true)?;
         let upgrade = Span(began, now());
+
         // A move that began before the upgrade may end without a handover.
         self.until(|world| {
             let moves = world.ask(async |client| client.moves().await)?.moves;
@@ -78,6 +80,7 @@ impl World {
                 .then_some(())
                 .ok_or(format!("stuck: {moves:?}"))
         })?;
+
         let mut history = self.load.recorder.get();
         history.upgrade = Some(upgrade);
         history.outages.push(upgrade);

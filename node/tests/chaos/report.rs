@@ -40,6 +40,7 @@ fn coverage(counts: &Counts) -> String {
     let mut text = String::from(
         "Faults by step, on source/target/leader/other. '.': not reached; '-': not possible.\n",
     );
+
     let mut reached = 0;
     let mut possible = 0;
     for faults in FAULTS.chunks(7) {
@@ -49,6 +50,7 @@ fn coverage(counts: &Counts) -> String {
                 .into_iter()
                 .chain(faults.iter().map(|fault| format!("{fault:?}"))),
         );
+
         for step in STEPS.into_iter().chain([ANY_TIME]) {
             let cells = faults.iter().map(|&fault| {
                 ROLES
@@ -69,6 +71,7 @@ fn coverage(counts: &Counts) -> String {
         }
         text += &format!("\n{table}\n");
     }
+
     let basic = STEPS
         .into_iter()
         .flat_map(|step| BASIC.map(|fault| (step, fault)));

@@ -55,18 +55,21 @@ pub(crate) fn sandboxed(test: impl FnOnce(&Path)) {
         run(&mut command("mount -t tmpfs none /dev/shm"));
         return test(Path::new(&dir));
     }
+
     let name = std::thread::current().name().unwrap().to_owned();
     let dir = std::env::var_os("NARAD_CHAOS_DIR")
         .map_or(env!("CARGO_TARGET_TMPDIR").into(), PathBuf::from)
         .join(name.replace("::", "-"));
     let _ = std::fs::remove_dir_all(&dir);
     std::fs::create_dir_all(&dir).unwrap();
+
     let mut inside = command(UNSHARE)
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", &name, "--include-ignored", "--nocapture"])
         .env(INSIDE, &dir)
         .spawn()
         .unwrap();
+
     let began = Instant::now();
     while inside.try_wait().unwrap().is_none() {
         if began.elapsed() > DEADLINE {
@@ -75,6 +78,7 @@ pub(crate) fn sandboxed(test: impl FnOnce(&Path)) {
         }
         sleep_ms(50);
     }
+
     assert!(
         inside.wait().unwrap().success(),
         "logs and disks are in {}",

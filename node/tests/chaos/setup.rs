@@ -131,6 +131,7 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
         Some(_) => format!("--certs-dir={}", access::CERTS_DIR),
         None => "--insecure".into(),
     };
+
     let own = [
         cluster,
         security,
@@ -141,6 +142,7 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
         format!("--segment-bytes={SEGMENT_BYTES}"),
         format!("--scrub-every-ms={SCRUB_EVERY_MS}"),
     ];
+
     let timings = QUICK
         .into_iter()
         .filter(|arg| !arg.starts_with("--segment-bytes"));

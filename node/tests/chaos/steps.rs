@@ -60,6 +60,7 @@ impl Steps {
             return;
         };
         let key = (topic.parse().unwrap(), partition.parse().unwrap());
+
         let mut state = self.0.lock().unwrap();
         let mut history = recorder.get();
         if let [source, move_id] = *of {
@@ -88,6 +89,7 @@ impl Steps {
                 excuse.acks.1 = excuse.acks.1.min(now());
             }
         }
+
         if let Some((_, sender)) = state
             .watched
             .as_ref()

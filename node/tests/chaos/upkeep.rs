@@ -44,6 +44,7 @@ impl Load {
         if let Ok(view) = client.describe_topic(PURGED).await {
             note_frontiers(&self.recorder, &view);
         }
+
         let client = setup::with_deadline(client, setup::ORDER_DEADLINE);
         let began = now();
         let unreached = if action == Action::Purge {
@@ -53,10 +54,12 @@ impl Load {
             let answer = client.pause_topic(PURGED, action == Action::Pause).await;
             answer.map(|view| view.unreached)
         };
+
         let is_open = unreached
             .as_ref()
             .is_err_and(|error| error.outcome_unknown());
         let is_whole = unreached.as_ref().is_ok_and(Vec::is_empty);
+
         let mut history = self.recorder.get();
         history.orders.push(Order {
             action,
@@ -65,6 +68,7 @@ impl Load {
             is_whole,
         });
         history.count(format!("orders: {action:?}"), is_whole.into());
+
         let said = format!("{action:?}, unreached: {unreached:?}");
         say(format_args!("  order: {said}"));
         is_whole.then_some(()).ok_or(said)

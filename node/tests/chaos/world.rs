@@ -64,6 +64,7 @@ impl World {
         if options.users {
             access::require();
         }
+
         let disks = disk::mount_all((1..=hosts).map(|n| dir.join(format!("n{n}"))));
         let network = Network::try_new(hosts, seed).unwrap();
         let steps = Steps::default();
@@ -82,6 +83,7 @@ impl World {
                 )
             })
             .collect();
+
         let mut world = Self {
             machines,
             network,
@@ -99,6 +101,7 @@ impl World {
             newcomers: 0,
             jobs: Vec::new(),
         };
+
         if let Some(old) = &options.old_program {
             world.machines[0].program.clone_from(old);
         }
@@ -106,6 +109,7 @@ impl World {
         if options.users {
             world.add_users().unwrap();
         }
+
         for topic in options.topics() {
             let view = world.until(|world| world.create(&topic)).unwrap();
             if let Some(parent) = world
@@ -126,6 +130,7 @@ impl World {
             }
             world.load.topics.push(view);
         }
+
         for key in world.keys().repeat(5) {
             world
                 .until(|world| world.append(0, key, SEGMENT_BYTES / 4))
@@ -144,6 +149,7 @@ impl World {
             retention_ms: topic.retention_ms,
             ..setup::topic_settings()
         };
+
         self.ask(async |client| {
             // An earlier attempt may have made it.
             if let Some(parent) = topic.parent {

@@ -47,11 +47,13 @@ fn wide_text_is_named_and_binary_records_are_stored() {
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     let produce =
         |flags: &[&str], input: &[u8]| fed(narad(&server, &["produce", "t"]).args(flags), input);
+
     for text in ["a\r\nb\r\n", "\nодин\nдва", "上海の注文\n二番\n"] {
         for (name, bytes) in wide(text) {
             ends(produce(&[], &bytes), 1, name);
         }
     }
+
     let file = cluster.dir.join("input");
     for (name, bytes) in wide("{\"value\":1}\r\n") {
         std::fs::write(&file, &bytes).unwrap();
@@ -63,11 +65,13 @@ fn wide_text_is_named_and_binary_records_are_stored() {
         ends(produce(&["--key-separator", ":"], &bytes), 1, name);
     }
     assert_eq!(ok(&server, &["replay", "t"]), "");
+
     ends(
         produce(&["--file", "-"], b"kept\n\xff\xfea\0\n\0"),
         1,
         "UTF-16LE from line 2",
     );
+
     let binary: [&[u8]; 7] = [
         b"\xff\xfe\n",
         b"\xff\xfe\x00\x01\x02\n\xfe\xff\x80\n",
@@ -82,6 +86,7 @@ fn wide_text_is_named_and_binary_records_are_stored() {
     }
     let stored = narad(&server, &["replay", "t"]).output().unwrap().stdout;
     assert_eq!(stored, [&b"kept\n"[..], &binary.concat()].concat());
+
     ends(produce(&[], b"o\0n\0l\0y\0"), 0, "begins like UTF-16LE");
     ends(produce(&[], b"\x1f\x8b\x08\0"), 0, "begins like gzip");
     ends(produce(&[], b"a\rb"), 0, "a CR that ends no line");
@@ -97,6 +102,7 @@ fn an_option_in_a_line_is_refused_by_name() {
             line.as_bytes(),
         )
     };
+
     for (line, part) in [
         (
             r#"{"value":"x","delay":5}"#,
@@ -117,6 +123,7 @@ fn an_option_in_a_line_is_refused_by_name() {
     ] {
         ends(produce(line), 1, part);
     }
+
     ends(
         produce(r#"{"payload":{"n":1},"order_id":7,"headers":null}"#),
         0,

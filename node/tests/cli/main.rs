@@ -91,6 +91,7 @@ fn topics_live_and_die() {
         error.contains("orders") && error.contains("hint"),
         "{error}"
     );
+
     let created = ok(
         &server,
         &["topic", "create", "orders", "--partitions", "3", "--json"],
@@ -98,14 +99,17 @@ fn topics_live_and_die() {
     let created: Value = serde_json::from_str(&created).expect("JSON");
     assert_eq!(created["partitions"].as_array().map(Vec::len), Some(3));
     assert_eq!(created["partitions"][0]["owner"], "n1");
+
     let error = fails(
         &server,
         1,
         &["topic", "create", "orders", "--partitions", "5"],
     );
     assert!(error.contains("hint"), "{error}");
+
     assert!(ok(&server, &["topic", "list"]).contains("orders"));
     assert!(ok(&server, &["topic", "describe", "orders"]).contains("n1"));
+
     let alter = |visibility: &str| {
         let change = ["--visibility-ms", visibility, "--json"];
         output(
@@ -119,7 +123,9 @@ fn topics_live_and_die() {
     let kept = ok(&server, &["topic", "describe", "orders", "--json"]);
     let kept: Value = serde_json::from_str(&kept).expect("JSON");
     assert_eq!(kept["settings"]["visibility_ms"], 5_000);
+
     watching_fits_a_small_window(&server);
+
     ok(&server, &["topic", "delete", "orders"]);
     assert!(!ok(&server, &["topic", "list"]).contains("orders"));
     fails(&server, 1, &["topic", "delete", "orders"]);
@@ -247,6 +253,7 @@ fn a_line_that_is_too_long_is_named_and_the_ones_before_are_kept() {
 fn generated_records_and_keys() {
     let (_cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "4"]);
+
     let told = ok(
         &server,
         &[
@@ -255,6 +262,7 @@ fn generated_records_and_keys() {
     );
     let told: Value = serde_json::from_str(&told).expect("JSON");
     assert_eq!(told["records"], 5000);
+
     let lines = ok(&server, &["consume", "t", "--json"]);
     let lines = json_lines(&lines);
     assert_eq!(lines.len(), 5000);
@@ -268,6 +276,7 @@ fn generated_records_and_keys() {
         .filter_map(|line| line["partition"].as_u64())
         .collect();
     assert_eq!(partitions.len(), 1, "one key goes to one partition");
+
     // 2000 records with this key are more than a call may carry.
     let key = "k".repeat(3_000);
     ok(
@@ -396,6 +405,7 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
     let (mut cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     produce(&server, "t", "kept\n");
+
     let dir = cluster.nodes[0].dir.clone();
     let port = cluster.nodes[0].port;
     let refused = |id: &str, dir: &std::path::Path, port: u16, says: &str| {
@@ -408,6 +418,7 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
         assert!(output.status.code() > Some(0), "{text}");
         assert!(text.contains(says), "'{says}' is missing in: {text}");
     };
+
     refused("n1", &dir, free_ports(), dir.to_str().unwrap());
     refused("n1", &cluster.dir.join("fresh"), port, &port.to_string());
     assert_eq!(
@@ -415,6 +426,7 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
         "kept\n",
         "the node was not disturbed"
     );
+
     assert!(cluster.nodes[0].stop().success(), "SIGTERM is a clean end");
     refused("n9", &dir, port, "n1");
     cluster.start_ready();
@@ -434,6 +446,7 @@ fn a_drained_founding_member_is_held_by_min_voters() {
         &server,
         &["produce", "t", "--count", "1000", "--size", "100"],
     );
+
     let dry = ok(
         &server,
         &["cluster", "decommission", "n2", "--dry-run", "--json"],
@@ -445,6 +458,7 @@ fn a_drained_founding_member_is_held_by_min_voters() {
             .is_some_and(|steps| !steps.is_empty()),
         "{dry}"
     );
+
     let members = |server: &str| -> Vec<Value> {
         let view: Value =
             serde_json::from_str(&ok(server, &["cluster", "members", "--json"])).expect("JSON");
@@ -456,6 +470,7 @@ fn a_drained_founding_member_is_held_by_min_voters() {
             .all(|member| member["draining"] == false),
         "a dry run drains nobody"
     );
+
     let error = fails(&server, 1, &["cluster", "decommission", "n2", "--wait"]);
     assert!(
         error.contains("is needed as a voter") && error.contains("--cancel"),
@@ -469,12 +484,14 @@ fn a_drained_founding_member_is_held_by_min_voters() {
         (&drained["owned"], &drained["draining"]),
         (&Value::from(0), &Value::from(true))
     );
+
     ok(&server, &["cluster", "decommission", "n2", "--cancel"]);
     assert!(
         members(&server)
             .iter()
             .all(|member| member["draining"] == false)
     );
+
     let all = ok(&server, &["consume", "t"]);
     assert_eq!(values(&all).len(), 1000, "every record is still there");
     assert!(output(&server, &["cluster", "plan"]).status.success());

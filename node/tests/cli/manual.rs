@@ -102,6 +102,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         .filter(|path| path.extension().is_some_and(|end| end == "md"))
         .collect();
     assert_eq!(dead_links(dir.path(), &pages), [""; 0]);
+
     let links =
         |pages: &[PathBuf]| -> usize { pages.iter().map(|page| parse(page).links.len()).sum() };
     let sources = repository_pages();
@@ -109,6 +110,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         (pages.len(), links(&pages)),
         (sources.len(), links(&sources))
     );
+
     // Units, settings, package scripts, alerts and error hints name these.
     for link in [
         "CHANGELOG.md",

@@ -180,15 +180,18 @@ fn a_command_gets_the_value_as_input_and_the_rest_as_variables() {
     wait_for("all are due", || {
         json_lines(&queue.ok("peek t --json")).len() == 4
     });
+
     let script = "cat > in$NARAD_OFFSET; cat /proc/$$/environ > env$NARAD_OFFSET; echo done";
     let mut command = queue.command("--until-empty --fail-empty", script);
     for stale in ["KEY", "HEX_KEY", "HEADER_OLD", "OMITTED", "OFFSET"] {
         command.env(format!("NARAD_{stale}"), "stale");
     }
     assert_eq!(Worker(command.spawn().unwrap()).code(), Some(0));
+
     assert_eq!(queue.totals(), [4, 0, 0]);
     assert_eq!(queue.text("out"), "done\n".repeat(4));
     assert_eq!(queue.bytes("in0"), b"\0\xff\n");
+
     let own: [&[&str]; 4] = [
         &[
             "HEADER_A_B=$(touch hit)",
@@ -217,12 +220,14 @@ fn a_command_gets_the_value_as_input_and_the_rest_as_variables() {
             "DELIVERIES",
         ];
         got.retain(|variable| names.iter().any(|name| variable.starts_with(name)));
+
         let place = format!("OFFSET={offset}");
         let mut wanted = [own, &["TOPIC=t", "PARTITION=0", &place, "DELIVERIES=1"]].concat();
         got.sort();
         wanted.sort();
         assert_eq!(got, wanted);
     }
+
     assert_eq!(
         queue.work("--until-empty --fail-empty", "true").code(),
         Some(1)

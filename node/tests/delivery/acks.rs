@@ -21,6 +21,7 @@ async fn consume(
     let mut params = request.get();
     params.set_topic(topic);
     params.set_visibility_ms(visibility_ms);
+
     let mut list = params.init_acks(acks.len() as u32);
     for (index, lease) in (0..).zip(acks) {
         let mut out = list.reborrow().get(index);
@@ -28,6 +29,7 @@ async fn consume(
         out.set_offset(lease.offset.0);
         out.set_nonce(lease.nonce.0);
     }
+
     rpc::call(PATIENCE, request.send(), |answer| {
         check(answer.has_error(), answer.get_error())?;
         let codes = answer
@@ -53,6 +55,7 @@ fn a_consume_acks_the_leases_of_its_node_first_and_says_what_became_of_each() {
             ..TopicSettingsView::default()
         };
         topic(&client, "t", 1, settings).await;
+
         let owner = client
             .describe_topic("t")
             .await
@@ -63,6 +66,7 @@ fn a_consume_acks_the_leases_of_its_node_first_and_says_what_became_of_each() {
         let at = ids.iter().position(|id| *id == owner).unwrap();
         let own = &addrs[at];
         let other = &addrs[(at + 1) % 3];
+
         let client = Client::new(vec![own.clone()]);
         let records = ["a", "b", "c"].map(text);
         client
@@ -70,23 +74,27 @@ fn a_consume_acks_the_leases_of_its_node_first_and_says_what_became_of_each() {
             .await
             .unwrap();
         let first = leases(&client.consume_once("t", ask(1, 60_000)).await.unwrap());
+
         let refused = consume(own, "typo", &first, 0).await.unwrap_err();
         assert_eq!(refused.code(), Some(ErrorCode::UnknownTopic));
         assert_eq!(
             consume(other, "t", &first, 0).await.unwrap(),
             (vec![ErrorCode::NotOwner], 0)
         );
+
         // The lease is refused for its visibility, and the ack is done all the same.
         assert_eq!(
             consume(own, "t", &first, u32::MAX).await.unwrap(),
             (vec![ErrorCode::Ok], 0)
         );
         assert!(consume(own, "t", &[], u32::MAX).await.is_err());
+
         let second = leases(&client.consume_once("t", ask(1, 60_000)).await.unwrap());
         // The topic allows one lease, so the third record proves that the ack came first.
         let both = [first[0], second[0]];
         let results = vec![ErrorCode::StaleLease, ErrorCode::Ok];
         assert_eq!(consume(own, "t", &both, 0).await.unwrap(), (results, 1));
+
         let again = client.settle_once("t", &second, Settle::Ack).await.unwrap();
         assert_eq!(again[0].as_ref().unwrap_err().code, ErrorCode::StaleLease);
     });

@@ -29,6 +29,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
             .map(|p| p.owner.clone())
             .collect();
         assert!(owners.len() >= 2, "partitions on several nodes: {owners:?}");
+
         let mut wanted = BTreeSet::new();
         let mut committed = 0;
         let mut accepted = 0;
@@ -51,10 +52,12 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
                 wanted.insert(name);
             }
         }
+
         assert_eq!(committed + accepted, 18);
         assert!(committed > 0 && accepted > 0, "{committed} {accepted}");
         wanted
     });
+
     let first_addr = addrs[0].clone();
     let other = addrs[1].clone();
     let expected = wanted.clone();
@@ -79,6 +82,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
                     .all(|v| v.ends_with(&format!("-p{partition}")))
             );
         }
+
         // A parked consumer is woken by a record that another node's partition gets.
         let producer = Client::new(vec![other]);
         let parked = glommio::spawn_local(async move {
@@ -95,6 +99,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
         }
         assert_eq!(value(&parked.await[0]), "late");
     });
+
     cluster.nodes.iter_mut().for_each(|node| {
         assert!(node.stop().success(), "{}", node.log());
     });
@@ -111,12 +116,14 @@ fn nobody_is_asked_for_what_is_here() {
     cluster.nodes[0].next_env.push(park);
     cluster.start_ready();
     let addrs = cluster.addrs();
+
     with_client(vec![addrs[0].clone()], async move |client| {
         topic(&client, "near", 6, TopicSettingsView::default()).await;
         let me = client.info().await.unwrap().id;
         let near = client.describe_topic("near").await.unwrap();
         let own = near.partitions.iter().find(|p| p.owner == me);
         let own = Some(PartitionIndex(own.expect("this node owns one").index));
+
         let client = std::rc::Rc::new(client);
         for round in 0..ROUNDS {
             let waits = client.clone();
@@ -130,12 +137,14 @@ fn nobody_is_asked_for_what_is_here() {
             assert_eq!(value(&parked.await[0]), name);
         }
     });
+
     // A call is counted when it ends, and a deleted topic ends the polls that are parked.
     ok(&addrs[0], &["topic", "delete", "near"]);
     for node in &cluster.nodes[1..] {
         let ended = r#"narad_calls_total{call="Consume",outcome="unknownTopic""#;
         wait_for("the parked polls end", || node.metric(ended));
     }
+
     let polls = |node: &Node| node.metric("narad_calls_total{call=\"Consume\"");
     let polls: u64 = cluster.nodes[1..].iter().filter_map(polls).sum();
     assert!(
@@ -158,6 +167,7 @@ fn records_for_a_stopped_owner_wait_in_the_wal_and_arrive_when_it_is_back() {
         (other.owner.clone(), other.index)
     });
     let (owner, partition) = owner;
+
     cluster.node(&owner).kill();
     let at = vec![addrs[0].clone()];
     let wanted = with_client(at.clone(), async move |client| {
@@ -181,10 +191,12 @@ fn records_for_a_stopped_owner_wait_in_the_wal_and_arrive_when_it_is_back() {
         }
         wanted
     });
+
     // The node that took them is killed as well: they are on its disk. It comes back with fewer
     // shards, so one of them adopts the other's WAL.
     let first = cluster.nodes[0].id.clone();
     cluster.node(&first).kill();
+
     // The one that is left knows of no such topic, and cannot know whether there is one.
     let alone = cluster.nodes.iter_mut().find_map(|node| {
         let left = node.runs();
@@ -202,10 +214,12 @@ fn records_for_a_stopped_owner_wait_in_the_wal_and_arrive_when_it_is_back() {
         let refused = refused.await.expect_err("nobody knows the topic");
         assert_eq!(refused.code(), Some(ErrorCode::Unavailable), "{refused}");
     });
+
     cluster.node(&first).set("--shards", "1");
     cluster.node(&first).start();
     cluster.node(&owner).start();
     cluster.wait_ready();
+
     with_client(at, async move |client| {
         let seen = drain(&client, "orders", &wanted).await;
         assert!(seen.len() >= wanted.len());
@@ -226,6 +240,7 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
             vec![Record::new(vec![7; 1 << 20]); 4],
             vec![Record::new(vec![9; 408]); 10_000],
         ];
+
         let mut committed = 0;
         let mut accepted = 0;
         let mut sent = 0;
@@ -248,6 +263,7 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
                 }
             }
         }
+
         assert!(committed > 0 && accepted > 0, "{committed} {accepted}");
         assert_eq!(committed + accepted, sent);
         let end = async || client.describe_topic("large").await.unwrap().partitions[0].hwm;
@@ -262,10 +278,12 @@ fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
     with_client(addrs.clone(), async |client| {
         topic(&client, "leave", 6, TopicSettingsView::default()).await;
     });
+
     let join = format!("--join={}", addrs[0]);
     let fourth = cluster.add("n4", &[&join, "--shards=2"]);
     cluster.nodes[fourth].start_ready();
     let at = cluster.nodes[fourth].addr();
+
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let producer = std::thread::spawn(move || {
         with_client(vec![at.clone()], async move |_| {
@@ -288,12 +306,14 @@ fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
             acked
         })
     });
+
     let (status, body) = cluster.nodes[0]
         .http("POST", "/v1/cluster/members/n4/decommission")
         .unwrap();
     assert_eq!(status, 202, "{body}");
     let status = cluster.nodes[fourth].wait_end();
     assert!(status.success(), "a completed decommission is no failure");
+
     stop.send(()).unwrap();
     let acked = producer.join().unwrap();
     assert!(!acked.is_empty());

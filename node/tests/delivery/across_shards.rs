@@ -51,6 +51,7 @@ fn whatever_makes_a_record_ready_wakes_a_consumer_of_another_shard() {
             &["topic", "create", name, "--partitions=1", setting],
         );
     }
+
     with_client(addrs.clone(), async move |client| {
         for name in ["one", "ordered"] {
             let woken = async |cause| woken_by(&addrs, name, cause).await;
@@ -58,6 +59,7 @@ fn whatever_makes_a_record_ready_wakes_a_consumer_of_another_shard() {
                 let settled = client.settle_once(name, &leases(got), how).await;
                 assert!(settled.unwrap().iter().all(Result::is_ok));
             };
+
             let values = ["a", "b", "c"].map(String::from);
             let mut got = woken(produce(&client, name, 0, &values)).await;
             for how in [
@@ -68,12 +70,15 @@ fn whatever_makes_a_record_ready_wakes_a_consumer_of_another_shard() {
                 got = woken_by(&addrs, name, settle(&got, how)).await;
                 assert_eq!(value(&got[0]), "a", "{how:?}");
             }
+
             got = woken_by(&addrs, name, settle(&got, Settle::Ack)).await;
             assert_eq!(value(&got[0]), "b");
+
             client.pause_topic(name, true).await.unwrap();
             settle(&got, Settle::Ack).await;
             got = woken_by(&addrs, name, client.pause_topic(name, false)).await;
             assert_eq!(value(&got[0]), "c");
+
             settle(&got, Settle::Ack).await;
             let later = [text("d").key("k").delay(Duration::from_millis(50))];
             got = woken_by(&addrs, name, client.produce_once_full(name, &later, None)).await;
@@ -89,11 +94,13 @@ fn waiting_consumers_get_records_in_the_order_of_their_arrival_on_any_shard() {
         topic(&client, "t", 1, TopicSettingsView::default()).await;
         let consumers = [(); 24].map(|()| Client::new(addrs.clone()));
         let addr = addrs[0].as_str().into();
+
         let mut nodes = Vec::new();
         let mut polls = Vec::new();
         for consumer in &consumers {
             nodes.push(consumer.connect(&addrs[0], PATIENCE).await.unwrap());
         }
+
         for (consumer, node) in consumers.iter().zip(&nodes) {
             let mut poll = Box::pin(calls::consume(
                 &Glommio,
@@ -107,6 +114,7 @@ fn waiting_consumers_get_records_in_the_order_of_their_arrival_on_any_shard() {
             consumer.info().await.unwrap();
             polls.push(poll);
         }
+
         for (round, poll) in polls.into_iter().enumerate() {
             produce(&client, "t", 0, &[round.to_string()]).await;
             assert_eq!(value(&poll.await.unwrap()[0]), round.to_string());
@@ -138,6 +146,7 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
     cluster.nodes[0].next_env.push(park);
     cluster.start_ready();
     let addrs = cluster.addrs();
+
     with_client(vec![addrs[0].clone()], async move |client| {
         let consumers = [(); CONSUMERS].map(|()| Client::new(vec![addrs[0].clone()]));
         let all_wait = |name| {
@@ -148,6 +157,7 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
             )
         };
         let until_waiting = async || join_all(consumers.iter().map(Client::info)).await;
+
         for name in ["burst", "idle"] {
             topic(&client, name, 3, TopicSettingsView::default()).await;
         }
@@ -158,6 +168,7 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
             .iter()
             .find(|partition| partition.owner != me)
             .unwrap();
+
         let values: Vec<_> = (0..CONSUMERS).map(|n| n.to_string()).collect();
         let burst = async {
             until_waiting().await;
@@ -169,6 +180,7 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
             .map(|result| value(&result.as_ref().unwrap()[0]))
             .collect();
         assert_eq!(got, BTreeSet::from_iter(values));
+
         let delete = async {
             until_waiting().await;
             // The head's short polls come first.
@@ -183,6 +195,7 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
                 .all(Result::is_err)
         );
     });
+
     // A call is counted when it ends, and a deleted topic ends the polls that are parked.
     for node in &cluster.nodes[1..] {
         let ended = r#"narad_calls_total{call="Consume",outcome="unknownTopic""#;

@@ -111,9 +111,11 @@ fn an_http_connection_takes_half_a_request_along() {
     with_client(addrs, async |client| {
         topic(&client, "t", PARTITIONS, Default::default()).await
     });
+
     let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap());
     const START: &str = "POST /v1/topics/t/prod";
     stream.get_mut().write_all(START.as_bytes()).unwrap();
+
     let until = Instant::now() + PATIENCE;
     let mut sent = 0;
     while moves(node) < 3 {
@@ -124,6 +126,7 @@ fn an_http_connection_takes_half_a_request_along() {
                 "uce?partition={partition} HTTP/1.1\r\nHost: n\r\nContent-Length: 3\r\n\r\njob{START}"
             );
             stream.get_mut().write_all(rest.as_bytes()).unwrap();
+
             let lines = stream.by_ref().lines().map(Result::unwrap);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
             assert!(head[0].starts_with("HTTP/1.1 202"), "{head:?}");
@@ -135,6 +138,7 @@ fn an_http_connection_takes_half_a_request_along() {
             sent += 1;
         }
     }
+
     assert_eq!(
         node.metric("narad_produced_records_total"),
         Some(sent as u64)
@@ -149,6 +153,7 @@ fn a_shard_whose_memory_fills_sends_its_guests_back() {
         let addr = addrs[0].as_str().into();
         topic(&client, "t", 1, Default::default()).await;
         topic(&client, "empty", 1, Default::default()).await;
+
         let mut guests = Vec::new();
         while guests.len() < 2 {
             let link = link(&addrs[0], false).await;
@@ -157,6 +162,7 @@ fn a_shard_whose_memory_fills_sends_its_guests_back() {
             // Half of all connections begin on the partition's shard.
             guests.extend((moves(node) > before).then_some(link));
         }
+
         let poll = |_| {
             calls::consume(
                 &Glommio,
@@ -169,6 +175,7 @@ fn a_shard_whose_memory_fills_sends_its_guests_back() {
         };
         let mut polls = futures::future::join_all((0..1_000).map(poll));
         assert!(futures::poll!(&mut polls).is_pending());
+
         let before = moves(node);
         eventually(async || {
             produce(guests[1].node(), 0).await.unwrap();

@@ -74,6 +74,7 @@ fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
             produce_mib(&client, n * 16).await.unwrap();
         }
     });
+
     // Retention may have been there already.
     let first = segments(&data)[0].with_file_name("00000000000000000000-1.seg");
     wait_for("retention deletes the oldest segment", || {
@@ -82,12 +83,14 @@ fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
     wait_for("an idle partition has no open file", || {
         (open_files(pid, &data) == 0).then_some(())
     });
+
     // The space reserved ahead is gone with them: what is left is what retention keeps.
     let left: u64 = segments(&data)
         .iter()
         .map(|path| path.metadata().expect("it is there").blocks() * 512)
         .sum();
     assert!((24 * MIB..=27 * MIB).contains(&left), "{left}");
+
     with_client(addrs, async |client| {
         produce_mib(&client, 640).await.unwrap();
         let got = client.consume_once("jobs", ask(16, 10_000)).await.unwrap();
@@ -254,18 +257,21 @@ fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
     let (mut cluster, addrs) = one_node("disk-stopped", &[]);
     let pid = cluster.nodes[0].pid();
+
     with_client(addrs, async move |client| {
         topic(&client, "jobs", 4, TopicSettingsView::default()).await;
         // Beyond the limit lies what partition 0 will be given, and nothing else that is written.
         for n in 0..8 {
             produce_mib(&client, n * 16).await.unwrap();
         }
+
         limit_files(pid, &(6 * MIB).to_string());
         assert_eq!(
             produce_mib(&client, 1_000).await,
             Err(Some(ErrorCode::Closed))
         );
         limit_files(pid, "unlimited");
+
         // Their keys lead them to all partitions, the stopped one among them.
         let keyed: Vec<Record> = (0..64)
             .map(|n| Record {
@@ -278,6 +284,7 @@ fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered
             result.expect("the next place takes it");
         }
     });
+
     let recovered = || cluster.nodes[0].log().contains("a stopped log is closed");
     wait_for("it is recovered without a restart", || {
         recovered().then_some(())

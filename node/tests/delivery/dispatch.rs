@@ -50,6 +50,7 @@ fn dispatch(
     write_partition_key(params.reborrow().init_partition(), key);
     params.set_epoch(epoch);
     params.set_wal(WAL);
+
     let records: Vec<Record> = seqs
         .clone()
         .map(|seq| text(&format!("seq {seq}")))
@@ -58,6 +59,7 @@ fn dispatch(
     for (index, seq) in (0u32..).zip(seqs) {
         list.set(index, seq);
     }
+
     let count = list_len(records.len());
     write_records(
         params.init_records(count),

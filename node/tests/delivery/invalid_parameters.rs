@@ -12,6 +12,7 @@ fn invalid_parameters_are_refused_and_lease_nothing() {
             .produce_once("jobs", &[text("a")], None)
             .await
             .unwrap();
+
         let node = client.pool().node(&addrs[0]).await.unwrap();
         macro_rules! refused {
             ($method:ident, $words:literal, $($set:ident($value:expr)),*) => {
@@ -24,6 +25,7 @@ fn invalid_parameters_are_refused_and_lease_nothing() {
                 assert_eq!(error.get_code(), Ok(ErrorCode::Invalid));
             };
         }
+
         refused!(
             consume_request,
             "partition -5",
@@ -42,8 +44,10 @@ fn invalid_parameters_are_refused_and_lease_nothing() {
             set_bytes_per_s(1 << 20),
             set_adaptive(true)
         );
+
         let described = client.describe_topic("jobs").await.unwrap();
         assert_eq!(described.partitions[0].backlog.in_flight, 0);
+
         // Every release has taken this for 1.
         let mut request = node.consume_request();
         request.get().set_topic("jobs");

@@ -81,11 +81,13 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
                 assert_eq!(outcome.unwrap_err().code, ErrorCode::TooLarge);
                 continue;
             }
+
             let Ok(Produced::Committed { partition, offset }) = outcome else {
                 panic!("{outcome:?}");
             };
             let home = partition_for_key(record.key.as_ref().unwrap(), PARTITIONS);
             assert_eq!(partition, home);
+
             let partition = partition.0 as usize;
             let offset = offset.0 as usize;
             let found = &logs[partition][offset];
@@ -93,6 +95,7 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
                 (&found.value, &found.extras),
                 (&record.value, &record.extras)
             );
+
             let before = last[partition].replace(offset);
             assert!(
                 before.is_none_or(|before| before + 1 == offset),
@@ -100,6 +103,7 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
             );
         }
     }
+
     for (log, last) in logs.iter().zip(last) {
         assert!(last.is_none_or(|last| last + 1 == log.len()));
     }

@@ -142,12 +142,14 @@ fn an_answer_that_was_not_received_gives_its_leases_back_and_one_that_was_keeps_
             take_over(&client, "jobs", wanted).await;
             drop(held);
         }
+
         // Received, over a connection that ends then: the leases stand, and are acked over another.
         fill(&client, "jobs", "kept", 20).await;
         let other = Client::new(addrs.clone());
         let got = other.consume_once("jobs", ask(20, 1_000)).await.unwrap();
         assert_eq!(got.len(), 20);
         drop(other);
+
         for _ in 0..5 {
             let again = client.consume_once("jobs", ask(20, 200)).await.unwrap();
             assert!(again.is_empty(), "{again:?}");
@@ -307,11 +309,13 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
         let described = client.describe_topic("jobs").await.unwrap();
         described.partitions[0].owner.clone()
     });
+
     let at_owner = cluster.node(&owner).addr();
     let others: Vec<usize> = (0..3)
         .filter(|index| cluster.nodes[*index].id != owner)
         .collect();
     let between = cluster.nodes[others[0]].addr();
+
     let owner_addr = at_owner.clone();
     let between_addr = between.clone();
     with_client(vec![at_owner.clone()], async move |_| {
@@ -321,6 +325,7 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
         let held = hold(&gone, "jobs", 50).await;
         let wanted = values(&held);
         gone.cut();
+
         let mut wanted_again = wanted;
         // What was given back by a call counts as a delivery there; only that it comes matters.
         let until = Instant::now() + PATIENCE;
@@ -337,6 +342,7 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
         }
         drop(held);
     });
+
     // The node in between is killed, and then stopped in an orderly way.
     for (round, index) in others.into_iter().enumerate() {
         let at = cluster.nodes[index].addr();
@@ -352,6 +358,7 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
                 told.send(()).unwrap();
                 let waited = move || wait.recv().unwrap();
                 glommio::executor().spawn_blocking(waited).await;
+
                 if round == 0 {
                     take_over(&client, "jobs", values(&held)).await;
                 } else {
@@ -362,12 +369,14 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
                 drop(passed_on);
             });
         });
+
         kill.recv_timeout(PATIENCE).expect("leases are held");
         if round == 0 {
             cluster.nodes[index].kill();
         } else {
             cluster.nodes[index].stop();
         }
+
         killed.send(()).unwrap();
         consumer.join().expect("the records come to another");
         cluster.nodes[index].start_ready();

@@ -80,6 +80,7 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
     with_client(addrs.clone(), async |client| {
         topic(&client, "orders", 3, TopicSettingsView::default()).await;
     });
+
     for round in 0..3 {
         let killed = Arc::new(AtomicBool::new(false));
         let seen_kill = killed.clone();
@@ -115,16 +116,19 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
                 acked
             })
         });
+
         while told.recv_timeout(PATIENCE).expect("the producer works") < 500 {}
         cluster.nodes[0].kill();
         killed.store(true, Ordering::SeqCst);
         let acked = producer.join().expect("the producer ends");
         assert!(acked.len() >= 500);
+
         cluster.nodes[0].start_ready();
         with_client(addrs.clone(), async move |client| {
             drain(&client, "orders", &acked).await;
         });
     }
+
     // What was sent and never acknowledged may be there too.
     with_client(addrs.clone(), async |client| {
         loop {
@@ -138,12 +142,14 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
             acked.unwrap();
         }
     });
+
     // What was acked stays acked: over a kill as soon as the node says that all frontiers are
     // written, and over an orderly stop.
     wait_for("every frontier is on the disk", || {
         (cluster.nodes[0].metric("narad_unwritten_frontiers")? == 0).then_some(())
     });
     cluster.nodes[0].kill();
+
     for _ in 0..2 {
         cluster.nodes[0].start_ready();
         with_client(addrs.clone(), async |client| {
@@ -238,6 +244,7 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
             ..TopicSettingsView::default()
         };
         topic(&client, "jobs", 2, settings).await;
+
         for round in 0..3 {
             for _ in 0..4 {
                 let to = to.clone();
@@ -257,9 +264,11 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
                     .spawn_blocking(move || parked.join().expect("it gives up"))
                     .await;
             }
+
             let name = format!("j{round}");
             let placed = client.produce_once("jobs", &[text(&name)], None).await;
             placed.unwrap()[0].as_ref().unwrap();
+
             let until = Instant::now() + PATIENCE;
             loop {
                 assert!(

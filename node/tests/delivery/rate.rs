@@ -54,6 +54,7 @@ impl Stage {
                 fill(&client, partition, per_s * backlog_s / PARTITIONS as usize).await;
             }
         });
+
         let answers = Arc::<Mutex<Vec<_>>>::default();
         let is_over = Arc::new(AtomicBool::new(false));
         let start_worker = |index| {
@@ -79,6 +80,7 @@ impl Stage {
             };
             std::thread::spawn(move || with_client(addrs, work))
         };
+
         Self {
             workers: (0..WORKERS).map(start_worker).collect(),
             cluster,
@@ -136,10 +138,12 @@ impl Stage {
         self.workers
             .into_iter()
             .for_each(|worker| worker.join().unwrap());
+
         let mut answers = self.answers.lock().unwrap();
         answers.sort_by_key(|answer| answer.between.end);
         let burst = (self.per_s / 10).max(PARTITIONS as usize);
         let mut most_ahead = f64::MIN;
+
         for (first, from) in answers
             .iter()
             .map(|answer| answer.between.start)
@@ -159,6 +163,7 @@ impl Stage {
                 most_ahead = most_ahead.max(ahead);
             }
         }
+
         eprintln!(
             "{}/s: at most {most_ahead:.1} ahead of the rate; the burst is {burst}",
             self.per_s
@@ -189,6 +194,7 @@ fn records_beyond_the_rate_are_blocked_until_a_token_wakes_a_poll_and_a_redrive_
     run(&server, "topic create t --max-rate 1/h");
     with_client(addrs, async move |client| {
         fill(&client, 0, 9).await;
+
         let blocked = async || {
             let backlog = client.describe_topic("t").await.unwrap().partitions[0].backlog;
             only_if((backlog.blocked, backlog.blocked_by), |found| {
@@ -196,9 +202,11 @@ fn records_beyond_the_rate_are_blocked_until_a_token_wakes_a_poll_and_a_redrive_
             })
         };
         eventually(blocked).await;
+
         let moved = client.consume_to_redrive("t", ask(3, 0)).await.unwrap();
         assert_eq!(moved.len(), 3);
         assert_eq!(client.consume_once("t", ask(9, 0)).await.unwrap(), []);
+
         run(&server, "topic alter t --max-rate 10/s");
         for _ in 0..4 {
             assert_eq!(
@@ -210,9 +218,11 @@ fn records_beyond_the_rate_are_blocked_until_a_token_wakes_a_poll_and_a_redrive_
                 1
             );
         }
+
         run(&server, "topic alter t --max-rate off");
         assert_eq!(client.consume_once("t", ask(9, 0)).await.unwrap().len(), 2);
     });
+
     assert_eq!(
         cluster.nodes[0].metric("narad_shard_missed_wakeups_total"),
         Some(0)

@@ -126,6 +126,7 @@ fn records_that_an_order_has_ended_are_not_counted_and_a_block_names_its_cause()
         node,
         "topic create t --partitions 1 --ordered --max-leases 2 --dead-letter dead --max-deliveries 9",
     );
+
     let blocked = || {
         let partition = partition(node, "t", 0);
         json!([
@@ -134,13 +135,16 @@ fn records_that_an_order_has_ended_are_not_counted_and_a_block_names_its_cause()
             partition["blocked_by"]
         ])
     };
+
     fill(node, "t", "", ["k"; 4]);
     lease(node, "t");
     assert_eq!(blocked(), json!([3, 3, "key"]));
+
     narad(node, "topic discard t --partition 0 --offset 1");
     narad(node, "topic dead-letter t --partition 0 --offset 3");
     fill(node, "t", "", ["x", "y"]);
     assert_eq!(blocked(), json!([1, 1, "key"]));
+
     lease(node, "t");
     assert_eq!(blocked(), json!([2, 1, "max_leases"]));
     let said = narad(node, "topic describe t");
@@ -148,6 +152,7 @@ fn records_that_an_order_has_ended_are_not_counted_and_a_block_names_its_cause()
         said.contains("is at --max-leases") && !said.contains("clock"),
         "{said}"
     );
+
     narad(node, "topic purge t --yes");
     assert_eq!(blocked(), json!([0, 0, null]));
 }

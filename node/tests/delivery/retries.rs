@@ -56,6 +56,7 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
                 .alter_topic_with("t", &settings, &[Setting::RetryBackoff])
                 .await
         };
+
         for bad in ["10m..1s", "1s..13h", "0s..1s", "soon"] {
             assert_eq!(
                 alter(bad).await.unwrap_err().code(),
@@ -67,6 +68,7 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             alter("60m..4h").await.unwrap().all_settings.retry_backoff,
             "1h..4h"
         );
+
         fill(&client, 0, &["nacked", "expired", "late"]).await;
         let nacked = leases(&client.consume_once("t", ask(1, 0)).await.unwrap());
         client
@@ -74,6 +76,7 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             .await
             .unwrap();
         let ended = leases(&glance(&client, 2).await);
+
         let waiting = wait_until(&client, "t", |topic| {
             topic.partitions[0].backlog.delayed == 3
         })
@@ -84,8 +87,10 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             (0, 0)
         );
         assert!((1_800_000..=4_500_000).contains(&partition.backlog.delayed_for_ms));
+
         let late = client.settle_once("t", &ended[1..], Settle::Ack).await;
         assert_eq!(late.unwrap(), [Ok(())]);
+
         alter("").await.unwrap();
         fill(&client, 0, &["plain"]).await;
         for deliveries in 1..=2 {
@@ -103,6 +108,7 @@ fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
         fill(&client, 0, &["job"; 5]).await;
         let got = leases(&client.consume_once("t", ask(4, 0)).await.unwrap());
         assert_eq!(glance(&client, 1).await.len(), 1);
+
         // The second nack is stale.
         for _ in 0..2 {
             client
@@ -116,12 +122,14 @@ fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
             .settle_once("t", &got[3..4], Settle::Ack)
             .await
             .unwrap();
+
         wait_until(&client, "t", |topic| {
             topic.partitions[0].backlog.in_flight == 0
         })
         .await;
         assert_eq!(client.full_describe_topic("t").await.unwrap().failures, 3);
     });
+
     let counted = || cluster.nodes[0].metric("narad_topic_failures_total{topic=\"t\"");
     wait_for("the metric", || counted().filter(|count| *count == 3));
 }
@@ -155,6 +163,7 @@ fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
         for partition in 0..6 {
             fill(&client, partition, &["good"; 5]).await;
         }
+
         let mut consumer = client.consumer("t", ConsumerOptions::default());
         let mut done = 0;
         while done < 32 {
@@ -171,6 +180,7 @@ fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
                 };
                 wait_until(&client, "t", |topic| in_flight(topic) == 1).await;
             }
+
             assert!(
                 batch
                     .iter()

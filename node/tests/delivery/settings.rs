@@ -144,6 +144,7 @@ fn a_client_that_goes_away_in_the_middle_of_a_call_leaves_no_half_batch() {
             .produce_once("whole", &[text("first")], None)
             .await
             .unwrap();
+
         for call in 0..40u64 {
             let link = connect_link(&Glommio, &addrs[0], Duration::from_secs(10)).await;
             let link = link.unwrap();
@@ -159,11 +160,13 @@ fn a_client_that_goes_away_in_the_middle_of_a_call_leaves_no_half_batch() {
                 .collect();
             let list = request.get().init_records(list_len(records.len()));
             write_records(list, records.iter().map(Record::as_ref));
+
             let sent = request.send();
             let pause = glommio::timer::sleep(Duration::from_micros(call * 400));
             futures::future::select(sent.promise, std::pin::pin!(pause)).await;
             drop(link);
         }
+
         let mut last = BTreeMap::new();
         let until = Instant::now() + PATIENCE;
         loop {

@@ -194,12 +194,14 @@ fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_
         let source = cluster.node(&plan.from);
         source.restart();
     }
+
     order_planned(&addrs, &plan);
     let held = steps.hold("begin");
     let tail = produce_at(cluster.node(&plan.from), &plan, "tail");
     assert!(matches!(tail, Some(Produced::Committed { .. })));
     acked.insert("tail".into());
     drop(held);
+
     let dir = cluster.node(&plan.to).dir.clone();
     let live = dir.join("partitions");
     let early = dir.with_extension("early");
@@ -207,17 +209,20 @@ fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_
     let held = steps.hold("freeze");
     copy_dir(&live, &early);
     drop(held);
+
     let held = steps.hold("flip");
     cluster.node(&plan.from).kill();
     drop((steps, held));
     let target = cluster.node(&plan.to);
     wait_moved(&[target.addr()], &plan);
+
     let swap = |target: &mut crate::support::Node, out, back| {
         target.kill();
         std::fs::rename(&live, out).unwrap();
         std::fs::rename(back, &live).unwrap();
         target.start();
     };
+
     swap(target, &whole, &early);
     wait_for("the refusal", || {
         target
@@ -225,6 +230,7 @@ fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_
             .contains("from before the end of its move")
             .then_some(())
     });
+
     swap(target, &early, &whole);
     cluster.node(&plan.from).start();
     check_end(&mut cluster, &addrs, &plan, acked);

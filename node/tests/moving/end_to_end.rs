@@ -86,6 +86,7 @@ async fn last_move(client: &Client, partition: u32) -> MoveView {
 #[test]
 fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
     let (cluster, addrs) = cluster_with_topic("moves-load", 3);
+
     let stop = Arc::new(AtomicBool::new(false));
     let halt = stop.clone();
     let to = addrs.clone();
@@ -114,11 +115,13 @@ fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
             acked
         })
     });
+
     let first = with_client(addrs.clone(), async move |client| {
         let first = wait("an owner", async || owner(&client, 0).await).await;
         let mut nodes: Vec<String> = ["n1", "n2", "n3"].map(String::from).to_vec();
         nodes.retain(|node| *node != first);
         nodes.push(first.clone());
+
         // Twice round: the second time each node has held it before, and is given it back within
         // seconds.
         for node in nodes.iter().chain(&nodes) {
@@ -130,9 +133,11 @@ fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
         }
         first
     });
+
     stop.store(true, Ordering::SeqCst);
     let acked = load.join().expect("the load goes through");
     assert!(acked.len() > 1_000, "{} records", acked.len());
+
     with_client(addrs, async move |client| {
         wait("every acked record is there", async || {
             let seen: BTreeSet<String> = content(&client, TOPIC, 0).await.into_iter().collect();
@@ -176,6 +181,7 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
     let (plan, wanted) = begin_copy(&addrs, 20_000, 4 << 20);
     let source = plan.from.clone();
     let target = plan.to.clone();
+
     // Without the others nothing can be committed: the copy becomes whole, and cannot flip.
     let others = bystanders(&cluster, &plan);
     for id in &others {
@@ -185,10 +191,12 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
     wait_for("the copy is whole", || {
         node.log().contains("converged: handing over").then_some(())
     });
+
     cluster.node(&source).kill();
     for id in &others {
         cluster.node(id).signal(Signal::SIGCONT);
     }
+
     let alive = addrs_without(&cluster, &source);
     let to = target.clone();
     let expected = wanted.clone();
@@ -200,6 +208,7 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
         let seen = content(&client, TOPIC, 0).await;
         assert_eq!(seen.into_iter().collect::<BTreeSet<_>>(), expected);
     });
+
     cluster.node(&source).start_ready();
     // What the old owner held above the told high-watermark is nothing here; its copy goes.
     let root = cluster.dir.join(&source).join("partitions");
@@ -208,6 +217,7 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
         let mut names = left.filter_map(|e| e.ok()?.file_name().into_string().ok());
         (!names.any(|name| name.contains("-p0-e1"))).then_some(())
     });
+
     with_client(addrs, async move |client| {
         let seen = content(&client, TOPIC, 0).await;
         assert_eq!(seen.len(), wanted.len(), "nothing twice");

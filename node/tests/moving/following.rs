@@ -19,15 +19,18 @@ fn a_move_under_writes_converges_and_leaves_little_to_the_freeze_over_a_link() {
     cluster.start_ready();
     let addrs = cluster.addrs();
     let (mut cluster, addrs, plan, mut acked) = filled(cluster, addrs, 3);
+
     // The writer cannot pass 100 calls a second, so W/B is at most 0.5.
     let most_bytes_per_s = (100 * RECORDS * RECORD_BYTES) as u64;
     throttle(&addrs, 2 * most_bytes_per_s);
     network.shape(shape);
+
     let source = cluster.node(&plan.from).addr();
     under_writes(source, &plan, RECORDS, &mut acked, || {
         order_planned(&addrs, &plan);
         wait_moved(&addrs, &plan);
     });
+
     let target = cluster.node(&plan.to);
     let log = wait_for("the move's end is logged", || {
         Some(target.log()).filter(|log| log.contains("move ended"))
@@ -36,6 +39,7 @@ fn a_move_under_writes_converges_and_leaves_little_to_the_freeze_over_a_link() {
         !log.contains("does not shrink") && !log.contains("not converged"),
         "{log}"
     );
+
     // A target that does not follow lacks the writes of the three round trips before the freeze.
     // One that does lacks only the last calls, which on a slow machine are more than the writes of
     // a round trip.
@@ -46,6 +50,7 @@ fn a_move_under_writes_converges_and_leaves_little_to_the_freeze_over_a_link() {
         drained < written + last_calls,
         "{drained} bytes drained, {written} written in a round trip"
     );
+
     network.shape(Shape::default());
     check_end(&mut cluster, &addrs, &plan, acked);
 }

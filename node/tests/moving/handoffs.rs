@@ -103,6 +103,7 @@ fn a_move_is_cancelled_at_every_step_and_costs_nothing_but_the_copy() {
         cancelled_before(&mut cluster, &addrs, &plan, step);
         let source = cluster.node(&plan.from);
         wait_open(source, &plan, &format!("after-{step}"), &mut acked);
+
         let part = with_client(addrs.clone(), async move |client| {
             partitions(&client).await[plan.partition as usize].clone()
         });
@@ -111,6 +112,7 @@ fn a_move_is_cancelled_at_every_step_and_costs_nothing_but_the_copy() {
             (&plan.from, plan.epoch),
             "{step}"
         );
+
         let plain = plan.clone();
         let dir = cluster.dir.join(&plan.to).join("partitions");
         wait_for("nothing is left installed", || {
@@ -120,6 +122,7 @@ fn a_move_is_cancelled_at_every_step_and_costs_nothing_but_the_copy() {
             (!names.any(|name| name.ends_with(&installed))).then_some(())
         });
     }
+
     // Too late: the flip has been applied, and a cancel changes nothing any more.
     cancelled_before(&mut cluster, &addrs, &plan, "serve");
     wait_moved(&addrs, &plan);
@@ -132,6 +135,7 @@ fn a_topic_that_is_deleted_and_made_again_during_its_move_shares_nothing_with_th
     prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "flip");
     order_planned(&addrs, &plan);
     wait_stopped(cluster.node(&plan.to));
+
     let alive: Vec<String> = addrs
         .iter()
         .filter(|addr| **addr != cluster.node(&plan.to).addr())
@@ -141,8 +145,10 @@ fn a_topic_that_is_deleted_and_made_again_during_its_move_shares_nothing_with_th
         eventually(async || client.delete_topic(TOPIC).await).await;
         topic(&client, TOPIC, PARTITIONS, TopicSettingsView::default()).await;
     });
+
     cluster.node(&plan.to).signal(Signal::SIGCONT);
     cluster.node(&plan.to).wait_ready();
+
     let seen = with_client(addrs, async move |client| {
         let mut acked = BTreeSet::new();
         for partition in 0..PARTITIONS {
@@ -156,6 +162,7 @@ fn a_topic_that_is_deleted_and_made_again_during_its_move_shares_nothing_with_th
         .filter(|name| !name.starts_with("new-"))
         .collect();
     assert!(strange.is_empty(), "of the old topic: {strange:?}");
+
     // And nothing of the old one stays on a disk: one directory a partition that was opened.
     for node in &cluster.nodes {
         let dir = node.dir.join("partitions");

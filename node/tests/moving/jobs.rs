@@ -95,12 +95,14 @@ fn finish(addrs: &[String], running: Vec<Lease>) {
             },
         )
         .await;
+
         let backlog = partitions(&client).await[0].backlog;
         let figures = [backlog.in_flight, backlog.delayed, backlog.acked_ahead];
         assert_eq!(
             figures,
             [RUNNING, WAITING, WAITING].map(|count| count as u64)
         );
+
         let last = JobsQuery {
             state: JobState::Delayed,
             partition: 0,
@@ -111,10 +113,12 @@ fn finish(addrs: &[String], running: Vec<Lease>) {
         let listed = client.full_jobs(TOPIC, last).await.unwrap().jobs;
         let reasons: Vec<_> = listed.iter().map(|job| job.reason.as_deref()).collect();
         assert_eq!(reasons, [Some(REASON); 2]);
+
         assert_eq!(client.consume_once(TOPIC, ask(10, 0)).await.unwrap(), []);
         settle(&client, &running[1..], Settle::Ack).await;
         settle(&client, &running[..1], Settle::Nack { delay_ms: 0 }).await;
         assert_eq!(take(&client, 1).await.1, [3]);
+
         let stale = client.settle_once(TOPIC, &running[..1], Settle::Ack).await;
         assert_eq!(
             stale.unwrap()[0].as_ref().unwrap_err().code,
@@ -257,6 +261,7 @@ fn a_stalled_source_keeps_no_new_record_from_consumers() {
 #[test]
 fn no_job_runs_twice_while_its_partition_circles() {
     let (cluster, addrs) = stage("jobs-circle", 3);
+
     let stop = Arc::new(AtomicBool::new(false));
     let workers = addrs.iter().map(|addr| {
         let addrs = vec![addr.clone()];
@@ -286,6 +291,7 @@ fn no_job_runs_twice_while_its_partition_circles() {
         })
     });
     let workers: Vec<_> = workers.collect();
+
     let first = cluster
         .nodes
         .iter()
@@ -299,6 +305,7 @@ fn no_job_runs_twice_while_its_partition_circles() {
     {
         move_to(&addrs, &node.id);
     }
+
     stop.store(true, Ordering::Relaxed);
     let runs: Vec<_> = workers
         .into_iter()
@@ -318,18 +325,21 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
     let (owner, relay) = source_and_target(&mut cluster, &addrs);
     let pid = Pid::from_raw(cluster.node(&relay).pid());
     let [owner, relay] = [owner, relay].map(|id| vec![cluster.node(&id).addr()]);
+
     let rival = move || {
         with_client(owner.clone(), async |client| {
             fill(&client, 1).await;
             settle(&client, &take(&client, 1).await.0, Settle::Ack).await;
         })
     };
+
     with_client(relay, async move |client| {
         let brief = |wait_ms| ConsumeRequest {
             visibility_ms: 100,
             ..ask(1, wait_ms)
         };
         let pause = |ms| Box::pin(glommio::timer::sleep(Duration::from_millis(ms)));
+
         for _ in 0..5 {
             // The relay's poll stays at the owner, and leases the next record while the relay
             // stands still.
@@ -339,6 +349,7 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
             )
             .await;
             pause(50).await;
+
             kill(pid, Signal::SIGSTOP).unwrap();
             rival();
             let (got, ()) = join(client.consume_once(TOPIC, brief(50)), async {

@@ -18,12 +18,14 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
         .unwrap()
         .id
         .clone();
+
     let target = to.clone();
     let acked = with_client(addrs.clone(), async move |client| {
         client.pause_rebalance(Some(true)).await.unwrap();
         topic(&client, TOPIC, 6, TopicSettingsView::default()).await;
         // No move ends before the limit is lifted.
         client.throttle(Some(4 << 10)).await.unwrap();
+
         let mut acked = BTreeSet::new();
         let all = partitions(&client).await;
         for partition in all
@@ -43,6 +45,7 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
         }
         acked
     });
+
     let node = cluster.node(&to);
     for round in 1..=2 {
         wait_for("each mover has a move", || {
@@ -59,6 +62,7 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
             node.start();
         }
     }
+
     with_client(addrs.clone(), async |client| {
         client.throttle(Some(0)).await.unwrap()
     });
@@ -70,6 +74,7 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
             .filter(|finished| finished["outcome"] == "flipped");
         (flipped.count() == 3).then_some(())
     });
+
     with_client(addrs, async move |client| {
         assert_eq!(drain(&client, TOPIC, &acked).await.len(), 1_800);
     });

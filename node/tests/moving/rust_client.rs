@@ -15,6 +15,7 @@ fn the_example_does_every_job_while_partitions_move() {
     let (mut cluster, addrs) = three_nodes("rust-example");
     let ids = cluster.ids();
     cluster.leader();
+
     let over = Arc::new(AtomicBool::new(false));
     let to = addrs.clone();
     let ended = over.clone();
@@ -34,11 +35,13 @@ fn the_example_does_every_job_while_partitions_move() {
             ordered
         })
     });
+
     with_client(addrs, async move |client| {
         // Founders register one after the other.
         let jobs = eventually(async || work_queue::run(&client, "jobs").await).await;
         assert_eq!(jobs, 500);
     });
+
     over.store(true, Ordering::SeqCst);
     let moves = mover.join().unwrap();
     assert!(moves > 0, "nothing moved");

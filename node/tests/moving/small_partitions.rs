@@ -52,6 +52,7 @@ fn small_partitions_pass_more_stalled_moves_than_there_are_slots() {
             TopicSettingsView::default(),
         )
         .await;
+
         let mut acked = BTreeSet::new();
         for index in 0..2 * SHARE as u32 {
             produce(&client, index, names(&index.to_string(), 1), &mut acked).await;
@@ -59,15 +60,18 @@ fn small_partitions_pass_more_stalled_moves_than_there_are_slots() {
         }
         (acked, partitions(&client).await.remove(0))
     });
+
     cluster.add("n2", &[&format!("--join={}", addrs[0])]);
     cluster.node("n2").start_ready();
     let steps = Steps::of_target(&mut cluster, &plan_single(first));
     with_client(addrs.clone(), async |client| {
         eventually(async || client.pause_rebalance(Some(false)).await).await;
     });
+
     // These have their handoff permits.
     let stalled: Vec<_> = (0..STALLED).map(|_| steps.hold("install")).collect();
     drop(steps);
+
     with_client(addrs, async move |client| {
         let moved = async || {
             partitions(&client)

@@ -51,6 +51,7 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
     prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "begin");
     order_planned(&addrs, &plan);
     wait_stopped(cluster.node(&plan.to));
+
     // The copy is whole as far as the source has told. What it takes now, only it has.
     let mut late = 0;
     for n in 0..50 {
@@ -61,10 +62,12 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
         }
     }
     assert!(late > 0, "the source took nothing behind what it had told");
+
     let others = bystanders(&cluster, &plan);
     for id in &others {
         cluster.node(id).signal(Signal::SIGSTOP);
     }
+
     // Without a leader its lease runs out, while nobody can call it dead: it fences itself.
     let source = cluster.node(&plan.from);
     let mut n = 0;
@@ -75,6 +78,7 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
         acked.insert(name);
         (taken == Produced::Accepted).then_some(())
     });
+
     source.signal(Signal::SIGSTOP);
     for id in others.iter().chain([&plan.to]) {
         cluster.node(id).signal(Signal::SIGCONT);
@@ -189,6 +193,7 @@ fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
         }
         partitions(&client).await
     });
+
     let plan = choose(&mut cluster, &parts);
     wait_for("retention takes everything", || {
         let index = plan.partition;
@@ -197,8 +202,10 @@ fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
         });
         shown.is_empty().then_some(())
     });
+
     order_planned(&addrs, &plan);
     wait_moved(&addrs, &plan);
+
     let target = cluster.node(&plan.to);
     let offset = wait_for("the new owner takes a record", || {
         match produce_at(target, &plan, "new")? {
@@ -220,6 +227,7 @@ fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done
         };
         topic(&client, "short", PARTITIONS, settings).await;
     });
+
     // The same partition of a topic of the same shape: placed and planned by itself.
     let parts = with_client(addrs.clone(), async move |client| {
         let mut sent = 0_u32;
@@ -233,6 +241,7 @@ fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done
         let topic = client.describe_topic("short").await.expect("it is there");
         topic.partitions
     });
+
     let part = parts
         .iter()
         .find(|part| part.index == 0)
@@ -244,11 +253,13 @@ fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done
         .find(|id| *id != part.owner && *id != plan.from)
         .or_else(|| Some(plan.from.clone()))
         .expect("three nodes");
+
     throttle(&addrs, 1 << 20);
     let ordered = to.clone();
     with_client(addrs.clone(), async move |client| {
         eventually(async || client.move_to("short", PartitionIndex(0), &ordered).await).await;
     });
+
     // Twelve seconds of copying, four of retention, which runs every ten: it meets the copy.
     let node = cluster.node(&to);
     let ended = wait_for("the move ends", || {
@@ -259,6 +270,7 @@ fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done
     assert_eq!(ended["outcome"], "flipped", "{ended}");
     let log = node.log();
     assert!(!log.contains("it is copied again"), "{log}");
+
     // And then it does its work at the new owner.
     wait_for("retention goes on", || {
         with_client(addrs.clone(), async move |client| {
@@ -281,6 +293,7 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
     });
     let plan = plan_single(part);
     throttle(&addrs, 1 << 20);
+
     let halt = Arc::new(AtomicBool::new(false));
     let stop = halt.clone();
     let to = addrs.clone();
@@ -298,10 +311,12 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
             acked
         })
     });
+
     order_planned(&addrs, &plan);
     wait_moved(&addrs, &plan);
     halt.store(true, Ordering::SeqCst);
     acked.extend(load.join().expect("the load goes through"));
+
     let log = cluster.node(&plan.to).log();
     assert!(
         log.contains("not converged: the tail is drained in the freeze"),
@@ -309,6 +324,7 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
     );
     let passes = logged(&log, "pass copied", "pass").len();
     assert!(passes <= 20, "{passes} passes");
+
     throttle(&addrs, 0);
     check_end(&mut cluster, &addrs, &plan, acked);
 }
@@ -316,6 +332,7 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
 #[test]
 fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
     let (mut cluster, addrs, _, acked) = begin("new-leaders", 1);
+
     let look = |addrs: &[String]| {
         with_client(addrs.to_vec(), async move |client| {
             let parts = partitions(&client).await;
@@ -325,6 +342,7 @@ fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
                 .collect::<Vec<_>>()
         })
     };
+
     let before = look(&addrs);
     for _ in 0..3 {
         let leader = cluster.leader();
@@ -336,11 +354,13 @@ fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
             let now = view["leader"].as_str()?;
             (!now.is_empty() && now != leader).then_some(())
         });
+
         // It has a whole pass of the controller for it, with one node away.
         std::thread::sleep(Duration::from_millis(2_500));
         assert_eq!(look(&alive), before, "a dead owner's partitions stay");
         cluster.node(&leader).start_ready();
     }
+
     assert_eq!(look(&addrs), before);
     with_client(addrs, async move |client| {
         drain(&client, TOPIC, &acked).await;

@@ -27,6 +27,7 @@ fn stall(
     // The source goes on sending while a pass is held.
     throttle(&addrs, 256 << 10);
     order_planned(&addrs, plan);
+
     for records in [150, 220, 330, 500, 750] {
         // A pass or the preparation.
         let held = steps.hold("p");
@@ -34,6 +35,7 @@ fn stall(
             throttle(&addrs, 0);
             return held;
         }
+
         before_tail();
         acked.extend(with_client(addrs.clone(), async move |client| {
             let tail = names(&format!("tail-{records}"), records);
@@ -73,11 +75,13 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
         .iter()
         .find(|n| n.id != plan.from && n.id != plan.to)
         .unwrap();
+
     let hwm = || {
         with_client(at_source.clone(), async move |client| {
             partitions(&client).await[moving as usize].hwm
         })
     };
+
     let (source, target) = source_and_target(&cluster.nodes, &plan);
     let held = stall(source, target, &plan, &steps, &mut acked, || {
         let before = hwm();
@@ -85,12 +89,14 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
         wait_for("the dispatch", || (hwm() > before).then_some(()));
     });
     acked.insert("steerable".into());
+
     let before = hwm();
     assert_eq!(
         produce_at(third, &plan, "dispatched"),
         Some(Produced::Accepted)
     );
     acked.insert("dispatched".into());
+
     acked = with_client(at_source, async move |client| {
         // More than sticks to one partition, so both of this node have their turn.
         for batch in 0..3 {
@@ -104,6 +110,7 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
             }
             acked.extend(names);
         }
+
         let key = (0..=u8::MAX)
             .map(|byte| vec![byte])
             .find(|key| partition_for_key(key, 4).0 == moving);
@@ -124,6 +131,7 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
         assert_eq!(partitions(&client).await[moving as usize].hwm, before + 2);
         acked
     });
+
     drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
     assert!(

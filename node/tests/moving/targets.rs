@@ -12,17 +12,20 @@ use std::process::Command;
 #[test]
 fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
     let (mut cluster, addrs, mut plan, acked) = begin_with("target-drained", 4, &[], 10);
+
     // The partition goes to a node that is drained off while it still copies.
     let slow = addrs.clone();
     with_client(slow, async move |client| {
         client.throttle(Some(1 << 20)).await.expect("a limit");
     });
     order_planned(&addrs, &plan);
+
     let leaving = plan.to.clone();
     let asked = leaving.clone();
     with_client(addrs.clone(), async move |client| {
         eventually(async || client.decommission(&asked, false, false).await).await;
     });
+
     let alive: Vec<String> = {
         let stay = cluster.nodes.iter().filter(|node| node.id != leaving);
         stay.map(|node| node.addr()).collect()
@@ -36,8 +39,10 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
         .await;
         client.throttle(Some(0)).await.expect("no limit");
     });
+
     let end = cluster.node(&leaving).wait_end();
     assert!(end.success(), "{}", cluster.node(&leaving).log());
+
     // It has left; whatever it had is elsewhere, and the partition moves on like any other.
     let parts = with_client(alive.clone(), async move |client| {
         let at_rest = |parts: &Vec<narad_wire::client::PartitionView>| {
@@ -46,6 +51,7 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
         eventually(async || only_if(partitions(&client).await, at_rest)).await
     });
     assert!(parts.iter().all(|part| part.owner != leaving), "{parts:?}");
+
     let part = &parts[plan.partition as usize];
     let other = cluster
         .nodes
@@ -65,6 +71,7 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
     let (mut cluster, addrs, plan, acked) = begin_with("target-gone", 4, &[], 10);
     let leaving = plan.from.clone();
     let index = plan.partition as usize;
+
     // Drained off, so that the controller chooses who takes the partition.
     let target = with_client(addrs.clone(), async move |client| {
         client.throttle(Some(1 << 20)).await.expect("a limit");
@@ -72,11 +79,13 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
         let planned = partition_when(&client, index, |part| !part.target.is_empty());
         planned.await.target
     });
+
     cluster.node(&target).kill();
     let alive: Vec<String> = {
         let stay = cluster.nodes.iter().filter(|node| node.id != target);
         stay.map(|node| node.addr()).collect()
     };
+
     let gone = target.clone();
     let from = plan.from.clone();
     with_client(alive, async move |client| {
@@ -87,9 +96,11 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
         .await;
         client.throttle(Some(0)).await.expect("no limit");
     });
+
     cluster.node(&target).start_ready();
     let end = cluster.node(&plan.from).wait_end();
     assert!(end.success(), "{}", cluster.node(&plan.from).log());
+
     let stay: Vec<String> = {
         let stay = cluster.nodes.iter().filter(|node| node.id != plan.from);
         stay.map(|node| node.addr()).collect()
@@ -151,6 +162,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
         eprintln!("not run: a loop device cannot be mounted here");
         return;
     };
+
     let data = disk.0.join("data");
     let text = data.display().to_string();
     cluster.node("n3").set("--data-dir", &text);
@@ -158,6 +170,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
     for node in &mut cluster.nodes {
         node.set("--segment-bytes", "1048576");
     }
+
     cluster.start_ready();
     cluster.leader();
     let addrs = cluster.addrs();
@@ -168,6 +181,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
         ..plan
     };
     assert_ne!(plan.from, plan.to, "the small disk owns but one");
+
     with_client(addrs.clone(), async move |client| {
         client.throttle(Some(1 << 20)).await.expect("a limit");
     });
@@ -179,6 +193,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
         let mine = moves.iter().find(|m| m["partition"] == plan.partition)?;
         (mine["bytes_done"].as_u64()? > 0).then_some(())
     });
+
     // Less than what copies leave free.
     let filler = disk.fill(64 << 20);
     let index = plan.partition as usize;
@@ -186,6 +201,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
         partition_when(&client, index, |part| part.target != "n3").await
     });
     assert_eq!((&part.owner, part.epoch), (&plan.from, plan.epoch));
+
     let target = cluster.node(&plan.to);
     let ended = wait_for("it says why", || {
         let view = target.get("/v1/cluster/moves")?;
@@ -193,6 +209,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
         ended.into_iter().find(|m| m["partition"] == plan.partition)
     });
     assert_eq!(ended["outcome"], "no_room", "{ended}");
+
     // A drain meets the full disk: what has bytes goes to the third node.
     wait_for("the leader knows that there is no room", || {
         let view = target.get("/v1/cluster/members")?;
@@ -212,10 +229,12 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
             .expect_err("there is no room");
         assert!(refused.to_string().contains("no room"), "{refused}");
     });
+
     wait_for("what it staged goes", || {
         let left = std::fs::read_dir(data.join("staging")).ok()?;
         (left.count() == 0).then_some(())
     });
+
     // With room again another order is carried out.
     std::fs::remove_file(filler).expect("room again");
     with_client(addrs.clone(), async move |client| {

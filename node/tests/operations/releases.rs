@@ -135,11 +135,13 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
     for node in &mut cluster.nodes {
         node.program.clone_from(&old);
     }
+
     with_topic(&mut cluster);
     let servers = cluster.addrs();
     let servers = servers.join(",");
     let mut produced = numbered("before", 5_000);
     produce(&servers, "t", &produced);
+
     let mut consumed = BTreeSet::new();
     produced.extend(load::during(&servers, || {
         for (id, moves) in [
@@ -152,11 +154,13 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
                 Some(feature) => says(&members, &[&format!("{id} holds back"), feature]),
                 None => assert!(!members.contains("holds back"), "{members}"),
             }
+
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
             cluster.node(id).restart();
             // Led by an old node first, then by new ones.
             cluster.lead(if id == "n1" { "n2" } else { "n1" });
             ok(&servers, &["topic", "create", id, "--partitions", "3"]);
+
             for (to, client) in moves
                 .into_iter()
                 .zip([old.as_str(), env!("CARGO_BIN_EXE_narad")])
@@ -169,6 +173,7 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
             cluster.wait_ready();
         }
     }));
+
     wait_for("nothing is held back", || {
         (!ok(&servers, &["cluster", "members"]).contains("holds back")).then_some(())
     });
@@ -186,6 +191,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
     // Too small for a partition from the start.
     let _mount = crate::cluster::disk_kinds::on_small_disk(cluster.node("n2"), 400 << 20);
     let new = std::mem::replace(&mut cluster.node("n3").program, old);
+
     cluster.start_ready();
     let server = cluster.nodes[0].addr();
     ok(&server, &["cluster", "pause"]);
@@ -194,6 +200,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
         wait_for("the leader knows the disk", || {
             cluster.nodes[0].member("n2")?["disk_free_bytes"].as_u64()
         });
+
         ok(&server, &["topic", "create", topic, "--partitions", "6"]);
         for order in [
             ["topic", "create", "child", "--parent=mixed"],
@@ -205,6 +212,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
                 says(&crate::fails(&server, &order), &["fan_out"]);
             }
         }
+
         let placed = crate::json(&cluster.node("n3").addr(), &["topic", "describe", topic]);
         assert_eq!(
             placed["partitions"]
@@ -215,6 +223,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
             avoided,
             "{placed}"
         );
+
         cluster.node("n3").program.clone_from(&new);
         cluster.node("n3").restart();
     }

@@ -163,6 +163,7 @@ pub async fn drain(
             .take(5)
             .collect();
         assert!(Instant::now() < until, "not delivered: {left:?}");
+
         let got = match client.consume_once(topic, ask(500, 1_000)).await {
             Ok(got) => got,
             Err(error) => {
@@ -170,6 +171,7 @@ pub async fn drain(
                 continue;
             }
         };
+
         for delivery in &got {
             *seen.entry(value(delivery)).or_insert(0) += 1;
         }

@@ -40,8 +40,10 @@ fn kinds(change: impl FnOnce(&mut History)) -> String {
         history.stored.insert(place, id);
     }
     history.frontiers.push((40, (KEY, 1)));
+
     change(&mut history);
     check(&mut history);
+
     history
         .violations
         .iter()
@@ -113,6 +115,7 @@ fn answered_handovers_and_orderly_restarts_excuse_nothing() {
             unanswered.inspect(|at| h.unanswered(KEY, "target", *at));
         })
     };
+
     for (acked, kind) in [
         (true, "delivered after its ack"),
         (false, "delivered before its time"),
@@ -225,6 +228,7 @@ fn a_child_is_owed_every_record_of_its_parent() {
             change(h);
         })
     };
+
     assert_eq!(fed(|_| {}), "");
     assert_eq!(fed(|h| h.acks.truncate(3)), "lost by the child");
     assert_eq!(

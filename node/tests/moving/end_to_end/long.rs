@@ -64,6 +64,7 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
     let (mut cluster, addrs) = cluster_with_topic("moves-chaos", 3);
     let stop = Arc::new(AtomicBool::new(false));
     let load = load(addrs.clone(), stop.clone());
+
     let mut rng = seeded_rng();
     let ids = ["n1", "n2", "n3"];
     for round in 0..rounds() {
@@ -76,6 +77,7 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
             let _ = client.move_to(TOPIC, PartitionIndex(0), target).await;
             glommio::timer::sleep(Duration::from_millis(ms)).await;
         });
+
         println!("round {round}: to {target}, after {ms} ms {victim}");
         if rng.random_bool(0.5) {
             cluster.node(victim).kill();
@@ -89,10 +91,12 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
         }
         std::thread::sleep(Duration::from_millis(rng.random_range(0..1_500)));
     }
+
     std::thread::sleep(Duration::from_secs(1));
     stop.store(true, Ordering::SeqCst);
     let acked = load.join().expect("the load goes through");
     assert!(acked.len() > 100, "{} records", acked.len());
+
     with_client(addrs, async move |client| {
         wait("every move ends", async || {
             let view = client.describe_topic(TOPIC).await.ok()?;

@@ -39,6 +39,7 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
     wait_for("none is on its way", || {
         (ok(&server, &["peek", "spread"]).lines().count() == spread.len()).then_some(())
     });
+
     // These wait in the WAL of n3 when it is copied.
     assert!(cluster.nodes[0].stop().success());
     let mut lines = numbered("waiting", 100);
@@ -46,6 +47,7 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
     let backup = back_up(&mut cluster.nodes[2]);
     cluster.nodes[0].start();
     cluster.wait_ready();
+
     for way in ["files", "snapshot", "end"] {
         let more = numbered(way, 100);
         through_the_wal(&through, &more);
@@ -54,6 +56,7 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
         if way == "end" {
             break;
         }
+
         ok(&server, &["topic", "create", way, "--partitions", "3"]);
         let node = &mut cluster.nodes[2];
         node.kill();
@@ -63,13 +66,16 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
             fs::remove_file(node.dir.join("start.json")).unwrap();
             node.next_env.push(("NARAD_RESTORED".into(), "true".into()));
         }
+
         node.start_ready();
         wait_for("it votes again", || node.member("n3").filter(votes));
         wait_consumed(&through, way, &produce_everywhere(&through, way, 3, 5));
     }
+
     cluster.nodes[2].restart();
     assert_eq!(cluster.nodes[2].log().matches("joins it anew").count(), 2);
     wait_consumed(&server, "spread", &spread);
+
     // Its vote is needed now.
     cluster.nodes[1].kill();
     move_to(&server, "n3");
@@ -140,6 +146,7 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
     let lines = produce_everywhere(&server, "spread", 6, 10);
+
     for as_new_as_the_original in [true, false] {
         cluster.nodes.iter_mut().for_each(Node::kill);
         for node in &mut cluster.nodes {
@@ -151,6 +158,7 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
                     .push(("NARAD_RESTORED".into(), "false".into()));
             }
         }
+
         if !as_new_as_the_original {
             ok(
                 &server,
@@ -164,6 +172,7 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
         }
         cluster.start_ready();
     }
+
     wait_consumed(&server, "spread", &lines);
 }
 
@@ -212,6 +221,7 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
     let server = with_topic(&mut cluster);
     let backup = back_up(&mut cluster.nodes[0]);
     cluster.wait_ready();
+
     let mut ids = Vec::new();
     let mut create = |name: &str| {
         ids.push(
@@ -220,17 +230,20 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
     };
     ["a", "b", "c"].into_iter().for_each(&mut create);
     ok(&cluster.nodes[1].addr(), &["topic", "describe", "c"]);
+
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
     // Over the files that are there.
     copy_dir(&backup, &node.dir);
     node.start_ready();
+
     ["d", "e", "f"].into_iter().for_each(&mut create);
     assert_eq!(
         ids.iter().collect::<std::collections::BTreeSet<_>>().len(),
         6,
         "{ids:?}"
     );
+
     assert!(!cluster.nodes[1].wait_end().success());
     says(
         &cluster.nodes[1].log(),

@@ -45,17 +45,20 @@ fn a_drill_beside_a_cluster_under_load_harms_nothing_and_has_every_record() {
     let server = live.nodes[0].addr();
     let check = load::Check::start(crate::bench().arg("check").env("NARAD_SERVER", &server));
     let later = produce_everywhere(&server, "spread", 6, 20);
+
     for more in [&[][..], &["--new-cluster=drill"]] {
         let mut drill = founders("drill-copy", 3, &[]);
         let at = drill.nodes[0].addr();
         restore(&live.dir, &drill.nodes[0], &[&["--first"], more].concat());
         drill.nodes[0].start_ready();
+
         // The other owners are only in the original so far.
         let early = crate::narad(&at, &["consume", "spread", "--timeout=2"]).output();
         let early = String::from_utf8(early.unwrap().stdout).unwrap();
         let mut left = saved.clone();
         left.retain(|line| !early.lines().any(|taken| taken == line));
         assert!(!left.is_empty() && left.len() + early.lines().count() == saved.len());
+
         for node in &mut drill.nodes[1..] {
             restore(&live.dir, node, more);
             node.start();
@@ -64,11 +67,13 @@ fn a_drill_beside_a_cluster_under_load_harms_nothing_and_has_every_record() {
         wait_consumed(&at, "spread", &left);
         wait_consumed(&at, "child", &saved);
         crate::move_to(&at, "n2");
+
         for node in &drill.nodes {
             wait_for("it votes", || node.member(&node.id).filter(votes));
             assert!(!node.log().contains("leapt"), "{}", node.log());
         }
     }
+
     let report = check.end();
     assert_eq!(report["failed_calls"], 0, "{report}");
     assert!(live.nodes.iter_mut().all(Node::runs));
@@ -84,6 +89,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     let old: Vec<_> = ports
         .map(|port| wait_for("it is free", || TcpListener::bind(("127.0.0.1", port)).ok()))
         .collect();
+
     let mut drill = founders("drill-silent-copy", 3, &[]);
     let at = drill.nodes[0].addr();
     restore(&live.dir, &drill.nodes[0], &["--first"]);
@@ -92,10 +98,12 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     restore(&live.dir, &drill.nodes[2], &[]);
     drill.nodes[2].unset("--peers");
     let fresh = drill.add("n4", &[&format!("--join={at}")]);
+
     drill.start_all();
     for index in [0, 1, fresh] {
         drill.nodes[index].wait_ready();
     }
+
     drill.nodes[fresh].restart();
     produce_everywhere(&at, "spread", 6, 1);
     let again = drill.dir.join("again").display().to_string();
@@ -109,6 +117,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
         let words: Vec<_> = command.split(' ').chain(["--timeout=1"]).collect();
         crate::narad(&at, &words).output().unwrap();
     }
+
     assert!(!drill.nodes[2].wait_end().success());
     says(&drill.nodes[2].log(), &["name one with --join"]);
     for listener in old {

@@ -16,10 +16,12 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
     let other = cluster.nodes[1].addr();
     let dir = cluster.dir.join("backup").display().to_string();
     ok(&server, &["topic", "create", "child", "--parent", "t"]);
+
     let acked = numbered("acked", 100);
     let mut waiting = numbered(&"w".repeat(2_000), 2_000);
     produce(&server, "t", &acked);
     wait_consumed(&server, "t", &acked);
+
     // Through another node, so that records are in its WAL too.
     load::during(&other, || {
         produce(&other, "t", &waiting);
@@ -27,6 +29,7 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
     });
     says(&fails(&server, &["backup", &dir]), &["exists"]);
     produce(&server, "t", &numbered("after", 1));
+
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     for node in &cluster.nodes {
         let from = format!("{dir}/{}", node.id);
@@ -37,12 +40,15 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
         std::fs::remove_dir_all(&node.dir).unwrap();
         ok("", &restore[..if node.id == "n2" { 5 } else { 4 }]);
     }
+
     cluster.nodes[1].start_ready();
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     cluster.wait_ready();
+
     let left = ok(&server, &["peek", "t"]);
     assert!(!left.contains("acked") && !left.contains("after"));
+
     let fresh = numbered("fresh", 500);
     produce(&other, "t", &fresh);
     waiting.extend(fresh);
@@ -162,14 +168,17 @@ fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
     node.starter = ["sh", "-c", "umask 0; exec \"$@\"", "sh"]
         .map(String::from)
         .into();
+
     let made = Command::new("mkdir")
         .args(["-m", "755"])
         .args([&node.dir, &restored])
         .status();
     assert!(made.unwrap().success());
+
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("secret", 1));
     ok(&server, &["backup", backup.to_str().unwrap()]);
+
     let from = backup.join("n1");
     let to = restored.to_str().unwrap();
     ok(
@@ -182,6 +191,7 @@ fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
             "--first",
         ],
     );
+
     for (bits, depth) in [("/007", "9"), ("/077", "0")] {
         let open = Command::new("find")
             .args([&cluster.nodes[0].dir, &from, &restored])

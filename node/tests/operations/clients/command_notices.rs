@@ -41,6 +41,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
     let server = with_topic(&mut cluster);
     produce(&server, "t", &["stuck".to_owned()]);
     strand_one(&server);
+
     for event in ["kill", "stop", "move"] {
         produce(&server, "t", &numbered(event, 5_000));
         wait_for("all wait", || {
@@ -51,6 +52,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
         assert_eq!(lines.len(), 5_000);
         says(&notes, &["1 record is in flight, until 2"]);
         assert_eq!(partition(&server)["in_flight"], 1);
+
         let node = &mut cluster.nodes[usize::from(event == "move")];
         match event {
             "kill" => {
@@ -64,6 +66,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
                 node.kill();
             }
         }
+
         node.start_ready();
         assert_eq!(ok(&node.addr(), &["peek", "t"]), "", "after a {event}");
         assert_eq!(partition(&node.addr())["in_flight"], 1, "after a {event}");
@@ -100,6 +103,7 @@ fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
     wait_for("all wait", || {
         (partition(&server)["hwm"] == 500).then_some(())
     });
+
     let mut left = &lines[..];
     for (line, count) in [
         (r#""$NARAD" consume t | head -n 1"#, 1),
@@ -114,6 +118,7 @@ fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
         left = &left[count..];
         assert!(lines_and_notes(&server, &["peek", "t"]).0 == left, "{line}");
     }
+
     // A program that reads only after the exit.
     let mut child = narad(&server, &["consume", "t", "--json", "--count", "30"])
         .stdout(Stdio::piped())
@@ -158,6 +163,7 @@ fn a_terminal_shows_the_escapes_of_a_record_and_a_pipe_gets_them() {
 fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
     let mut cluster = founders("signals", 1, &[]);
     let server = with_topic(&mut cluster);
+
     let commands = [
         ("produce t --count 1000000 --size 10 --rate 1KiB/s", 1),
         ("consume t --follow", 0),
@@ -176,8 +182,10 @@ fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
         });
         (child, code)
     });
+
     cluster.nodes[0].signal(Signal::SIGSTOP);
     std::thread::sleep(std::time::Duration::from_secs(2));
+
     for (mut child, code) in running {
         kill(
             nix::unistd::Pid::from_raw(child.id() as i32),

@@ -179,6 +179,7 @@ fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
         &server,
         &words("topic alter t --max-deliveries 1 --dead-letter dead"),
     );
+
     let others = numbered("other", 200);
     let wanted = numbered("wanted", 30);
     produce(&server, "t", &[others.clone(), wanted.clone()].concat());
@@ -191,6 +192,7 @@ fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
         &cluster.nodes[0],
         "narad_topic_dead_letters_total{topic=\"t\"} 230",
     );
+
     assert_eq!(
         json(&server, &words("topic redrive dead --contains wanted"))["records"],
         30

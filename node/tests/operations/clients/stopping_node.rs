@@ -33,10 +33,12 @@ fn every_call_that_races_the_stop_is_either_stored_or_refused() {
     let mut cluster = founders("goodbye-race", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "create", "idle", "--partitions=1"]);
+
     let stored = crate::on_tokio(async {
         let link = connect_link(&Tokio, &server, PATIENCE).await.unwrap();
         let stored = Cell::new(0);
         let stopped = Cell::new(false);
+
         let producer = async || {
             let record = crate::client::text("one");
             // It keeps calling after refusals, until the connection has ended.
@@ -54,6 +56,7 @@ fn every_call_that_races_the_stop_is_either_stored_or_refused() {
                 tokio::task::yield_now().await;
             }
         };
+
         let request = calls::ConsumeRequest {
             max_records: 1,
             max_bytes: 1,
@@ -63,11 +66,13 @@ fn every_call_that_races_the_stop_is_either_stored_or_refused() {
         };
         let addr = server.as_str().into();
         let poll = calls::consume(&Tokio, link.node(), &addr, PATIENCE, "idle", request);
+
         let (_, polled) =
             futures::join!(futures::future::join_all((0..16).map(|_| producer())), poll);
         assert_eq!(polled.unwrap_err().code(), Some(ErrorCode::ShuttingDown));
         stored.get()
     });
+
     assert!(cluster.nodes[0].wait_end().success());
     cluster.nodes[0].start();
     cluster.wait_ready();

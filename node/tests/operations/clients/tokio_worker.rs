@@ -245,6 +245,7 @@ fn a_key_keeps_its_order_through_a_retry_while_another_goes_on() {
     let (_cluster, client) = queue("worker-order", "--ordered");
     run(async {
         produce(&client, &["a1", "a2", "a3", "b1", "b2"]).await;
+
         let log = Arc::new(Mutex::new(Vec::new()));
         let b_done = Arc::new(Semaphore::new(0));
         let seen = log.clone();
@@ -264,6 +265,7 @@ fn a_key_keeps_its_order_through_a_retry_while_another_goes_on() {
                 }
             }
         };
+
         client
             .work("t", counted(8, 6), pending(), handler)
             .await
@@ -338,6 +340,7 @@ fn a_hung_handler_is_retried_and_its_thread_keeps_its_slot() {
     let (_cluster, client) = queue("worker-time-limit", settings);
     run(async {
         produce(&client, &["job"]).await;
+
         let (began, mut runs) = mpsc::unbounded_channel();
         let handler = move |task: Task| {
             began.send((task.hold_slot(), task)).unwrap();
@@ -345,6 +348,7 @@ fn a_hung_handler_is_retried_and_its_thread_keeps_its_slot() {
         };
         let mut options = counted(1, 2);
         options.time_limit = Some(Duration::from_millis(500));
+
         let watching = async {
             let (_slot, task) = runs.recv().await.unwrap();
             let retry = client.consume("t", 1, PATIENCE).await.unwrap();
@@ -356,6 +360,7 @@ fn a_hung_handler_is_retried_and_its_thread_keeps_its_slot() {
             sleep(Duration::from_millis(300)).await;
             assert!(runs.is_empty());
         };
+
         let (worked, ()) = join(client.work("t", options, pending(), handler), watching).await;
         assert_eq!(worked.unwrap().failed, 2);
         let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
@@ -377,11 +382,13 @@ fn plain_calls_postpone_reject_and_cancel() {
             let topic = client.ensure_topic(name, 2, &Default::default()).await;
             assert_eq!(topic.unwrap().partitions.len(), partitions);
         }
+
         let take = async || {
             let job = client.consume("t", 1, PATIENCE).await.unwrap().remove(0);
             assert_eq!(job.deliveries, 1);
             [job.lease]
         };
+
         let record = Record::new("job").dedup_id("id");
         client.produce_full("t", record.clone()).await.unwrap();
         assert_eq!(
@@ -391,16 +398,19 @@ fn plain_calls_postpone_reject_and_cancel() {
                 .unwrap(),
             [Ok(())]
         );
+
         take().await;
         assert_eq!(
             client.cancel("t", b"id", None).await.unwrap(),
             narad_client::CancelOutcome::Running
         );
+
         client.produce_full("t", record).await.unwrap();
         assert_eq!(
             client.reject("t", &take().await, "no").await.unwrap(),
             [Ok(())]
         );
+
         let consuming = client.with(async |client| {
             let mut consumer = client.consumer("dead", Default::default());
             let batch = consumer.next().await?;

@@ -37,8 +37,10 @@ fn all_nodes_get_new_addresses_at_once_and_then_each_other_s() {
             cluster.nodes[0].member(id).filter(crate::support::votes)
         });
     }
+
     let lines = numbered("a", 50);
     produce(&server, "t", &lines);
+
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     // Old addresses are silent, as those of another subnet.
     let silent = |addr: String| wait_for("the port is free", || silent_listener(&addr));
@@ -47,9 +49,11 @@ fn all_nodes_get_new_addresses_at_once_and_then_each_other_s() {
         .iter()
         .map(|node| silent(node.addr()))
         .collect();
+
     let mut ports = [(); 4].map(|()| free_ports());
     restart_at(&mut cluster, ports);
     move_to(&cluster.nodes[0].addr(), "n4");
+
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     ports.rotate_left(1);
     restart_at(&mut cluster, ports);
@@ -77,6 +81,7 @@ fn silent_listener(addr: &str) -> Option<TcpListener> {
 fn raft_messages_of_one_id_are_taken_from_one_process_at_a_time() {
     let mut cluster = founders("one-speaker", 2, &[]);
     let server = with_topic(&mut cluster);
+
     let second_is_heard = || {
         let addr = server.clone();
         with_client(Vec::new(), |_| async move {
@@ -98,6 +103,7 @@ fn raft_messages_of_one_id_are_taken_from_one_process_at_a_time() {
                 .has_error()
         })
     };
+
     wait_for("the second is refused", || {
         (!second_is_heard()).then_some(())
     });
@@ -135,11 +141,13 @@ fn a_check_takes_units_a_tilde_and_empty_variables_and_touches_nothing() {
     let settings = "\u{feff}node_id = 'a'\r\ndata_dir = '~/data'\nlisten = 'localhost:7000'\njoin = ['127.0.0.1:1, 127.0.0.1:2']\n\
                     segment_bytes = '64 MiB'\nscrub_every_ms = '7d'\nscrub_bytes_per_s = '1MiB/s'\n";
     std::fs::write(home.dir.join("narad.toml"), settings).unwrap();
+
     let help = ok("", &["serve", "--help"]);
     let variables = help
         .split([' ', '='])
         .filter(|word| word.starts_with("NARAD_"));
     assert!(variables.clone().count() > 30);
+
     let check = |more: &[&str]| {
         let mut command = narad("", &["serve", "--check", "--config=~/narad.toml"]);
         command
@@ -150,6 +158,7 @@ fn a_check_takes_units_a_tilde_and_empty_variables_and_touches_nothing() {
         let ended = command.output().unwrap();
         (ended.status.code(), text(&ended))
     };
+
     let (code, told) = check(&[]);
     let data = home.dir.join("data");
     says(
@@ -161,6 +170,7 @@ fn a_check_takes_units_a_tilde_and_empty_variables_and_touches_nothing() {
         ],
     );
     assert!(code == Some(0) && !data.exists());
+
     assert_eq!(check(&["--data-dir=~somebody/data"]).0, Some(2));
     assert_eq!(check(&["--dead-after-ms=1s"]).0, Some(2));
     assert_eq!(check(&["--data-dir=~"]).0, Some(1), "it holds other things");
@@ -172,6 +182,7 @@ fn a_topic_is_made_in_the_first_moment_of_a_cluster_and_json_is_exact() {
     let server = cluster.nodes[0].addr();
     cluster.nodes[0].start();
     wait_for("it listens", || std::net::TcpStream::connect(&server).ok());
+
     let create = [
         "topic",
         "create",
@@ -188,6 +199,7 @@ fn a_topic_is_made_in_the_first_moment_of_a_cluster_and_json_is_exact() {
     cluster.nodes[2].start();
     assert!(early.wait().unwrap().success());
     cluster.wait_ready();
+
     produce(&server, "t", &numbered("a", 5));
     for node in &cluster.nodes {
         let full = |list: serde_json::Value| {

@@ -21,6 +21,7 @@ fn without(call: libc::c_long, errno: i32, mut command: Command) -> Output {
         step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno as u32),
         step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
     ];
+
     // SAFETY: between fork and exec there are two system calls, with a filter that outlives them.
     unsafe {
         command.pre_exec(move || {
@@ -57,6 +58,7 @@ fn without_io_uring_a_node_says_the_cure_and_clients_work() {
         );
         assert!(!cluster.nodes[0].dir.exists());
     }
+
     let server = with_topic(&mut cluster);
     let dir = cluster.nodes[0].dir.display().to_string();
     let commands = [
@@ -67,6 +69,7 @@ fn without_io_uring_a_node_says_the_cure_and_clients_work() {
         "consume t",
         "cluster moves --wait",
     ];
+
     for words in commands
         .iter()
         .map(|line| line.split(' ').collect())
@@ -118,6 +121,7 @@ fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
         return;
     };
     let mut cluster = founders("taskset", 2, &[]);
+
     let give =
         |node: &mut Node, cpus: String| node.starter = vec!["taskset".into(), "-c".into(), cpus];
     cluster.nodes[0].unset("--cpus");
@@ -125,9 +129,11 @@ fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
         .nodes
         .iter_mut()
         .for_each(|node| give(node, last.to_string()));
+
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("a", 100));
     crate::move_to(&server, "n2");
+
     for node in &mut cluster.nodes {
         let threads = threads(node);
         assert!(
@@ -138,6 +144,7 @@ fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
         node.unset("--cpus");
         give(node, format!("{other},{last}"));
     }
+
     cluster.start_ready();
     let pinned = |node: &&Node| {
         threads(node)

@@ -69,6 +69,7 @@ fn filled(mut cluster: Cluster) -> (Cluster, String, Vec<String>) {
 #[test]
 fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
     let (mut cluster, server, mut lines) = filled(founders("damaged-drain", 4, &[]));
+
     let (_, files) = segments(&cluster.nodes[0]);
     let hit = [(0, 10), (0, 70), (1, 100), (2, 0), (files.len() - 1, 50)];
     let lost = hit
@@ -78,6 +79,7 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
     flip(&files[3], 20);
     flip(&files[4], 400);
     lines.retain(|line| !lost.contains(line));
+
     ok(&server, &["cluster", "resume"]);
     lines.extend(load::during(&server, || {
         let report = ok(&server, &["cluster", "decommission", "n1", "--wait"]);
@@ -91,16 +93,19 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
             says(&cluster.nodes[0].log(), &name);
         }
     }));
+
     assert!(cluster.nodes[0].wait_end().success());
     assert_eq!(
         json(&server, &["cluster", "decommission", "n1"])["damaged"][0]["damaged_records"],
         lost.len()
     );
+
     let owner = cluster.node(partition(&server)["owner"].as_str().unwrap());
     wait_metric(
         owner,
         &format!("narad_arrived_damaged_records_total {}", lost.len()),
     );
+
     // It is no trap for the next owner either.
     owner.restart();
     move_to(&server, if owner.id == "n2" { "n3" } else { "n2" });
@@ -133,6 +138,7 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
     let mut cluster = founders("bad-sector", 2, &[]);
     let mount = on_small_disk(&mut cluster.nodes[0], 1 << 30);
     let (mut cluster, server, lines) = filled(cluster);
+
     assert!(cluster.nodes[0].stop().success());
     let (_, files) = segments(&cluster.nodes[0]);
     let cut = |file: usize| {
@@ -143,14 +149,17 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
             .set_len(700_001)
             .unwrap()
     };
+
     let whole: usize = files[..4].iter().map(|file| records(file).len()).sum();
     crate::small_disk::break_block(&mount, &mount.0.with_extension("image"), &files[0], 100);
     cut(1);
     fs::remove_file(&files[2]).unwrap();
+
     cluster.nodes[0].start();
     cluster.wait_ready();
     cut(3);
     move_to(&server, "n2");
+
     let lost = json(&server, &["cluster", "moves", "--history"])["finished"][0]["damaged_records"]
         .as_u64()
         .unwrap() as usize;
@@ -194,6 +203,7 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root(
         &server,
         &["produce", "t", "--count", "100", "--size", "500KiB"],
     );
+
     let node = &mut cluster.nodes[0];
     for round in ["first", "second"] {
         node.kill();
@@ -203,14 +213,17 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root(
             while nix::fcntl::posix_fallocate(&filler, end(&filler), bytes).is_ok() {}
             nix::unistd::syncfs(&filler).unwrap();
         }
+
         filler = File::create(mount.0.join("byte")).unwrap();
         assert!(filler.write_all(b"x").is_err());
         node.start_ready();
         assert_eq!(partition(&server)["hwm"], 100);
     }
+
     // Acks behind a record that is out want a file of their own.
     crate::clients::command_notices::strand_one(&server);
     ok(&server, &["consume", "t", "--count", "1"]);
+
     ok(
         &server,
         &[

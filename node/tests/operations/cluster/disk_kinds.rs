@@ -47,6 +47,7 @@ fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
         put_on(node, &at);
         node.set("--copy-path", way);
     }
+
     let server = with_topic(&mut cluster);
     let mut all = Vec::new();
     for (round, to) in ["n2", "n1", "n3", "n2", "n1"].into_iter().enumerate() {
@@ -59,10 +60,12 @@ fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
         }
         move_to(&server, to);
     }
+
     let (mut got, _) = lines_and_notes(&server, &["peek", "t"]);
     got.sort();
     all.sort();
     assert!(got == all, "{} of {}", got.len(), all.len());
+
     move_to(&server, "n2");
     assert!(cluster.nodes[1].stop().success());
     ok(
@@ -84,12 +87,14 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
         .map(String::from)
         .into();
     }
+
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
     ok(
         &server,
         &["produce", "t", "--count", "60", "--size", "100KiB"],
     );
+
     let node = &mut cluster.nodes[0];
     let (dir, files) = segments(node);
     assert!(files.len() > 1);
@@ -102,9 +107,11 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
                 PermissionsExt::from_mode(if allowed { 0o700 } else { 0o500 }),
             ),
         };
+
         std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)).unwrap();
         allow(false).unwrap();
         node.start();
+
         let told = wait_for("it is named", || {
             let (status, body) = node.http("GET", "/readyz")?;
             assert_eq!(status, 503);
@@ -124,10 +131,12 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
         wait_for("members says so", || {
             ok(&server, &["cluster", "members"]).find("n1 cannot serve 1")
         });
+
         allow(true).unwrap();
         node.wait_ready();
         wait_metric(node, "narad_failed_partitions 0");
     }
+
     assert_eq!(ok(&server, &["consume", "t"]).lines().count(), 60);
 }
 
@@ -155,6 +164,7 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
     let hidden = cluster.dir.join("systemd-private-0");
     std::fs::create_dir(&hidden).unwrap();
     let hidden = hidden.display().to_string();
+
     // The second node is started as `narad dev`, in a private /tmp. That warning outranks any about
     // the test's own disk.
     let script = r#"mount --bind "$0" /tmp && program=$1 && shift 2 && exec "$program" dev "$@""#;
@@ -163,6 +173,7 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
         .map(String::from)
         .into();
     node.set("--data-dir", "/tmp/n2");
+
     cluster.start_ready();
     wait_for("the banner", || {
         cluster.nodes[1]
@@ -170,6 +181,7 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
             .contains("\nWarning: the data directory is in the service's private /tmp")
             .then_some(())
     });
+
     for node in &cluster.nodes {
         let is_warned = |id| {
             Some(

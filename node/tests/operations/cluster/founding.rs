@@ -26,6 +26,7 @@ fn two_of_three_founders_with_empty_disks_refuse_to_found_beside_the_third() {
             std::fs::remove_dir_all(&node.dir).unwrap();
         }
     }
+
     cluster.node("n3").start();
     cluster.node("n2").start();
     // n1 starts so late that n2 has ended by the time n1 counts the empty disks.
@@ -34,6 +35,7 @@ fn two_of_three_founders_with_empty_disks_refuse_to_found_beside_the_third() {
     });
     std::thread::sleep(Duration::from_millis(PROPOSAL_GIVE_UP_MS / 3));
     cluster.node("n1").start();
+
     for (at, id) in ["n1", "n2"].into_iter().enumerate() {
         assert!(!cluster.node(id).wait_end().success());
         let log = news(&mut cluster, id, since[at]);
@@ -47,6 +49,7 @@ fn two_of_three_founders_with_empty_disks_refuse_to_found_beside_the_third() {
         }
         assert!(!log.contains("founding the cluster"), "{log}");
     }
+
     // What is left of the cluster still knows itself and waits.
     assert!(cluster.node("n3").runs());
     assert_eq!(cluster.node("n3").http("GET", "/readyz").unwrap().0, 503);

@@ -162,6 +162,7 @@ fn three_members_cannot_lose_one_and_the_reason_is_shown() {
 fn the_admin_port_answers_with_proper_codes() {
     let cluster = started("admin", 1, &["--min-voters=1"]);
     let node = &cluster.nodes[0];
+
     for (method, path, status) in [
         ("GET", "/healthz", 200),
         ("GET", "/readyz", 200),
@@ -185,6 +186,7 @@ fn the_admin_port_answers_with_proper_codes() {
             assert!(problem["error"]["hint"].is_string(), "{body}");
         }
     }
+
     let metrics = node.http("GET", "/metrics").unwrap().1;
     assert!(metrics.contains("narad_leader 1"), "{metrics}");
     assert!(metrics.contains("narad_members_alive 1"), "{metrics}");
@@ -410,6 +412,7 @@ fn a_member_may_come_back_at_another_address() {
     wait_for("it votes", || {
         (cluster.nodes[0].member("n4")?["role"] == "voter").then_some(())
     });
+
     // A founder has its own address in its settings as well.
     for id in ["n3", "n4"] {
         let node = cluster.node(id);
@@ -421,6 +424,7 @@ fn a_member_may_come_back_at_another_address() {
             (cluster.nodes[0].member(id)?["addr"] == addr.as_str()).then_some(())
         });
     }
+
     // It is really reached there: without it and one more there would be no majority of four.
     let leader = cluster.leader();
     let other = ["n1", "n2", "n3"]

@@ -134,6 +134,7 @@ impl Stage {
             }
             Some(())
         });
+
         let server = self.servers();
         let late = numbered("late", 200);
         produce(&server, "t", &late);

@@ -14,6 +14,7 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
     let server = cluster.nodes[at].addr();
     ok(&server, &["topic", "create", "t", "--partitions", "8"]);
     let lines = produce_everywhere(&server, "t", 8, 40);
+
     cluster.node(dead).kill();
     wait_dead(&mut cluster, at, dead);
     let told = fails(&server, &["cluster", "decommission", dead, "--wait"]);
@@ -21,16 +22,19 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
         assert!(told.contains(part), "{part} is missing:\n{told}");
     }
     assert_eq!(cluster.nodes[at].member(dead).unwrap()["draining"], true);
+
     cluster.node(dead).start();
     let told = ok(&server, &["cluster", "decommission", dead, "--wait"]);
     assert!(told.contains("is out of the cluster"), "{told}");
     assert!(cluster.node(dead).wait_end().success());
+
     // Once more: it is out, which is all that was asked.
     let again = ok(&server, &["cluster", "decommission", dead, "--wait"]);
     assert!(again.contains("is out of the cluster"), "{again}");
     let again = ok(&server, &["cluster", "decommission", dead]);
     assert!(again.contains("is out of the cluster already"), "{again}");
     wait_consumed(&server, "t", &lines);
+
     // Without a majority nobody is told of the disks, and no plan is made up of nothing.
     // That holds for one that still takes itself for the leader, too.
     let alone = cluster.leader();
@@ -38,10 +42,12 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
     others
         .filter_map(|node| node.runs().then_some(node))
         .for_each(|node| node.kill());
+
     wait_for("no plan without a leader", || {
         let (status, body) = cluster.node(&alone).http("GET", "/v1/cluster/plan")?;
         (status == 503 && body.contains("no leader can be asked")).then_some(())
     });
+
     let view = cluster.node(&alone).get("/v1/cluster/members").unwrap();
     assert_eq!(
         (&view["leader"], &view["local"]),
@@ -62,11 +68,13 @@ fn two_drains_while_two_nodes_join_end_with_the_planned_ownership() {
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "9"]);
     let lines = produce_everywhere(&server, "t", 9, 40);
+
     let join = format!("--join={server}");
     for id in ["n4", "n5"] {
         let at = cluster.add(id, &[&join]);
         cluster.nodes[at].start();
     }
+
     let leave: Vec<&str> = ["n1", "n2", "n3"]
         .into_iter()
         .filter(|id| *id != leader)
@@ -75,11 +83,13 @@ fn two_drains_while_two_nodes_join_end_with_the_planned_ownership() {
     for id in &leave {
         ok(&server, &["cluster", "decommission", id]);
     }
+
     for id in &leave {
         let told = ok(&server, &["cluster", "decommission", id, "--wait"]);
         assert!(told.contains("is out of the cluster"), "{told}");
         assert!(cluster.node(id).wait_end().success());
     }
+
     wait_for("the rest own three each", || {
         let view = cluster.node(&leader).get("/v1/cluster/members")?;
         let members = view["members"].as_array()?;
@@ -98,11 +108,13 @@ fn of_two_drains_one_is_cancelled_and_the_other_ends() {
             node.set(limit, "1");
         }
     }
+
     cluster.start_ready();
     let leader = cluster.leader();
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "40"]);
     let lines = produce_everywhere(&server, "t", 40, 10);
+
     let mut others = cluster.nodes.iter().map(|node| node.id.clone());
     let goes = others.find(|id| *id != leader).expect("five nodes");
     let stays = others.find(|id| *id != leader).expect("five nodes");
@@ -113,10 +125,12 @@ fn of_two_drains_one_is_cancelled_and_the_other_ends() {
         let owned = |id: &str| cluster.nodes[0].member(id)?["owned"].as_u64();
         (owned(&stays)? + owned(&goes)? < 16).then_some(())
     });
+
     ok(&server, &["cluster", "decommission", &stays, "--cancel"]);
     let told = ok(&server, &["cluster", "decommission", &goes, "--wait"]);
     assert!(told.contains("is out of the cluster"), "{told}");
     assert!(cluster.node(&goes).wait_end().success());
+
     wait_for("the rest own ten each", || {
         let view = cluster.node(&leader).get("/v1/cluster/members")?;
         let members = view["members"].as_array()?;
@@ -220,11 +234,13 @@ fn a_wait_gives_the_time_left_for_the_partitions_that_do_not_move_yet_too() {
         let produce = format!("produce t --partition {partition} --count 32 --size 64KiB");
         crate::run(&server, &produce);
     }
+
     crate::run(&server, "cluster throttle 16KiB/s");
     wait_for("the sizes are reported", || {
         let preview = crate::json(&server, &["cluster", "decommission", "n2", "--dry-run"]);
         (preview["total_bytes"].as_u64()? >= 6 << 20).then_some(())
     });
+
     let wait = crate::words("cluster decommission n2 --wait --json");
     let mut wait = crate::narad(&server, &wait);
     let mut wait = wait
@@ -232,6 +248,7 @@ fn a_wait_gives_the_time_left_for_the_partitions_that_do_not_move_yet_too() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut notices = BufReader::new(wait.stderr.take().unwrap())
         .lines()
         .map(|line| serde_json::from_str::<serde_json::Value>(&line.unwrap()).unwrap());
@@ -241,6 +258,7 @@ fn a_wait_gives_the_time_left_for_the_partitions_that_do_not_move_yet_too() {
     assert_eq!(notice["eta_ms"], bytes * 1_000 / (16 << 10));
     assert_eq!(notice["partitions_left"], 3);
     crate::says(notice["progress"].as_str().unwrap(), &["MiB in all, about"]);
+
     crate::run(&server, "cluster throttle unlimited");
     assert!(wait.wait().unwrap().success());
 }
@@ -253,8 +271,10 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
     crate::wait_appended(&server, 128);
     crate::run(&server, "cluster throttle 64KiB/s");
     crate::run(&server, "cluster move t/0 --to n2");
+
     let moves = || crate::json(&server, &["cluster", "moves"]);
     let throttle_us = |running: &serde_json::Value| running["copy_times"]["throttle_us"].as_u64();
+
     // The view is renewed during the pass, until the throttle has taken longer than the unthrottled
     // rest will.
     let running = wait_for("the throttle has taken two seconds", || {
@@ -262,6 +282,7 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
     });
     assert_eq!(running["bottleneck"], "throttle", "{running}");
     assert!(running["percent"].as_u64() < Some(100), "{running}");
+
     let names_throttle = |command| {
         let told = crate::run(&server, command);
         let mut rows = told.lines().filter(|row| row.starts_with("t/0"));
@@ -274,6 +295,7 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
         let view = node.get("/v1/cluster/moves").unwrap();
         assert_eq!(view["moves"][0]["bottleneck"], "throttle", "{view}");
     }
+
     crate::run(&server, "cluster throttle unlimited");
     let ended = wait_for("the move is in the history", || {
         let last = moves()["finished"].as_array()?.last()?.clone();

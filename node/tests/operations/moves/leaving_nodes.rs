@@ -83,10 +83,12 @@ impl node::Server for Shared {
             let records = records.map_err(|error| capnp::Error::failed(error.to_string()))?;
             (params.get_hops(), records)
         };
+
         self.0.seen.borrow_mut().push(hops);
         assert!(self.0.seen.borrow().len() < 100, "it goes round");
         let results = produce_with(&self.0.back, hops + 1, &records).await;
         let results = results.map_err(|error| capnp::Error::failed(error.to_string()))?;
+
         let mut list = answer.get().init_results(convert::list_len(results.len()));
         for (at, result) in (0u32..).zip(results) {
             let mut out = list.reborrow().get(at);

@@ -146,6 +146,7 @@ impl Jobs {
                 &lease(node, "jobs", "fatal"),
             );
         }
+
         let records = json!([
             {"payload": "held"},
             {"payload": "abandoned"},
@@ -155,6 +156,7 @@ impl Jobs {
             {"payload": "waiting", "key": "ann", "headers": {"trace": "größe", "empty": ""}},
         ]);
         post(node, "/jobs/records", &records);
+
         let held = lease(node, "jobs", "held");
         lease(node, "jobs", "abandoned");
         post(node, "/jobs/acks", &lease(node, "jobs", "acked"));
@@ -163,6 +165,7 @@ impl Jobs {
             "/jobs/nacks?delay=6h",
             &lease(node, "jobs", "retried"),
         );
+
         for (key, payload) in [("ann", "ann 1"), ("ann", "ann 2"), ("bob", "bob 1")] {
             post(
                 node,
@@ -171,6 +174,7 @@ impl Jobs {
             );
             send(node, key, payload);
         }
+
         wait_for("the dead letter", || stored(node, "dead").pop());
         Self {
             records: TOPICS.map(|topic| stored(node, topic)),

@@ -53,13 +53,16 @@ fn a_child_gets_what_comes_while_it_is_attached() {
             .unwrap();
     });
     says(&run(server, "topic describe placed"), &["placement only"]);
+
     run(server, "topic create c --parent t");
     let [a, b, c] = ["a", "b", "c"].map(|tag| numbered(tag, 100));
     produce(server, "t", &a);
     wait_lag(server, "c", 0);
+
     run(server, "topic detach c");
     says(&fails(server, &words("topic detach c")), &["not attached"]);
     produce(server, "t", &b);
+
     says(&run(server, "topic attach c --to t"), &["offsets 200"]);
     run(server, "topic attach placed --to t");
     run(server, "topic create all --parent t --from start");
@@ -67,6 +70,7 @@ fn a_child_gets_what_comes_while_it_is_attached() {
         &fails(server, &words("topic create x --parent c")),
         &["cannot have children"],
     );
+
     for grow in [
         "topic alter t --partitions 3",
         "topic alter c --partitions 5",
@@ -76,6 +80,7 @@ fn a_child_gets_what_comes_while_it_is_attached() {
             &["keys will hash"],
         );
     }
+
     let grown = [c.clone(), crate::produce_everywhere(server, "t", 3, 10)].concat();
     produce(server, "t", &c);
     for (child, before) in [
@@ -86,6 +91,7 @@ fn a_child_gets_what_comes_while_it_is_attached() {
         wait_lag(server, child, 0);
         holds(server, child, &[before, grown.clone()].concat());
     }
+
     run(server, "topic delete t");
     wait_consumed(server, "c", &grown);
     wait_for("its series go", || {
@@ -105,6 +111,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
         server,
         "topic create late --parent t --partitions 5 --delay 1s",
     );
+
     says(
         &fails(server, &words("produce late --count 1 --size 1")),
         &["delay child"],
@@ -113,6 +120,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
         &fails(server, &words("topic alter t --retention-ms 1h")),
         &["an hour longer"],
     );
+
     with_client(vec![server.clone()], async |client| {
         for (key, time) in [
             ("old", 1_000),
@@ -123,6 +131,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
                 time: WallMs(time),
                 ..text("x").key(key)
             }];
+
             let began = Instant::now();
             client
                 .produce_once("t", &sent, None)
@@ -137,6 +146,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
                     break got;
                 }
             };
+
             println!("a delay of 1 s took {:?}", began.elapsed());
             // Stored times are whole ms.
             assert!(began.elapsed() >= Duration::from_millis(999));
@@ -264,11 +274,13 @@ fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
     );
     run(server, "topic alter t --retention-bytes 800KiB");
     run(server, "topic create late --parent t --delay 1d");
+
     for _ in 0..4 {
         run(server, "produce t --count 1 --size 900KiB");
     }
     wait_retention(server, "n1");
     assert_eq!(partition(server)["start"], 0);
+
     assert!(
         std::process::Command::new("fallocate")
             .arg("-l300M")
@@ -277,6 +289,7 @@ fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
             .unwrap()
             .success()
     );
+
     assert_eq!(wait_lag(server, "late", 1)["dropped_records"], 3);
     wait_metric(
         cluster.node("n1"),

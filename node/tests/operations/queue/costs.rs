@@ -129,6 +129,7 @@ fn a_record_costs_the_same_however_many_consumers_wait() {
             local_only: true,
             ..ask(1, 60_000)
         };
+
         let mut allocations = Vec::new();
         for waiting in [RECORDS, 9 * RECORDS] {
             let poll = |_| {
@@ -141,6 +142,7 @@ fn a_record_costs_the_same_however_many_consumers_wait() {
                 assert!(futures::poll!(poll).is_pending());
             }
             client.info().await.unwrap();
+
             let before = counter(&cluster, "allocations");
             for _ in 0..RECORDS {
                 produce(&client, 0).await;
@@ -150,6 +152,7 @@ fn a_record_costs_the_same_however_many_consumers_wait() {
             }
             allocations.push(counter(&cluster, "allocations") - before);
         }
+
         assert!(allocations[1] < 2 * allocations[0], "{allocations:?}");
     });
 }

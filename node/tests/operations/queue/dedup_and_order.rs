@@ -164,11 +164,13 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
         &server,
         "topic alter t --max-deliveries 2 --dead-letter dead",
     );
+
     let other = cluster.nodes[1].addr();
     let mut lines = keyed("a1 a2 a3");
     lines.extend(numbered("a:hot", 5_000));
     produce(&other, "t --key-separator :", &lines);
     produce(&server, "t --key-separator :", &keyed("b1 b2"));
+
     let take = |expected: &'static [&str]| {
         with_client(vec![other.clone()], async move |client| {
             let mut got = Vec::new();
@@ -183,6 +185,7 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
             leases(&got)
         })
     };
+
     let settle = |lease, how| {
         with_client(vec![other.clone()], async move |client| {
             assert_eq!(
@@ -193,15 +196,18 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
     };
     let ack = Settle::Ack;
     let nack = Settle::Nack { delay_ms: 0 };
+
     let first = take(&["a1", "b1"]);
     assert_eq!(partition(&server)["behind_key"], 5_003);
     wait_metric(
         &cluster.nodes[0],
         "narad_topic_behind_key_records{topic=\"t\"} 5003",
     );
+
     move_to(&server, "n2");
     settle(first[1], ack);
     take(&["b2"]);
+
     cluster.nodes[1].restart();
     settle(first[0], nack);
     settle(take(&["a1"])[0], nack);

@@ -74,12 +74,14 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
     run(&server, "topic create kept --partitions 1");
     run(&server, "topic create soon --parent t");
     run(&server, "topic create late --parent t --delay 1d");
+
     let lines = numbered("job", 5);
     for topic in ["t", "lonely", "kept"] {
         produce(&server, topic, &lines);
     }
     wait_appended(&server, 5);
     wait_consumed(&server, "kept", &lines);
+
     let feed_only = "topic alter t --delete-acked --feed-only";
     says(
         &fails(&server, &words(feed_only)),
@@ -90,15 +92,18 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
         &fails(&server, &words("consume t")),
         &["only feeds its children"],
     );
+
     wait_round(&server);
     let now = partition(&server);
     assert_eq!([&now["start"], &now["frontier"]], [0, 5]);
     assert_eq!(run(&server, "peek lonely").lines().count(), 5);
     assert_eq!(run(&server, "replay kept").lines().count(), 5);
+
     let first_child = "topic create first --parent lonely";
     says(&fails(&server, &words(first_child)), &["--from start"]);
     run(&server, &format!("{first_child} --from start"));
     wait_consumed(&server, "first", &lines);
+
     run(&server, "topic detach late");
     wait_start(&server, 5);
     wait_consumed(&server, "soon", &lines);
@@ -160,6 +165,7 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
+
     // The id keeps the segment from being compacted while its window lasts.
     run(
         &server,
@@ -167,11 +173,13 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
     );
     run(&server, "produce t --count 70 --size 1000KiB");
     run(&server, "consume t --follow --count 70 --buffered");
+
     let filler = Command::new("fallocate")
         .arg("-l300M")
         .arg(disk.0.join("filler"))
         .status();
     assert!(filler.unwrap().success());
+
     let node = &cluster.nodes[0];
     let value = "x".repeat(1 << 19);
     let told = wait_for("the disk is full", || {
@@ -179,6 +187,7 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
         told.contains("diskFull").then_some(told)
     });
     says(&told, &["the unfinished record 0 of t/0 keeps"]);
+
     says(
         &run(&server, "topic describe t"),
         &["unfinished record 0 of t/0 keeps"],
@@ -188,11 +197,13 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
         &metrics,
         &[r#"narad_topic_pinned_bytes{topic="t",partition="0",offset="0"}"#],
     );
+
     run(&server, "topic alter t --dedup-window 1s");
     wait_for("the delayed record is alone", || {
         run(&server, "consume t --buffered");
         (partition(&server)["bytes"].as_u64()? < 16 << 20).then_some(())
     });
+
     run(&server, "topic discard t --partition 0 --offset 0");
     wait_for("the space is back", || {
         run(&server, "consume t --buffered");

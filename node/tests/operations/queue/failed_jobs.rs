@@ -260,6 +260,7 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
         .next_env
         .push(("NARAD_STOP_BEFORE".into(), "redrive".into()));
     caller.restart();
+
     let owner = &cluster.nodes[0];
     let caller = &cluster.nodes[1];
     for line in [
@@ -269,27 +270,32 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
     ] {
         run(&owner.addr(), line);
     }
+
     crate::old_data::jobs::gather(owner, &["dead", "t"], "n1");
     produce(&owner.addr(), "dead", &["first".into(), "second".into()]);
     wait_for("both have left the ingress WAL", || {
         (jobs(caller, "dead", "ready").len() == 2).then_some(())
     });
+
     std::thread::scope(|scope| {
         let click = scope.spawn(|| post(caller, PATH));
         wait_for("the caller stands still with its claim", || {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", caller.pid()));
             stat.ok()?.find(") T ")
         });
+
         let refusal = wait_for("an answer", || {
             Some(post(owner, PATH)).filter(|(status, _)| *status != 503)
         });
         let leased = post(owner, "dead/leases?redrive=true&wait=10s&visibility=1h").1;
         caller.signal(Signal::SIGCONT);
+
         says(&refusal.1, &["on its way back"]);
         let offset = |line: &str| line.parse::<Value>().unwrap()["offset"].take();
         assert_eq!(Vec::from_iter(leased.lines().map(offset)), [1]);
         assert_eq!(click.join().unwrap().0, 200);
     });
+
     wait_for("it is back once", || {
         (jobs(owner, "t", "ready").len() == 1).then_some(())
     });

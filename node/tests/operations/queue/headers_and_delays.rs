@@ -44,6 +44,7 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
         "topic alter t --max-deliveries 1 --dead-letter dead",
     );
     run(&owner, "topic create child --parent t");
+
     let full = (0..64).fold(FullRecord::new(vec![7; 1 << 20]), |record, n| {
         record.header(&format!("h{n:03}"), [0x80 + n; 1_020])
     });
@@ -67,6 +68,7 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
             ErrorCode::Invalid,
         ),
     ];
+
     let other = cluster.nodes[1].addr();
     with_client(vec![other.clone()], async move |client| {
         let (mut batch, mut codes): (Vec<_>, Vec<_>) = refused
@@ -83,8 +85,10 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
                 .eq(codes),
             "{results:?}"
         );
+
         wait_appended(&owner, 1);
         move_to(&owner, "n2");
+
         let take = async |topic| loop {
             if let Some(delivery) = client
                 .consume_once_full(topic, ask(1, 1_000))
@@ -104,9 +108,11 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
                 return delivery;
             }
         };
+
         let job = take("t").await;
         let copy = take("child").await;
         assert!(job.record.extras.at().is_some() && job.record == copy.record);
+
         client
             .nack_with_reason("t", &[job.lease], 0, "too heavy")
             .await
@@ -119,6 +125,7 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
             ),
             (None, Some(&b"too heavy"[..]))
         );
+
         client.return_unread("dead", &[dead.lease]).await.unwrap();
         run(&other, "topic redrive dead");
         assert_eq!(take("t").await.record.extras.headers().count(), 64);
@@ -193,6 +200,7 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
         ),
         &["keeps records for 1000 ms"],
     );
+
     for _ in 0..3 {
         run(&server, "produce t --count 1 --size 900KiB --delay 30d");
     }
@@ -201,12 +209,14 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
         wait_retention(&server, "n1");
     }
     assert_eq!(records(&server, "peek short").len(), 3);
+
     run(&server, "topic alter t --retention-ms 1s");
     let lower = "topic alter t --retention-bytes 800KiB";
     says(
         &fails(&server, &words(lower)),
         &["deletes 2 records", "2 delayed (scheduled)"],
     );
+
     run(&server, &format!("{lower} --accept-loss"));
     wait_metric(node, "narad_expired_delayed_records_total 2");
     says(

@@ -93,6 +93,7 @@ fn a_postponed_job_keeps_its_count_and_its_place_through_a_move_and_a_restart() 
     let other = &cluster.nodes[1];
     put(other, "first", "key=k");
     put(other, "second", "key=k");
+
     for delay in ["0", "20ms", "0", "1h"] {
         let lease = take(other, "first", 1);
         for wrong in ["delay=13h", "dealy=1s", "reason=busy"] {
@@ -106,10 +107,12 @@ fn a_postponed_job_keeps_its_count_and_its_place_through_a_move_and_a_restart() 
         cluster.nodes[0].metric("narad_postponed_records_total"),
         Some(4)
     );
+
     move_to(&server, "n2");
     cluster.nodes[1].restart();
     let other = &cluster.nodes[0];
     assert_eq!(run(&server, "consume t"), "");
+
     expect(other, "give-back?partition=0&offset=0", 204);
     expect(
         other,
@@ -133,16 +136,20 @@ fn a_rejected_job_becomes_a_dead_letter_or_keeps_its_lease() {
     for name in ["a", "b", "c"] {
         put(other, name, &format!("key=k&dedup_id={name}"));
     }
+
     let reject = format!("reject?{}&reason=no+such+user", take(other, "a", 1));
     says(&expect(other, &reject, 409), &["no dead-letter topic"]);
+
     run(
         &server,
         "topic alter t --max-deliveries 9 --dead-letter dead",
     );
     expect(other, &reject, 204);
     expect(other, &reject, 410);
+
     let handle = take(other, "b", 1).replace('=', r#"":""#);
     assert_eq!(post(other, "rejects", &format!(r#"{{"{handle}"}}"#)).0, 200);
+
     let lease = take(other, "c", 1);
     let letters = wait_for("both are dead letters", || {
         Some(crate::queue::headers_and_delays::records(
@@ -158,7 +165,9 @@ fn a_rejected_job_becomes_a_dead_letter_or_keeps_its_lease() {
         assert_eq!(letter["headers"]["narad.reason"], reason);
         assert_eq!(letter["headers"]["narad.deliveries"], "1");
     }
+
     assert_eq!(put(other, "again", "key=k&dedup_id=a")["offset"], 3);
+
     assert_eq!(
         cluster.nodes[0]
             .http("DELETE", "/v1/topics/dead")
@@ -170,6 +179,7 @@ fn a_rejected_job_becomes_a_dead_letter_or_keeps_its_lease() {
         &expect(other, &format!("reject?{lease}"), 409),
         &["does not exist"],
     );
+
     expect(other, "cancel?dedup_id=c", 404);
     says(&expect(other, "cancel?dedup_id=c&key=k", 200), &["running"]);
     take(other, "again", 1);
@@ -192,10 +202,12 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
     if cluster.leader() == cluster.ids()[2] {
         cluster.nodes.swap(1, 2);
     }
+
     let entry = &cluster.nodes[0];
     let owner = &cluster.nodes[2];
     let server = cluster.nodes[0].addr();
     move_to(&server, &cluster.ids()[2]);
+
     for (round, until_done) in [false, true].into_iter().enumerate() {
         run(
             &server,
@@ -210,6 +222,7 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
                 3 * round as u64 + 1
             );
         }
+
         let late = format!("dedup_id=b{round}");
         suspend(owner);
         let outcomes = [(); 3].map(|()| put(entry, "late", &late).to_string());
@@ -219,6 +232,7 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
         assert_eq!(first_copy(entry, &late), 3 * round as u64 + 2);
     }
     assert_eq!(partition(&server)["hwm"], 6);
+
     // The stopped owner finds the relayed record and its copy from the WAL.
     run(&server, "topic alter t --dedup-until-done=false");
     suspend(owner);
@@ -241,6 +255,7 @@ fn an_id_counts_until_its_job_is_done_or_cancelled_through_a_move_and_a_crash() 
         put(&cluster.nodes[0], id, &format!("dedup_id={id}&delay=1h"));
     }
     wait_appended(&server, 3);
+
     let cancel_x = words("topic cancel t --dedup-id x");
     says(&fails(&server, &cancel_x), &["--dedup-until-done"]);
     says(
@@ -250,20 +265,25 @@ fn an_id_counts_until_its_job_is_done_or_cancelled_through_a_move_and_a_crash() 
         ),
         &["cannot grow"],
     );
+
     run(&server, "topic alter t --dedup-until-done");
     says(
         &fails(&server, &words("topic alter t --partitions 2")),
         &["cannot grow"],
     );
+
     assert_eq!(json(&server, &cancel_x)["outcome"], "waiting");
     says(&cluster.nodes[0].log(), &[r#""command":"cancel""#]);
+
     move_to(&server, "n2");
     says(&fails(&server, &cancel_x), &["not found"]);
     expect(&cluster.nodes[0], "cancel?dedup_id=y", 200);
+
     cluster.nodes[1].kill();
     cluster.nodes[1].start_ready();
     let other = &cluster.nodes[0];
     expect(other, "cancel?dedup_id=y", 404);
+
     for wrong in [
         "",
         "dedup_id=",
@@ -273,15 +293,18 @@ fn an_id_counts_until_its_job_is_done_or_cancelled_through_a_move_and_a_crash() 
     ] {
         expect(other, &format!("cancel?{wrong}"), 400);
     }
+
     assert_eq!(first_copy(other, "dedup_id=z"), 2);
     put(other, "second", "dedup_id=x");
     let lease = take(other, "second", 1);
     assert_eq!(first_copy(other, "dedup_id=x"), 3);
     expect(other, &format!("ack?{lease}"), 204);
+
     put(other, "third", "dedup_id=x");
     let lease = take(other, "third", 1);
     assert_eq!(json(&server, &cancel_x)["outcome"], "running");
     expect(other, &format!("ack?{lease}"), 410);
+
     assert!(!expect(other, "purge", 200).contains("ids_still_count"));
     put(other, "fourth", "dedup_id=z");
     take(other, "fourth", 1);

@@ -152,6 +152,7 @@ fn no_order_or_question_fails_because_its_partition_moves() {
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("job", 2_000));
     wait_appended(&server, 2_000);
+
     let call = |node: &Node, method: &str, rest: &str| {
         let (status, body) = node
             .send(method, &format!("/v1/topics/t{rest}"), "", "")
@@ -159,6 +160,7 @@ fn no_order_or_question_fails_because_its_partition_moves() {
         let is_whole = !body.contains(r#""known":false"#) && !body.contains(r#""reason":"#);
         assert!(status < 300 && is_whole, "{method} {rest}: {status} {body}");
     };
+
     let nodes = &cluster.nodes;
     let discarded = AtomicU64::new(0);
     let discard = |node: &Node| {
@@ -172,6 +174,7 @@ fn no_order_or_question_fails_because_its_partition_moves() {
         }
     };
     let purge = |node: &Node| call(node, "POST", "/purge");
+
     let look = |node: &Node| {
         for rest in [
             "",
@@ -182,6 +185,7 @@ fn no_order_or_question_fails_because_its_partition_moves() {
             call(node, "GET", rest);
         }
     };
+
     let orders: [&(dyn Fn(&Node) + Sync); 2] = [&discard, &purge];
     for order in orders {
         std::thread::scope(|scope| {
@@ -201,6 +205,7 @@ fn no_order_or_question_fails_because_its_partition_moves() {
                 });
             }
         });
+
         let left = 2_000_u64.saturating_sub(discarded.swap(2_000, Ordering::Relaxed));
         assert_eq!(unfinished(&server), left);
     }
@@ -245,6 +250,7 @@ fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restar
     let stuck = hold(&cluster.nodes[2], "stuck");
     hold(&cluster.nodes[0], "busy");
     move_to(&server, "n2");
+
     let holders = || {
         let listed = order(&server, "topic consumers t");
         let all = listed["consumers"].as_array().unwrap().iter();
@@ -256,6 +262,7 @@ fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restar
             consumer["oldest_offset"]
         ]))))
     };
+
     let both = json!([["stuck", "127.0.0.1", 1, 0], ["busy", "127.0.0.1", 1, 1]]);
     assert_eq!(holders(), both);
     wait_for("the records name their holders", || {
@@ -267,6 +274,7 @@ fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restar
             == json!([["job-000000", 1, "stuck"], ["job-000001", 1, "busy"]]))
         .then_some(())
     });
+
     cluster.nodes[2].restart();
     assert_eq!(holders()[0], json!(["", "", 1, 0]));
     let extend = format!("/v1/topics/t/extend?receipt_handle={stuck}&visibility=1h&consumer=stuck");
@@ -285,10 +293,12 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
     produce_everywhere(&server, "t", 1, 4);
     run(&server, "produce t --count 1 --size 1 --delay 1h");
     wait_appended(&server, 5);
+
     says(
         &fails(&server, &words(&about("dead-letter", 0))),
         &["no dead-letter topic"],
     );
+
     run(&server, "topic create dead");
     run(
         &server,
@@ -302,11 +312,13 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
         client.settle_once("t", &held[1..2], later).await.unwrap();
         held
     });
+
     let delayed = records(&server, "peek t --delayed");
     let delayed = delayed
         .iter()
         .map(|job| json!([job["offset"], job["deliveries"]]));
     assert_eq!(json!(Vec::from_iter(delayed)), json!([[1, 1], [4, 0]]));
+
     for (offset, why) in [
         (3, "waits for a consumer"),
         (4, "its producer gave"),
@@ -314,6 +326,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
     ] {
         says(&fails(&server, &words(&about("give-back", offset))), &[why]);
     }
+
     for (action, offset) in [
         ("give-back", 0),
         ("give-back", 1),
@@ -326,6 +339,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
         &fails(&server, &words(&about("discard", 2))),
         &["done already"],
     );
+
     cluster.nodes[0].kill();
     cluster.nodes[0].start_ready();
     with_client(vec![server.clone()], async move |client| {
@@ -334,6 +348,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
             assert_eq!(fault.code, ErrorCode::StaleLease);
             says(&fault.message, &["t/0"]);
         }
+
         let got = client.consume_once("t", ask(10, 0)).await.unwrap();
         let got: Vec<_> = got
             .iter()
@@ -341,6 +356,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
             .collect();
         assert_eq!(got, [(0, 1), (1, 2), (3, 1)]);
     });
+
     assert_eq!(unfinished(&server), 3);
     let letter = wait_for("the dead letter", || records(&server, "peek dead").pop());
     assert_eq!(letter["headers"]["narad.reason"], "ordered by an operator");

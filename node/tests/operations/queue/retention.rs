@@ -121,6 +121,7 @@ impl Topic {
             .choose(rng)
             .unwrap()
             .map(Duration::from_secs);
+
         let mut settings = "--accept-loss".to_owned();
         settings.extend(limit_bytes.map(|bytes| format!(" --retention-bytes {bytes}")));
         settings.extend(age.map(|age| format!(" --retention-ms {}", age.as_millis())));
@@ -130,6 +131,7 @@ impl Topic {
             " --max-deliveries 9 --dead-letter t",
         ];
         settings.extend(others.into_iter().filter(|_| rng.random()));
+
         let ordered = if rng.random() { " --ordered" } else { "" };
         run(
             server,
@@ -141,6 +143,7 @@ impl Topic {
                 &format!("topic create {name}-child --partitions 1 --parent {name}"),
             );
         }
+
         println!("{name}:{ordered} {settings}");
         Self {
             name,
@@ -263,12 +266,14 @@ fn every_job_that_is_gone_has_a_cause_whatever_the_settings_moves_restarts_and_t
     let given = std::env::var("NARAD_TEST_SEED").ok();
     let seed = given.map_or(1, |seed| seed.parse().unwrap());
     println!("NARAD_TEST_SEED={seed}");
+
     let mut cluster = founders("retention-causes", 2, &[]);
     let rng = &mut StdRng::seed_from_u64(seed);
     let server = &with_witness(&mut cluster);
     let topics = (0..8).map(|n| Topic::create(server, format!("t{n}"), rng));
     let mut topics: Vec<_> = topics.collect();
     let mut counts = Vec::new();
+
     for round in 0..2 {
         std::thread::scope(|all| {
             for topic in &mut topics {
@@ -276,18 +281,21 @@ fn every_job_that_is_gone_has_a_cause_whatever_the_settings_moves_restarts_and_t
                 all.spawn(move || topic.play(server, &mut rng));
             }
         });
+
         let node = &mut cluster.nodes[round];
         match rng.random() {
             true => node.kill(),
             false => assert!(node.stop().success()),
         }
         node.start_ready();
+
         std::thread::scope(|both| {
             both.spawn(|| wait_retention(server, "n1"));
             wait_retention(server, "n2");
         });
         counts = topics.iter().map(|topic| topic.audit(server)).collect();
     }
+
     let compacted = cluster
         .nodes
         .iter()

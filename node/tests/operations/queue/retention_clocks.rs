@@ -100,11 +100,13 @@ fn a_lone_node_deletes_nothing_after_a_leap_until_the_operator_confirms() {
     });
     ok(&server, &["topic", "alter", "t", "--retention-ms", "7d"]);
     wait_retention(&server, "n1");
+
     let node = &mut cluster.nodes[0];
     for (days, doubted) in [(30, 1), (0, 0), (-30, 1), (0, 0), (30, 1)] {
         set_clock(node, days);
         wait_metric(node, &format!("narad_clock_doubted {doubted}"));
     }
+
     node.restart();
     wait_retention(&server, "n1");
     assert_eq!(ok(&server, &["peek", "t"]), "in seconds\n");
@@ -112,6 +114,7 @@ fn a_lone_node_deletes_nothing_after_a_leap_until_the_operator_confirms() {
         &node.log(),
         &["the clock has leapt", "narad cluster confirm-clock n1"],
     );
+
     ok(&server, &["cluster", "confirm-clock", "n1"]);
     wait_deleted(&server, 1);
 }
@@ -138,6 +141,7 @@ fn alter_says_what_it_would_delete_and_wants_a_flag() {
     produce(&server, "t", &numbered("a", 10));
     wait_appended(&server, 10);
     ok(&server, &["consume", "t", "--count", "3"]);
+
     let other = cluster.nodes[1].addr();
     let loss = ["deletes 10 records", "7 of them unread"];
     says(
@@ -148,6 +152,7 @@ fn alter_says_what_it_would_delete_and_wants_a_flag() {
         crate::json(&server, &["topic", "describe", "t"])["settings"]["retention_ms"],
         0
     );
+
     says(
         &lines_and_notes(
             &other,

@@ -62,6 +62,7 @@ fn habits() -> Vec<Habit> {
         params.set_topic("bad.empty");
         params.set_wait_ms(60_000);
     });
+
     let half_a_call = [&[0, 0, 0, 0, 0, 0, 8, 0], &vec![0; 4_000_000][..]].concat();
     let upload =
         "POST /v1/topics/bad.big/records HTTP/1.1\r\nHost: x\r\nContent-Length: 8388608\r\n\r\n";
@@ -71,6 +72,7 @@ fn habits() -> Vec<Habit> {
             .repeat(200)
             .into_bytes()
     };
+
     let all = [
         ("bad1", false, 2, acks),
         ("bad1", false, 20, replays),

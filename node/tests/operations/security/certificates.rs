@@ -119,6 +119,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
         name: "root".into(),
         secret: None,
     };
+
     for endpoint in [Endpoint::Shard, Endpoint::Control] {
         on_tokio(async {
             let pool = |holder: Option<Principal>| {
@@ -133,6 +134,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
                 )
                 .with_tls(holder.map(|holder| secure.tls(holder)))
             };
+
             for (holder, why) in [
                 (None, "requires TLS"),
                 (Some(Principal::Nobody), "no certificate"),
@@ -149,6 +151,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
                     &[why],
                 );
             }
+
             let pool = pool(Some(node("n2")));
             let peer = pool
                 .peer(&NodeId("n1".into()), &secure.servers)
@@ -170,6 +173,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
                     says(message.to_str().unwrap(), &["cannot speak as \"n3\""]);
                 };
             }
+
             let vote = br#"{"vote":{"leader_id":{"term":99,"voted_for":"n3"},"committed":false}}"#;
             let opened = br#"{"command":"mark_opened","key":{"topic":1,"partition":0},"owner":"n3","epoch":1}"#;
             as_n3!(heartbeat_request, |p| p
@@ -187,6 +191,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
             }
         });
     }
+
     let bulk = format!("127.0.0.1:{}", secure.cluster.nodes[0].port + 1);
     for (holder, admitted) in [
         (Principal::Nobody, false),
@@ -208,6 +213,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
             admitted
         );
     }
+
     let mut clear = std::net::TcpStream::connect(bulk).unwrap();
     let mut answer = Vec::new();
     clear.write_all(&[b'N'; 256]).unwrap();
@@ -222,6 +228,7 @@ fn tap(port: u16) -> (String, Arc<Mutex<Vec<u8>>>) {
         listener.local_addr().unwrap().to_string(),
         Arc::<Mutex<Vec<u8>>>::default(),
     );
+
     let seen = tap.1.clone();
     std::thread::spawn(move || {
         for near in listener.incoming().flatten() {

@@ -117,12 +117,14 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
     company.install(&["leaf"]);
     let tls = company.load().unwrap();
     let working = tls.current().chain.clone();
+
     let refuses = |chain: &[&str], why: &str| {
         company.install(chain);
         says(&tls.reload().unwrap_err().to_string(), &[why]);
         assert_eq!(tls.current().chain, working);
         refused(&mut company.check(",n2=127.0.0.1:1"), why);
     };
+
     for (options, why) in [
         (
             format!("{NAMES} {SERVER_ONLY}"),
@@ -158,6 +160,7 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
         company.make("leaf", "root", &options);
         refuses(&["leaf"], why);
     }
+
     for (options, why) in [
         (
             format!("{CA} {SERVER_ONLY}"),
@@ -177,13 +180,16 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
         company.make("leaf", "middle", NAMES);
         refuses(&["leaf", "middle"], why);
     }
+
     company.make("middle", "root", &format!("{CA} -newkey rsa:2048"));
     let pss = "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:max";
     company.make("leaf", "middle", &format!("{NAMES} {pss}"));
     refuses(&["leaf", "middle"], "RSA-PSS with an unsupported salt");
+
     company.make("middle", "root", CA);
     company.make("leaf", "middle", NAMES);
     refuses(&["leaf"], "intermediate certificates belong after it");
+
     for (years, why) in [
         ([2001, 2002], "has expired"),
         ([2200, 2201], "is not valid yet"),
@@ -196,6 +202,7 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
             &format!("an intermediate certificate {why}"),
         );
     }
+
     company.write("good.key", company.read("leaf.key"));
     for (line, why) in [
         ("pkey -in root.key", "does not belong"),
@@ -271,6 +278,7 @@ fn files_are_read_as_tools_and_editors_save_them() {
     company.make("middle", "root", CA);
     company.make("leaf", "middle", &format!("{NAMES} -newkey rsa:2048"));
     company.install(&["root", "middle", "leaf"]);
+
     let root = company.read("root.crt");
     let other = company.read("other.crt");
     let windows = format!("\u{feff}{}", root.replace('\n', "\r\n"));
@@ -283,14 +291,17 @@ fn files_are_read_as_tools_and_editors_save_them() {
         company.write("ca.crt", form);
         company.load().unwrap();
     }
+
     company.openssl("x509 -in middle.crt -outform DER -out ca.crt");
     company.openssl("x509 -in leaf.crt -outform DER -out node.n1.crt");
     for form in ["rsa -traditional", "pkey -outform DER", "pkey -text"] {
         company.openssl(&format!("{form} -in leaf.key -out node.n1.key"));
         company.load().unwrap();
     }
+
     cert(&company.secure.certs, "ca --rotate");
     assert_eq!(company.load().unwrap().current().authorities.len(), 2);
+
     for form in ["PEM", "DER"] {
         company.openssl(&format!(
             "crl2pkcs7 -nocrl -certfile root.crt -outform {form} -out ca.crt"
@@ -305,6 +316,7 @@ fn files_are_read_as_tools_and_editors_save_them() {
 fn a_company_authority_signs_what_peers_accept_or_nothing() {
     let company = Company::new("company-signs");
     let renew = |more: &str| company.secure.narad(&format!("cert node n1 --renew{more}"));
+
     for options in [
         "-subj /DC=com/DC=example/OU=a/OU=b/CN=Issuing -newkey rsa:2048",
         "-utf8 -subj /O=Müller+OU=IT/emailAddress=ca@example.com/postalCode=1 -newkey ed25519",
@@ -316,11 +328,13 @@ fn a_company_authority_signs_what_peers_accept_or_nothing() {
         if !options.contains("ed25519") {
             company.openssl("pkey -traditional -in middle.key -out ca.key");
         }
+
         let made = renew("").output().unwrap();
         says(
             &crate::text(&made),
             &["node:n1", "the authority expires first"],
         );
+
         company.openssl(
             "verify -x509_strict -purpose sslserver -verify_hostname node.narad.internal \
              -CAfile root.crt -untrusted node.n1.crt node.n1.crt",
@@ -328,6 +342,7 @@ fn a_company_authority_signs_what_peers_accept_or_nothing() {
         company.join("ca.crt", &["root"]);
         done(&mut company.check(",n2=127.0.0.1:1"));
     }
+
     let working = [company.read("node.n1.crt"), company.read("node.n1.key")];
     company.sign_as(&["middle"]);
     refused(&mut renew(" --host example.com"), "name constraints");
@@ -343,6 +358,7 @@ fn a_company_authority_signs_what_peers_accept_or_nothing() {
         company.sign_as(&["middle"]);
         refused(&mut renew(""), why);
     }
+
     company.sign_as(&["root"]);
     company.dated("root", "ca", "root", [2001, 2002]);
     refused(&mut renew(""), "expired at 2002");
@@ -385,6 +401,7 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
         "short",
         &format!("{CA} -subj /CN=middle -key middle.key -days 3"),
     );
+
     company.install(&["leaf", "middle"]);
     company.join("ca.crt", &["unrelated", "short"]);
     let tls = company.load().unwrap();
@@ -392,6 +409,7 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
     cluster.nodes[0].set("--certs-dir", &company.secure.certs);
     cluster.nodes[0].tls = Some(tls.current().client.clone());
     cluster.start_ready();
+
     let n1 = &company.secure.cluster.nodes[0];
     let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
     let days_left = || {
@@ -400,6 +418,7 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
         let end = lines.find_map(|line| line.strip_prefix("narad_certificate_expiry_seconds "))?;
         Some((end.parse::<i64>().unwrap() - now_s + DAY_S / 2) / DAY_S)
     };
+
     for (authorities, days) in [
         (&["unrelated", "short"][..], 10),
         (&["short", "renewed"], 20),
@@ -410,6 +429,7 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
         company.join("ca.crt", authorities);
         wait_for("the metric", || days_left().filter(|left| *left == days));
     }
+
     company.join("ca.crt", &["expired"]);
     wait_for("a warning", || {
         n1.log().contains("expired at 2002").then_some(())

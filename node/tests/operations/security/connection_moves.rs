@@ -21,6 +21,7 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
     let tokens =
         ["stays", "goes"].map(|name| secure.root(&format!("user add {name} produce:many --token")));
     let admin = secure.root("user add admin admin --token");
+
     on_tokio(async {
         let moves = || {
             let metrics = secure.http(&admin, "GET /metrics", "").1;
@@ -32,6 +33,7 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
             let named = Some(PartitionIndex(partition));
             calls::produce(&Tokio, session, PATIENCE, topic, records, named).await
         };
+
         let clients = tokens.map(|token| secure.client(Some(Principal::Nobody), &token));
         let addr = secure.cluster.nodes[0].addr();
         // Unlike a client, a session does not log in again.
@@ -39,6 +41,7 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
             .each_ref()
             .map(|client| client.connect(&addr, PATIENCE));
         let sessions = futures::future::try_join_all(sessions).await.unwrap();
+
         for session in &sessions {
             let wanted = moves() + 2;
             let until = Instant::now() + PATIENCE;
@@ -55,9 +58,11 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
             let refused = produce(session, "t", 0).await.unwrap_err();
             assert_eq!(refused.fault().unwrap().detail, denied::MISSING_GRANT);
         }
+
         secure.root("user delete goes");
         let refused = produce(&sessions[1], "many", 0).await.unwrap_err();
         assert_eq!(refused.fault().unwrap().detail, denied::LOGIN_ENDED);
+
         assert!(secure.cluster.nodes[0].stop().success());
         let late = produce(&sessions[0], "many", 0).await.unwrap_err();
         assert_eq!(late.code(), Some(ErrorCode::ShuttingDown));

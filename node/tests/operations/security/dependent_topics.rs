@@ -14,18 +14,21 @@ fn a_dry_run_needs_the_grants_of_the_real_run_and_no_others() {
     ] {
         secure.root(line);
     }
+
     let token = secure.root("user add ann consume:dead produce:late --token");
     let ann = |line: &str| {
         let mut command = secure.narad(line);
         command.env("NARAD_TOKEN", &token);
         command
     };
+
     for (line, grant) in [
         ("topic delete dead --dry-run", "admin:dead"),
         ("topic detach late --dry-run", "admin:late"),
     ] {
         refused(&mut ann(line), &format!("lacks the grant {grant}"));
     }
+
     for (line, why) in [
         ("topic redrive dead --to t", "lacks the grant produce:t"),
         ("topic redrive dead", "delay child"),
@@ -34,12 +37,14 @@ fn a_dry_run_needs_the_grants_of_the_real_run_and_no_others() {
         says(&dry, &[why, r#""records":0"#]);
         refused(&mut ann(line), why);
     }
+
     secure.root("user grant ann admin:late");
     // She cannot produce to dead, so the other records are held.
     says(
         &done(&mut ann("topic redrive dead --key mine")),
         &["1 of 3 records went to late"],
     );
+
     secure.root("user revoke ann admin:late produce:late");
     secure.root("user grant ann admin:dead");
     let told = done(&mut ann("topic delete dead --json"));

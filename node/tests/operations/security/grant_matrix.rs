@@ -21,6 +21,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
             }
         )* } };
     }
+
     calls! { p;
         listTopics {} members {} moves {} plan {} throttle {} pauseRebalance {} confirmClock {} listUsers {}
         produce { p.set_topic("x") } consume { p.set_topic("x") } ack { p.set_topic("x") } nack { p.set_topic("x") }
@@ -64,6 +65,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "throttle") => ("", r#"{"adaptive":true}"#),
         _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),
     };
+
     let path: Vec<_> = path
         .split('/')
         .map(|part| if part.starts_with('{') { "x" } else { part })
@@ -73,6 +75,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
     } else {
         format!("Authorization: Bearer {token}\r\n")
     };
+
     match node
         .send(method, &(path.join("/") + query), &login, body)
         .unwrap()
@@ -124,6 +127,7 @@ fn every_method_and_route_needs_what_the_table_says() {
             .map(|(way, _)| way.to_string())
             .collect()
     );
+
     let tokens: Vec<_> = (0..)
         .zip(["produce:x", "consume:x", "create:x", "admin:x", "admin"])
         .map(|(n, grant)| {
@@ -133,6 +137,7 @@ fn every_method_and_route_needs_what_the_table_says() {
             )
         })
         .collect();
+
     let mut ask = |way: &str, holder: Option<Principal>, token: &str| {
         if way.contains(' ') {
             secure.cluster.nodes[0].tls =
@@ -153,6 +158,7 @@ fn every_method_and_route_needs_what_the_table_says() {
         .find(|known| *known == detail)
         .unwrap_or("")
     };
+
     // Every connection below begins with these two.
     for (way, operation) in Operation::WAYS
         .iter()
@@ -170,6 +176,7 @@ fn every_method_and_route_needs_what_the_table_says() {
             "{way}"
         );
         assert_eq!(ask(way, Some(node("n1")), ""), "", "{way}");
+
         for (grant, token) in &tokens {
             let admin = grant.starts_with("admin");
             let may = match need {

@@ -186,6 +186,7 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
     };
     secure.move_to("n1", app);
     done(&mut app("produce t --count 10 --size 100KiB"));
+
     on_tokio(async {
         let client = secure.client(Some(Principal::Nobody), "");
         let node = client
@@ -193,6 +194,7 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
             .node(&secure.cluster.nodes[0].addr())
             .await
             .unwrap();
+
         let login = async |secret: &str| {
             let mut request = node.login_request();
             request.get().set_secret(secret);
@@ -207,12 +209,14 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
                     .to_string()?,
             )
         };
+
         for _ in 0..3 {
             assert_eq!(login("narad~app~x").await.unwrap(), denied::WRONG_SECRET);
         }
         assert_eq!(login(&token).await.unwrap(), denied::TOO_MANY_LOGINS);
         login(&"x".repeat(100_000)).await.unwrap_err();
     });
+
     let port = secure.cluster.nodes[0].port;
     let silent: Vec<_> = (0..3_000u16)
         .map(|n| {
@@ -221,12 +225,14 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
             stream
         })
         .collect();
+
     says(&done(&mut app("topic list")), &["n1"]);
     assert_eq!(
         secure.cluster.nodes[0].http("GET", "/readyz").unwrap().0,
         200
     );
     secure.move_to("n2", app);
+
     for mut stream in silent {
         stream
             .set_read_timeout(Some(crate::support::PATIENCE))
@@ -245,6 +251,7 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
 fn a_large_call_is_pipelined_on_a_login_and_unreleased_sessions_do_not_add_up() {
     let secure = Secure::start("access-pipelined", 1);
     let token = secure.root("user add app produce:t --token");
+
     for (secret, rounds) in [("narad~app~wrong", 1), (token.as_str(), 100)] {
         on_tokio(async {
             let client = secure.client(Some(Principal::Nobody), "");
@@ -258,6 +265,7 @@ fn a_large_call_is_pipelined_on_a_login_and_unreleased_sessions_do_not_add_up() 
                 produce.get().set_topic("t");
                 let value = vec![0; if round == 0 { 1_000_000 } else { 1 }];
                 produce.get().init_records(1).get(0).set_value(&value);
+
                 let produced = produce.send().promise.await;
                 let answer = login.promise.await.unwrap();
                 let refusal = answer
@@ -267,6 +275,7 @@ fn a_large_call_is_pipelined_on_a_login_and_unreleased_sessions_do_not_add_up() 
                     .unwrap()
                     .get_detail()
                     .unwrap();
+
                 if secret == token {
                     assert_eq!(refusal, "");
                     assert!(!produced.unwrap().get().unwrap().has_error());

@@ -19,6 +19,7 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
     }
     let ann = secure.root("user add ann admin:mine admin:late --token");
     let root = secure.root("user add root admin --token");
+
     for to in ["n1", "n2"] {
         Secure::move_topic("merger", to, |line| secure.user(&root, line));
     }
@@ -36,6 +37,7 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
             .contains("narad_fanout_lag_records{")
             .then_some(())
     });
+
     for path in [
         "/v1/topics",
         "/go/v1/topics",
@@ -53,6 +55,7 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
         );
     }
     assert!(!secure.http(&ann, "GET /metrics", "").1.contains("merger"));
+
     for line in [
         "topic list",
         "topic describe mine",
@@ -67,11 +70,13 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
         let shown = crate::text(&secure.user(&ann, line).output().unwrap());
         assert!(!shown.contains("merger"), "{line}: {shown}");
     }
+
     let ask = |name| {
         let (status, body) = secure.http(&ann, &format!("GET /v1/topics/{name}"), "");
         (status, body.replace(name, ""))
     };
     assert_eq!(ask("merger"), ask("absent"));
+
     secure.root("user grant ann produce:merger");
     says(
         &done(&mut secure.user(&ann, "topic list")),

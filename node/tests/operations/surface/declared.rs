@@ -80,6 +80,7 @@ impl Surface {
         for file in files {
             schema = schema.replace(&format!("import \"/{file}\"."), "");
         }
+
         let mut scope = Vec::new();
         for line in schema.lines() {
             let line = line.split('#').next().unwrap().trim().trim_end_matches(';');

@@ -27,6 +27,7 @@ impl Surface {
         crate::produce(&server, "t", &crate::numbered("r", 3));
         crate::move_to(&server, "n3");
         self.add_metrics(cluster);
+
         let node = &cluster.nodes[0];
         self.add_routes(&node.get("/v1/openapi.json").unwrap());
         for path in [
@@ -44,9 +45,11 @@ impl Surface {
         ] {
             self.add_answer(node, "GET", path);
         }
+
         for id in ["a!", "nobody", "n2"] {
             self.add_orders(node, id);
         }
+
         cluster.nodes[2].kill();
         crate::wait_dead(cluster, 0, "n3");
         let node = &cluster.nodes[0];

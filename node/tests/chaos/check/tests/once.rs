@@ -45,6 +45,7 @@ fn neither_a_retry_nor_an_outage_excuses_a_second_copy_of_an_id() {
             change(h);
         })
     };
+
     assert_eq!(repeated(|_| {}), "");
     assert_eq!(repeated(|h| answer(h, 2, false)), TWICE);
     assert_eq!(twice(|_| {}), TWICE);
@@ -56,11 +57,13 @@ fn neither_a_retry_nor_an_outage_excuses_a_second_copy_of_an_id() {
     assert_eq!(twice(|h| h.sent[0].last_call = 9 + WINDOW_US), TWICE);
     assert_eq!(twice(|h| h.clocks.push((Span(0, 20), 3_600_000))), TWICE);
     assert_eq!(twice(|h| h.destroyed.extend([0])), TWICE);
+
     let flipped = |h: &mut History| {
         h.destroyed.insert(0);
         h.holes.insert((KEY, 0));
     };
     assert_eq!(twice(flipped), "");
+
     let flipped_in_child = |h: &mut History| {
         h.children.insert(9, KEY.0);
         h.destroyed_in_child.insert(0);
