@@ -46,8 +46,8 @@ mod settling;
 mod spreader;
 mod users;
 
-pub use crate::convert::{FullRecord, Record};
 pub use crate::credentials::Credentials;
+pub use crate::record::{FullRecord, Record};
 pub use crate::view::{
     Attach, AttachedView, Bottleneck, CancelOutcome, ChildView, ConsumerView, ConsumersView,
     CopyTimesView, FreezeSplitView, FullJobView, FullJobsView, FullMemberView, FullMembersView,

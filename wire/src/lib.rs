@@ -4,21 +4,28 @@
 //! Invariants: no bytes from a peer cause a panic; every call has a deadline and one of three
 //! outcomes (done, refused, unknown); executor-independent code is generic over futures'
 //! `AsyncRead` and `AsyncWrite`, and only thin adapters use glommio.
+//!
+//! Programs begin at [`client`]. The modules `rpc`, `bulk`, `pool` and `convert` serve the nodes,
+//! and are left out of this documentation.
 
 #[cfg(test)]
 crate::runtime_hooks!();
 
 #[cfg(feature = "glommio")]
+#[doc(hidden)]
 pub mod bulk;
 pub mod client;
+#[doc(hidden)]
 pub mod convert;
 pub mod credentials;
 pub mod duration;
 pub mod error;
 pub mod limits;
 mod old_names;
+#[doc(hidden)]
 pub mod pool;
 mod record;
+#[doc(hidden)]
 pub mod rpc;
 pub mod runtime;
 pub mod text;

@@ -55,7 +55,7 @@ impl Record {
         self.as_ref().bytes()
     }
 
-    /// Borrows the record as a [`RecordRef`].
+    /// Borrows the record as a `RecordRef`.
     pub fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
             time: self.time,
