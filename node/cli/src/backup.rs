@@ -98,7 +98,7 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
     for (member, view) in members.iter().zip(finished) {
         let view = view.map_err(|error| failed_at(member, error))?;
         if !view.warning.is_empty() {
-            eprintln!("narad: warning: {}: {}", member.id, view.warning);
+            stderr_line!("narad: warning: {}: {}", member.id, view.warning);
         }
         rows.add_row([
             member.id.clone(),

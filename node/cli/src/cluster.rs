@@ -112,7 +112,7 @@ pub(crate) async fn run_cluster_command(
             });
             let (bytes_per_s, adaptive) = session.copy_limit(set).await?;
             if rate == Some(ThrottleRate::Fixed(0)) && !session.json {
-                eprintln!(
+                stderr_line!(
                     "narad: 0 and unlimited let copies run at full speed; narad cluster pause holds moves back"
                 );
             }

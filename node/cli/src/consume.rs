@@ -144,7 +144,7 @@ pub(crate) async fn run_consume_command(
         interrupt.run_with_grace_period(run.give_back()).await,
         Some(Ok(()))
     ) {
-        eprintln!(
+        stderr_line!(
             "narad: some records could not be given back; they come again when their leases end"
         );
     }
@@ -198,7 +198,7 @@ fn report(
         ];
         let mut totals = totals.to_json(&own);
         totals["remaining"] = serde_json::json!(remaining.and_then(Result::ok));
-        eprintln!("{totals}");
+        stderr_line!("{totals}");
         return;
     }
     let mut text = format!(
@@ -218,10 +218,10 @@ fn report(
             units::format_count(tally.again)
         ));
     }
-    eprintln!("narad: {text}");
+    stderr_line!("narad: {text}");
     match remaining {
         Some(Ok(remaining)) => remaining.print_summary(),
-        Some(Err(error)) => eprintln!("narad: whether records are left is not known: {error}"),
+        Some(Err(error)) => stderr_line!("narad: whether records are left is not known: {error}"),
         None => {}
     }
 }

@@ -89,9 +89,9 @@ impl CliError {
             [&self.message, &self.hint].map(|text| narad_text::user_input::redact_tokens(text));
         if as_json {
             let body = json!({"error": {"code": self.code, "message": message, "hint": hint}});
-            eprintln!("{body}");
+            stderr_line!("{body}");
         } else {
-            eprintln!("narad: {message}\n  hint: {hint}");
+            stderr_line!("narad: {message}\n  hint: {hint}");
         }
     }
 }

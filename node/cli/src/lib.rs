@@ -7,11 +7,12 @@
 //! Invariants: results go to standard output, and everything else to standard error.
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
+#![deny(clippy::print_stderr, reason = "it can panic; use `stderr_line!`")]
 
-/// Replaces the standard macro, which panics when the reader of standard error is gone, and so
-/// changes the exit code.
+/// Prints a line to standard error. `eprintln!` panics when the reader is gone, and so changes the
+/// exit code.
 #[macro_export]
-macro_rules! eprintln {
+macro_rules! stderr_line {
     ($($text:tt)*) => {{
         let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)*)));
     }};

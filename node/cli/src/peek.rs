@@ -112,9 +112,9 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
         }
         .to_json(&[("skipped", skipped)]);
         totals["remaining"] = serde_json::json!(remaining);
-        eprintln!("{totals}");
+        stderr_line!("{totals}");
     } else {
-        eprintln!(
+        stderr_line!(
             "narad: {} shown, none taken",
             count_with_noun(units::format_count(records), "record", "records")
         );
@@ -165,16 +165,18 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
     }
     out.flush()?;
     if session.json {
-        eprintln!(
+        stderr_line!(
             "{}",
             serde_json::json!({ "records": records, "left_out": left_out })
         );
     } else {
-        eprintln!(
+        stderr_line!(
             "narad: {} shown, none taken; --json has their keys and headers",
             count_with_noun(units::format_count(records), "record", "records")
         );
-        left_out.iter().for_each(|line| eprintln!("narad: {line}"));
+        left_out
+            .iter()
+            .for_each(|line| stderr_line!("narad: {line}"));
     }
     match left_out.is_empty() {
         true => Ok(()),

@@ -339,7 +339,7 @@ async fn send(
         }
         if began.elapsed() >= TELL_AFTER && !session.json && !std::mem::replace(&mut has_told, true)
         {
-            eprintln!("narad: record {} is sent again: {error}", records[0].0);
+            stderr_line!("narad: record {} is sent again: {error}", records[0].0);
         }
         if interrupt.interruptible_sleep(pause).await {
             break;
@@ -443,6 +443,6 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
             count_with_noun(units::format_count(tally.sent_again), "was", "were")
         ));
     }
-    eprintln!("narad: {text}");
+    stderr_line!("narad: {text}");
     Ok(())
 }

@@ -148,7 +148,7 @@ impl RemainingRecordCounts {
     /// Prints a summary of the topic's remaining records to standard error, if any remain.
     pub(super) fn print_summary(&self) {
         self.summary_lines()
-            .for_each(|line| eprintln!("narad: {line}"));
+            .for_each(|line| stderr_line!("narad: {line}"));
     }
 
     /// The lines about a topic's remaining records that [`Self::print_summary`] prints.

@@ -205,10 +205,10 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
     if as_json {
         let mut own = vec![("skipped", tally.skipped)];
         own.extend(next.map(|next| ("next_offset", next)));
-        eprintln!("{}", totals.to_json(&own));
+        stderr_line!("{}", totals.to_json(&own));
         return;
     }
-    eprintln!(
+    stderr_line!(
         "narad: {} printed ({}){}",
         count_with_noun(units::format_count(tally.printed), "record", "records"),
         totals.format_throughput(),

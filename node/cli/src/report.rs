@@ -36,7 +36,7 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
         .iter()
         .filter_map(|(id, node)| Some((id, node["error"].as_str()?)))
     {
-        eprintln!("narad: {id} has added nothing: {error}");
+        stderr_line!("narad: {id} has added nothing: {error}");
     }
     let report = json!({
         "version": env!("CARGO_PKG_VERSION"), "time_ms": wall_ms(), "cluster": members,

@@ -150,23 +150,23 @@ async fn create(
 fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
     if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
-        eprintln!(
+        stderr_line!(
             "narad: its records are kept for ever, also when acknowledged; see --delete-acked and --retention-ms"
         );
     }
     if topic.all_settings.ordered {
-        eprintln!("narad: it is ordered {ORDER_COST}; it cannot grow");
+        stderr_line!("narad: it is ordered {ORDER_COST}; it cannot grow");
     }
     if settings.dedup_until_done && !settings.feed_only {
-        eprintln!(
+        stderr_line!(
             "narad: its dedup ids count until their jobs are done, whatever the window; producers may cancel jobs; it cannot grow"
         );
     }
     if let Some(rate) = describe_rate(topic).filter(|_| topic.partitions.len() > 1) {
-        eprintln!("narad: its rate is {rate}");
+        stderr_line!("narad: its rate is {rate}");
     }
     if !topic.dead_letter_sources.is_empty() {
-        eprintln!(
+        stderr_line!(
             "narad: it gets the dead letters of {}, also those that have waited for it",
             topic.dead_letter_sources.join(", ")
         );
@@ -249,7 +249,7 @@ async fn list(session: &CliSession, out: &mut BufferedStdout) -> CliResult {
         return out.write_line("no topics; narad topic create NAME makes one");
     }
     for topic in topics.iter().filter(|topic| topic.all_settings.paused) {
-        eprintln!("narad: {} is paused", topic.name);
+        stderr_line!("narad: {} is paused", topic.name);
     }
     out.write_line(topics_table(&topics))
 }
@@ -366,7 +366,7 @@ fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
 /// Prints the topic's warnings beside a command's result, in text or JSON.
 fn warn(topic: &TopicView) {
     for warning in topic.warnings() {
-        eprintln!("narad: {warning}");
+        stderr_line!("narad: {warning}");
     }
 }
 

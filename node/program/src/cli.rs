@@ -4,6 +4,8 @@
 //! standard output, everything else on standard error; client commands see a cluster as any client
 //! does.
 
+#![deny(clippy::print_stderr, reason = "it can panic; use `stderr_line!`")]
+
 pub mod args;
 mod completions;
 mod dev;
@@ -107,7 +109,7 @@ fn serve(
     match crate::serve::run_node(args, when_ready) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            narad_cli::eprintln!("narad: {error}");
+            narad_cli::stderr_line!("narad: {error}");
             ExitCode::from(error.exit_code())
         }
     }

@@ -217,7 +217,7 @@ impl ProduceArgs {
             into.push((number, Record { extras, ..record }));
         }
         for name in reader.ignored.not_yet_reported("--from-json") {
-            eprintln!("narad: the field {name} of the input is ignored");
+            stderr_line!("narad: the field {name} of the input is ignored");
         }
         Ok(())
     }

@@ -258,9 +258,9 @@ impl ProgressDisplay {
         self.bar.suspend(|| {
             if self.as_json {
                 fields["progress"] = message.into();
-                eprintln!("{fields}");
+                stderr_line!("{fields}");
             } else {
-                eprintln!("narad: {message}");
+                stderr_line!("narad: {message}");
             }
         });
         if let Some(last) = &self.lines {
@@ -275,7 +275,7 @@ impl ProgressDisplay {
             && last.get().elapsed() >= LOG_EVERY
         {
             last.set(Instant::now());
-            eprintln!("narad: {message}");
+            stderr_line!("narad: {message}");
         }
         self.set_message_if_terminal(message);
     }

@@ -14,6 +14,7 @@ use narad_text::units;
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
 use serde_json::json;
 use std::io::IsTerminal;
+use std::io::Write;
 
 /// The arguments of `narad topic purge`.
 #[derive(Debug, clap::Args)]
@@ -103,8 +104,9 @@ async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) ->
     let view = interrupt
         .run_abortable_query(session.purge_topic(name, true))
         .await?;
-    unreached_node_messages(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
-    eprint!(
+    unreached_node_messages(&view.unreached).for_each(|line| stderr_line!("narad: {line}"));
+    let _ = write!(
+        std::io::stderr(),
         "narad: end {} of {name}, also those in flight or delayed? [y/N] ",
         purged_records(&view)
     );

@@ -81,7 +81,7 @@ async fn announce(
         Err(error) if args.dry_run || is_refusal(&error) => Err(error.into()),
         Err(error) => {
             if !session.json {
-                eprintln!("narad: what else this touches is not known: {error}");
+                stderr_line!("narad: what else this touches is not known: {error}");
             }
             Ok(None)
         }

@@ -68,7 +68,7 @@ pub(super) fn print_banner(config: &Config) {
     let warning = warning.map_or_else(String::new, |text| {
         wrap_text(&format!("Warning: {text}.")) + "\n"
     });
-    narad_cli::eprintln!(
+    narad_cli::stderr_line!(
         "
 Narad runs at {addr}, with its data in {dir}; ctrl-c stops it.
 {warning}Open {scheme}://{http}/, or type in another terminal:

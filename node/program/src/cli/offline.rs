@@ -45,7 +45,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
     check_backup_complete(&args.dir)?;
     if report.is_clean() {
         if !as_json {
-            narad_cli::eprintln!("narad: no damage found");
+            narad_cli::stderr_line!("narad: no damage found");
         }
         return Ok(());
     }

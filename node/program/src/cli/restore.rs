@@ -141,7 +141,7 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
     if let Some(danger) =
         VolatileStorageKind::detect(to).filter(|danger| danger.is_unfit_for_backup())
     {
-        narad_cli::eprintln!("narad: warning: {} is {danger}", to.display());
+        narad_cli::stderr_line!("narad: warning: {} is {danger}", to.display());
     }
     private::set_restrictive_umask();
     let owner = to.metadata().or_else(|_| from.metadata());
