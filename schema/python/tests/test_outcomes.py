@@ -3,6 +3,7 @@
 import asyncio
 import builtins
 import contextlib
+import subprocess
 import threading
 import time
 from datetime import timedelta
@@ -11,7 +12,8 @@ from unittest import mock, skipUnless
 from support import Case, numbered, until
 
 import narad
-from narad._worker.handlers import ungrouped
+from narad._errors import reason_of
+from narad._worker.handlers import is_of_killed_child, ungrouped
 
 SHORT = timedelta(milliseconds=100)
 
@@ -120,14 +122,31 @@ class Outcomes(WithOneJob):
 
         short, long, never = narad.Postpone(SHORT), narad.Postpone(), narad.Reject("never")
         self.assertIs(ungrouped(group(short, group(long, short))), long)
-        for mixed in group(short, never), group(never, OSError()):
+        later = narad.Retry(9, "later")
+        self.assertIs(ungrouped(group(narad.Retry(), group(later), narad.Retry(1))), later)
+        self.assertTrue(is_of_killed_child(group(KeyError(), group(subprocess.CalledProcessError(-15, "convert")))))
+
+        for mixed, reason in (group(short, never), "never"), (group(later, group(never, OSError())), "OSError"):
             self.assertIs(ungrouped(mixed), mixed)
+            self.assertEqual(reason_of(mixed), reason)
+
         outcomes = [group(short), group(group(never), narad.Reject("nor this"))]
 
         async def handle(delivery):
             raise outcomes.pop(0)
 
         self.assertEqual(await self.work_until_dead(handle, 1), b"never")
+
+    @skipUnless(hasattr(asyncio, "TaskGroup"), "needs Python 3.11")
+    async def test_the_reason_of_a_task_group_is_that_of_its_task(self):
+        async def send():
+            raise LookupError("no such customer")
+
+        async def handle(_):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(send())
+
+        self.assertEqual(await self.work_until_dead(handle, 1), b"LookupError: no such customer")
 
     async def test_a_delay_needs_a_unit(self):
         self.assertRaisesRegex(TypeError, "as in timedelta", narad.Postpone, 60)

@@ -99,7 +99,7 @@ class Queues(Case):
             self.assertEqual([one.record.value for one in client.consume(dead, wait_ms=30_000)], [b"1"])
             self.assertRaisesRegex(narad.NaradError, "done already", client.settle_job, self.topic, 0, 2, "discard")
             self.assertRaisesRegex(ValueError, "giveBack", client.settle_job, self.topic, 0, 0, "give_back")
-            self.assertRaisesRegex(ValueError, "inFlight", client.jobs, self.topic, "in_flight")
+            self.assertRaisesRegex(ValueError, "in_flight", client.jobs, self.topic, "running")
 
         with narad.BlockingClient(self.servers, name="mailer") as client:
             await asyncio.to_thread(operate, client)

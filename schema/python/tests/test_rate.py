@@ -79,3 +79,27 @@ class Rate(Case):
             stop.set()
             await worker
         self.assertEqual(set(parked_after(2)), {self.topic})
+
+    @mock.patch.object(narad._worker.rules, "_MAX_AGE_S", 0.1)
+    async def test_a_running_worker_notices_a_new_rate_and_a_pause(self):
+        later = await self.new_topic("later", numbered(1))
+        stop = asyncio.Event()
+        handler = mock.AsyncMock()
+
+        def parked_topics():
+            return [call.args[0] for call in polls.call_args_list if call.args[2] > 1]
+
+        with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
+            worker = asyncio.create_task(self.client.work([self.topic, later], handler, stop=stop))
+            await until(lambda: handler.called and parked_topics())
+            self.assertNotIn(later, parked_topics())
+
+            await self.client.alter_topic(later, max_rate="10/s")
+            await until(lambda: later in parked_topics())
+
+        with self.assertLogs("narad") as logs:
+            await self.client.pause_topic(later)
+            await until(lambda: logs.output)
+            stop.set()
+            await worker
+        self.assertRegex("\n".join(logs.output), f"^.*{later} is paused.*$")

@@ -187,8 +187,42 @@ def cut_reason(reason: str) -> str:
     return reason[:_REASON_MAX_BYTES].encode(errors="backslashreplace")[:_REASON_MAX_BYTES].decode(errors="ignore")
 
 
+def leaves(error: BaseException) -> list[BaseException]:
+    """The exceptions in a group and its nested groups, in order. Any other exception is its own leaf."""
+    found = []
+    seen = set()
+    stack = [error]
+
+    while stack:
+        current = stack.pop()
+        if id(current) not in seen:
+            seen.add(id(current))
+            if members := _members(current):
+                stack += reversed(members)
+            else:
+                found.append(current)
+    return found or [error]
+
+
+def _members(error: Any) -> list[BaseException]:
+    # The name also finds the groups of the package `exceptiongroup`, which programs use before Python 3.11.
+    if not any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__):
+        return []
+
+    try:
+        return [member for member in error.exceptions if isinstance(member, BaseException)]
+    except BaseException:  # whatever a broken subclass raises, the record must go back
+        return []
+
+
+def telling_exception(error: BaseException) -> BaseException:
+    """The leaf that best says what went wrong: the first real error, else a `Retry` or `Reject`."""
+    return min(leaves(error), key=lambda leaf: (isinstance(leaf, Postpone), isinstance(leaf, (Retry, Reject))))
+
+
 def reason_of(error: BaseException) -> str:
     """Why a handler has failed: the reason of a `Retry` or `Reject`, or else as in `ValueError: first line`."""
+    error = telling_exception(error)
     name = type(error).__name__
     try:
         if isinstance(error, (Retry, Reject)):

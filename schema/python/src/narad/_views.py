@@ -121,6 +121,9 @@ class Job(View):
     consumer: str
     reason: str
     reasonLost: bool
+    detail: str
+    #: "ready", "in_flight" or "delayed".
+    state: str
 
 
 class Jobs(View):
@@ -128,6 +131,13 @@ class Jobs(View):
     more: bool
     nextPartition: int
     nextOffset: int
+    unreached: list[Unreached]
+
+
+class FoundJobs(View):
+    jobs: list[Job]
+    nextPageToken: str
+    scanned: int
     unreached: list[Unreached]
 
 

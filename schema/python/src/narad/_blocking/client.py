@@ -220,6 +220,7 @@ class BlockingClient:
     resume_topic = _blocking(Calls.resume_topic)
     consumers = _blocking(Calls.consumers)
     jobs = _blocking(Calls.jobs)
+    find_jobs = _blocking(Calls.find_jobs)
     settle_job = _blocking(Calls.settle_job)
     redrive_job = _blocking(Calls.redrive_job)
     members = _blocking(Calls.members)

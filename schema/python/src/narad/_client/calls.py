@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Literal, Optional, cast, get_args
 
 from .._connection.connection import TOO_OLD, Send
+from .._details import read_detail
 from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, counted, read_reason, warn
 from .._extras import Text, give_id, give_random_ids, id_bytes
 from .._numbers import UINT32_MAX, UINT64_MAX, Millis, count, duration, millis, remaining_ms
@@ -28,11 +29,11 @@ from .._records import (
     read_settled,
     record_fields,
 )
-from .._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
+from .._views import Consumers, FoundJobs, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
+from .listing import JobState, read_found_jobs, read_jobs, schema_state
 from .sender import Sender, Unsettled, any_failed
 from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
 
-JobState = Literal["waiting", "inFlight", "delayed"]
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
 ReadDeliveries = Callable[[Any], list[Delivery]]
@@ -141,18 +142,22 @@ class Calls(Sender):
         *,
         unread: bool = False,
         reason: Reason | None = "",
+        detail: Reason | None = None,
     ) -> Unsettled:
         """Gives these back, for delivery after `delay_ms`; 0: the topic's retry backoff, if any. Returns as `ack`.
 
         `unread`: nobody has looked at them, so they come again at once, and this delivery does not count.
         `reason`: text or an exception, cut to 512 bytes. `jobs` shows it, and a dead letter has it as `narad.reason`.
+        `detail`: the same, but of many lines and 4 KiB, as `narad.detail`. By default it is the trace of `reason`.
         """
-        delay_ms, reason = millis("delay_ms", delay_ms, most=UINT32_MAX), read_reason(reason)
-        return await self._settle(
-            deliveries,
-            lambda node, leases: node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread, reason=reason),
-            (topic, "nack", delay_ms, unread, reason),
-        )
+        delay_ms = millis("delay_ms", delay_ms, most=UINT32_MAX)
+        detail = read_detail(detail, reason)
+        reason = read_reason(reason)
+
+        def send(node: Any, leases: list[Fields]) -> Any:
+            return node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread, reason=reason, detail=detail)
+
+        return await self._settle(deliveries, send, (topic, "nack", delay_ms, unread, reason, detail))
 
     async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: timedelta) -> Unsettled:
         """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
@@ -163,13 +168,19 @@ class Calls(Sender):
             (topic, "postpone", delay_ms),
         )
 
-    async def reject(self, topic: str, deliveries: Iterable[Delivery], reason: Reason | None = "") -> Unsettled:
-        """Makes dead letters of these at once, with `reason` as `narad.reason`. Returns as `ack`.
+    async def reject(
+        self, topic: str, deliveries: Iterable[Delivery], reason: Reason | None = "", *, detail: Reason | None = None
+    ) -> Unsettled:
+        """Makes dead letters of these at once, with `reason` and `detail` as in `nack`. Returns as `ack`.
 
         Raises `refused` if the topic has no dead-letter topic. The leases then go on.
         """
-        text = read_reason(reason)
-        unsettled = await self._settle(deliveries, lambda node, leases: node.reject(topic, leases, text))
+        detail = read_detail(detail, reason)
+        reason = read_reason(reason)
+
+        unsettled = await self._settle(
+            deliveries, lambda node, leases: node.reject(topic, leases, reason, detail=detail)
+        )
         for _, error in unsettled:
             if error.code == "refused":
                 raise error
@@ -345,19 +356,52 @@ class Calls(Sender):
         return await self._call(lambda node: node.listConsumers(topic), partial(view, Consumers))
 
     async def jobs(
-        self, topic: str, state: JobState = "waiting", partition: int = 0, offset: int = 0, max_records: int = 100
+        self, topic: str, state: JobState = "ready", partition: int = 0, offset: int = 0, max_records: int = 100
     ) -> Jobs:
         """A page of the unfinished records in a state, from this partition and offset on. Nothing is leased.
 
-        "waiting" lists the ready, blocked and spent ones. A job's `reason` says why its last delivery failed.
-        With `more`, the next page begins at `nextPartition` and `nextOffset`.
+        `state` is "ready" (with the blocked and spent ones), "in_flight" or "delayed". A job's `reason` and `detail`
+        say why it last failed. With `more`, the next page begins at `nextPartition` and `nextOffset`.
         """
-        _check_choice("state", state, JobState)
-        partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
+        wanted = schema_state(state)
+        partition = count("partition", partition)
+        offset = count("offset", offset, most=LAST_OFFSET)
         max_records = count("max_records", max_records)
+
         return await self._call(
-            lambda node: node.listJobs(topic, state, partition, offset, maxRecords=max_records), partial(view, Jobs)
+            lambda node: node.listJobs(topic, wanted, partition, offset, maxRecords=max_records),
+            partial(read_jobs, wanted),
         )
+
+    async def find_jobs(
+        self,
+        topic: str,
+        search: str = "",
+        *,
+        newest: bool = False,
+        state: JobState | None = None,
+        partition: int = -1,
+        page_token: str = "",
+        max_records: int = 100,
+    ) -> FoundJobs:
+        """As `jobs`, for those with `search` in their value, key, headers or reason, in any letter case.
+
+        By default it looks at all states and partitions. `newest` lists the newest first. All nodes need 0.17.0.
+        A page can be empty: repeat the call with its `nextPageToken` as `page_token`, until that is empty.
+        """
+        if not isinstance(search, str):
+            raise TypeError(f"search must be a str, not {type(search).__name__}")
+
+        fields = {
+            "search": search,
+            "newest": bool(newest),
+            "state": schema_state("ready" if state is None else state),
+            "anyState": state is None,
+            "partition": count("partition", partition, -1, UINT32_MAX >> 1),
+            "pageToken": page_token,
+            "maxRecords": count("max_records", max_records),
+        }
+        return await self._call(lambda node: node.findJobs(topic=topic, **fields), read_found_jobs)
 
     async def settle_job(self, topic: str, partition: int, offset: int, action: JobAction) -> None:
         """Gives back, dead-letters or discards one record, even if a consumer holds it."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import builtins
 import inspect
 import signal
 import subprocess
 from concurrent.futures import BrokenExecutor
+from operator import attrgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
-from .._errors import Postpone, Reject
+from .._errors import Postpone, Reject, Retry, leaves
 from .._process.signals import HANGUP
 
 NO_GENERATOR = "the handler must not be a generator: its body would never run"
@@ -52,28 +52,29 @@ def check_result(result: object, if_coroutine: str, error: type[WrongHandler] = 
         raise error(NO_GENERATOR)
 
 
-def _leaves(error: BaseException) -> list[BaseException]:
-    if isinstance(error, getattr(builtins, "BaseExceptionGroup", ())):  # from Python 3.11 on
-        return [leaf for one in error.exceptions for leaf in _leaves(one)]  # type: ignore[attr-defined]
-    return [error]
-
-
 def ungrouped(error: BaseException) -> BaseException:
-    """An exception group of only `Postpone` stands for the longest, and one of only `Reject` for the first."""
-    leaves = _leaves(error)
-    postpones = [leaf for leaf in leaves if isinstance(leaf, Postpone)]
-    if len(postpones) == len(leaves):
-        return max(postpones, key=lambda one: one.delay_ms)
-    return leaves[0] if all(isinstance(leaf, Reject) for leaf in leaves) else error
+    """A group of only `Postpone` or only `Retry` stands for the longest, and one of only `Reject` for the first.
+
+    Any other group is an ordinary failure, which neither loses the job nor repeats it uncounted.
+    """
+    members = leaves(error)
+    for kind in Postpone, Retry:
+        wishes = [leaf for leaf in members if isinstance(leaf, kind)]
+        if len(wishes) == len(members):
+            return max(wishes, key=attrgetter("delay_ms"))
+
+    return members[0] if all(isinstance(leaf, Reject) for leaf in members) else error
 
 
 def asks_to_exit(error: BaseException) -> bool:
-    if not isinstance(error, Exception) and hasattr(error, "subgroup"):  # BaseExceptionGroup, from Python 3.11 on
-        return error.subgroup((SystemExit, KeyboardInterrupt)) is not None
-    return isinstance(error, (SystemExit, KeyboardInterrupt))
+    return any(isinstance(leaf, (SystemExit, KeyboardInterrupt)) for leaf in leaves(error))
 
 
 def is_of_killed_child(error: BaseException | None) -> bool:
+    return error is not None and any(map(_tells_of_killed_child, leaves(error)))
+
+
+def _tells_of_killed_child(error: BaseException) -> bool:
     if isinstance(error, subprocess.CalledProcessError):
-        return any(error.returncode in (-one, 128 + one) for one in (signal.SIGINT, signal.SIGTERM, *HANGUP))
+        return any(error.returncode in (-number, 128 + number) for number in (signal.SIGINT, signal.SIGTERM, *HANGUP))
     return isinstance(error, BrokenExecutor)

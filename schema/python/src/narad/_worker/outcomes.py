@@ -10,8 +10,6 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 
 from .._client.calls import Calls
-from .._client.settings import Rules
-from .._connection.waiting import spawn
 from .._errors import LEASE_GONE, NaradError, Postpone, Reject, Retry, reason_of
 from .._numbers import LEASE_MAX_MS
 from .._process.green import log
@@ -19,6 +17,7 @@ from .._records import Delivery
 from .delays import AT_ONCE_MS, DOUBT_LAST_MS, DOUBT_SIGNAL_MS, doubled, doubt_time_ms
 from .handlers import NeverRan, Unread, WrongHandler, asks_to_exit, is_of_killed_child
 from .leases import Hold, Keeper
+from .rules import TopicRules
 from .settling import NO_ANSWER, TICK_S, Settling, running_task, settle
 from .stop import Stop
 
@@ -36,13 +35,12 @@ class Outcomes:
         self,
         client: Calls,
         keepers: Mapping[str, Keeper],
-        rules: dict[str, Rules],
+        rules: TopicRules,
         settling: Settling,
         stop: Stop,
         end_worker: Callable[[BaseException], None],
         retry_delay_ms: int | None,
     ) -> None:
-        self._client = client
         self._patient = client._patient()
         self._keepers = keepers
         self._rules = rules
@@ -51,7 +49,6 @@ class Outcomes:
         self._end_worker = end_worker
         self._retry_delay_ms = retry_delay_ms
         self._has_warned_of_postpone = self._has_warned_of_delay = False
-        self.lookups: dict[str, asyncio.Task[None]] = {}
 
     async def settle(self, delivery: Delivery, error: BaseException | None) -> None:
         """`error` is None if the handler has returned after the loss of its lease."""
@@ -83,8 +80,11 @@ class Outcomes:
 
     async def _nack(self, delivery: Delivery, delay_ms: int, raised: BaseException | None) -> None:
         unread = isinstance(raised, (Unread, NeverRan))
-        reason = "" if raised is None or unread else reason_of(raised)
-        await settle([delivery], self._patient.nack(delivery.topic, [delivery], delay_ms, unread=unread, reason=reason))
+        failure = None if unread else raised
+        reason = "" if failure is None else reason_of(failure)
+
+        call = self._patient.nack(delivery.topic, [delivery], delay_ms, unread=unread, reason=reason, detail=failure)
+        await settle([delivery], call)
 
     async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
         """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
@@ -98,7 +98,7 @@ class Outcomes:
                 delay = timedelta(milliseconds=delay_ms)
                 unsettled = await self._patient.postpone(delivery.topic, [delivery], delay)
             else:
-                unsettled = await self._patient.reject(delivery.topic, [delivery], reason)
+                unsettled = await self._patient.reject(delivery.topic, [delivery], reason, detail=wish)
             if unsettled:
                 raise unsettled[0][1]
         except asyncio.CancelledError:
@@ -165,7 +165,7 @@ class Outcomes:
         if not ends:
             await self._look_up_backoff(delivery.topic)
         is_last = self._is_last(delivery)
-        by_topic = first_ms is None and (is_last or self._rules[delivery.topic].has_backoff)
+        by_topic = first_ms is None and (is_last or self._rules.known[delivery.topic].has_backoff)
         doubt_ms = 0 if ends else doubt_time_ms(error, delay_ms, is_last=is_last, by_topic=by_topic)
         if not ends:
             await self._doubt(doubt_ms)
@@ -183,11 +183,11 @@ class Outcomes:
         hold.log(logging.INFO, _failure_line(delivery, retry))
         if retry._names_delay or retry.delay_ms:
             return self._bounded(hold, retry.delay_ms)
-        by_topic = self._is_last(delivery) or self._rules[delivery.topic].has_backoff
+        by_topic = self._is_last(delivery) or self._rules.known[delivery.topic].has_backoff
         return 0 if by_topic else doubled(self._retry_delay_ms, delivery)
 
     def _is_last(self, delivery: Delivery) -> bool:
-        return 0 < self._rules[delivery.topic].max_deliveries <= delivery.deliveries
+        return 0 < self._rules.known[delivery.topic].max_deliveries <= delivery.deliveries
 
     async def _doubt(self, time_ms: int) -> None:
         """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile.
@@ -206,12 +206,5 @@ class Outcomes:
             raise Unread
 
     async def _look_up_backoff(self, topic: str) -> None:
-        """For each failure, since the setting can change. Failures at the same time share a call."""
-
-        async def ask() -> None:
-            with contextlib.suppress(NaradError, RuntimeError):  # the last answer stays, and the nack reports the error
-                self._rules[topic] = await self._client._rules(topic)
-
-        if topic not in self.lookups or self.lookups[topic].done():
-            self.lookups[topic] = spawn(ask())
-        await asyncio.wait([self.lookups[topic]], timeout=_LOOKUP_S)
+        """For each failure, since the setting can change."""
+        await asyncio.wait([self._rules.refresh(topic)], timeout=_LOOKUP_S)

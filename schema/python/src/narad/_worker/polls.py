@@ -17,13 +17,13 @@ import time
 from typing import Protocol
 
 from .._client.calls import Calls
-from .._client.settings import Rules
 from .._connection.waiting import spawn
 from .._errors import TRANSIENT, NaradError
 from .._process.green import log
 from .._records import Delivery
 from .acks import Acks
 from .jobs import Jobs
+from .rules import TopicRules
 from .settling import Task
 from .topics import Schedule
 from .window import Window
@@ -71,7 +71,7 @@ class Polls:
         jobs: Jobs,
         acks: Acks,
         window: Window,
-        rules: dict[str, Rules],
+        rules: TopicRules,
     ) -> None:
         self._client = client
         self._schedule = schedule
@@ -107,19 +107,14 @@ class Polls:
     async def fetch(self, room: int) -> None:
         """Leases records for `room` slots, which are free and not reserved, and for the window."""
         topics = self._schedule.names
-        if len(self._rules) < len(topics):
-            await self._look_up(topics[len(self._rules)])
+        if len(self._rules.known) < len(topics):
+            # All come before the first poll, since a busy topic would hide a misspelt later one.
+            await self._rules.look_up(topics[len(self._rules.known)])
         elif len(topics) == 1:
             await self._poll_only(topics[0], room)
         elif not await self._probe_all(room):
             self._acks.close()
             await self._idle(room + len(self.long_polls))
-
-    async def _look_up(self, topic: str) -> None:
-        """All come before the first poll, since a busy topic would hide a misspelt later one."""
-        self._rules[topic] = await self._client._rules(topic)
-        if self._rules[topic].is_paused:
-            log(logging.WARNING, "%s is paused; nothing comes until narad topic resume", topic)
 
     async def _poll_only(self, topic: str, room: int) -> None:
         ahead = self._window.size()
@@ -134,6 +129,8 @@ class Polls:
 
         if got:
             self._worker.admit(topic, got, room)
+        else:
+            self._rules.note_empty(topic)
 
     async def _probe_all(self, room: int) -> bool:
         """False if all topics are empty."""
@@ -153,6 +150,7 @@ class Polls:
                 self._acks.send_queued()
                 self._worker.admit(topic, deliveries, room)
                 return True
+            self._rules.note_empty(topic)
         return False
 
     async def _probe(self, topic: str, records: int, ahead: int) -> list[Delivery]:
@@ -184,7 +182,7 @@ class Polls:
     async def _idle(self, slots: int) -> None:
         """Returns when a record has come, or the topics without a parked poll are to be probed."""
         topics = [topic for topic, _ in self._schedule.plan(slots)]
-        topics.sort(key=lambda topic: not (topic == self._latest_topic and self._rules[topic].has_rate))
+        topics.sort(key=lambda topic: not (topic == self._latest_topic and self._rules.known[topic].has_rate))
         parks_all = slots >= len(topics)
         wait_ms = _POLL_MS if parks_all else max(_PROBE_MS, _PROBE_PER_TOPIC_MS * len(topics))
         self._is_idle = True
@@ -218,4 +216,6 @@ class Polls:
             self._worker.admit(topic, deliveries, 1)
         elif deliveries:
             self._returning += self._worker.refuse(topic, deliveries)
+        else:
+            self._rules.note_empty(topic)
         return bool(deliveries) or time.monotonic() - began >= _PAUSE_S

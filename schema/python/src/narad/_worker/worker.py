@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, Union
 
 from .._client.batching import CALL_MAX_ITEMS
 from .._client.calls import Calls, Polled
-from .._client.settings import Rules
 from .._connection.waiting import spawn, within
 from .._errors import TRANSIENT, NaradError
 from .._numbers import Millis, count, millis
@@ -25,6 +24,7 @@ from .jobs import Jobs
 from .leases import Keeper
 from .outcomes import Outcomes
 from .polls import BRIEF_MS, Polls
+from .rules import TopicRules
 from .runner import Link, Runner
 from .settling import Settling, Task
 from .stop import CANCEL_GRACE_S, STOP_GRACE_S, Stop
@@ -103,8 +103,8 @@ class Worker:
         self.signalled = False
 
         patient = client._patient()
-        rules: dict[str, Rules] = {}
         topics = options.schedule.names
+        self._rules = TopicRules(client)
         self._stop = Stop(is_stopped)
         self._keepers = {topic: Keeper(patient, topic, options.visibility_ms) for topic in topics}
         self._window = Window(options.concurrency, options.ahead)
@@ -112,10 +112,10 @@ class Worker:
         self._settling = Settling(client._give_up_s, self.look, self._end_with)
         self._acks = Acks(patient, self._jobs, self._settling)
         self._polls = Polls(
-            client, options.schedule, options.visibility_ms, self, self._jobs, self._acks, self._window, rules
+            client, options.schedule, options.visibility_ms, self, self._jobs, self._acks, self._window, self._rules
         )
         self._outcomes = Outcomes(
-            client, self._keepers, rules, self._settling, self._stop, self._end_with, options.retry_delay_ms
+            client, self._keepers, self._rules, self._settling, self._stop, self._end_with, options.retry_delay_ms
         )
 
         self._changed = asyncio.Event()
@@ -163,7 +163,7 @@ class Worker:
         finally:
             self._floor.workers.remove(self._is_busy)
             self._runner.cancel()
-            helpers += [*polls, *self._settling.tasks(), *self._outcomes.lookups.values()]
+            helpers += [*polls, *self._settling.tasks(), *self._rules.lookups.values()]
             helpers += [self._isolating] if self._isolating else []
             for helper in helpers:
                 helper.cancel()
