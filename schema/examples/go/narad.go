@@ -18,6 +18,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -32,9 +33,10 @@ const (
 	pollWait = time.Second
 	// Below the 5 s for which a restarted node keeps its leases.
 	pauseMax = time.Second
-	// A node's answers are smaller, and it keeps no more of a reason.
+	// A node's answers are smaller, and it keeps no more of a reason or a detail.
 	answerMaxBytes = 16 << 20
 	reasonMaxBytes = 512
+	detailMaxBytes = 4096
 )
 
 // ErrUnknownOutcome wraps the error of a call that may have taken effect.
@@ -208,9 +210,10 @@ func (c *Client) run(worker context.Context, topic string, leased lease, handle 
 	ctx, end := context.WithCancel(context.Background())
 	go c.keepAlive(ctx, end, topic, leased.Handle)
 
+	var stack, body []byte
 	failure := worker.Err()
 	if failure == nil {
-		failure = callHandler(ctx, handle, leased.Job)
+		stack, failure = callHandler(ctx, handle, leased.Job)
 	}
 	end()
 
@@ -221,21 +224,26 @@ func (c *Client) run(worker context.Context, topic string, leased lease, handle 
 	} else if failure != nil {
 		route = "nack"
 		query.Set("reason", fmt.Sprintf("%.*s", reasonMaxBytes, failure))
+		if stack != nil {
+			body, _ = json.Marshal(map[string]string{"detail": fmt.Sprintf("%.*s", detailMaxBytes, stack)})
+		}
 		log.Printf("%s failed in delivery %d: %q", name, leased.Deliveries, failure)
 	}
 
-	if _, err := c.call(context.Background(), topic, route, query, nil); err != nil {
+	if _, err := c.call(context.Background(), topic, route, query, body); err != nil {
 		log.Printf("%s may be delivered again: %v", name, err)
 	}
 }
 
-func callHandler(ctx context.Context, handle Handler, job Job) (err error) {
+// callHandler also returns the stack of a panic, with the innermost frames first.
+func callHandler(ctx context.Context, handle Handler, job Job) (stack []byte, err error) {
 	defer func() {
 		if cause := recover(); cause != nil {
 			err = fmt.Errorf("the handler panicked: %v", cause)
+			stack = debug.Stack()
 		}
 	}()
-	return handle(ctx, job)
+	return nil, handle(ctx, job)
 }
 
 func (c *Client) keepAlive(ctx context.Context, lose func(), topic, handle string) {

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Queue, Worker } from "narad";
+import { Queue, Reject, Worker } from "narad";
 import { Balancer, Nodes, numbered, until } from "./support.mjs";
 
 test("an older node behind the same balancer loses no ack and costs no delivery", async (t) => {
@@ -28,4 +28,21 @@ test("an older node behind the same balancer loses no ack and costs no delivery"
   assert.equal(new Set(runs.map((job) => job.data)).size, runs.length);
   assert.ok(runs.every((job) => job.deliveries === 1));
   assert.match([...logged].join("\n"), /^a node is older than 0.17.0[^\n]*$/);
+});
+
+test("an older node takes a nack and a reject, though it knows no detail", async (t) => {
+  const nodes = await Nodes.start(t, "1");
+  await nodes.script(["add"], { NARAD: process.env.NARAD_BEFORE });
+  const connection = { servers: [nodes.url("n2")] };
+
+  const queue = new Queue("t", { connection });
+  await new Queue("dead", { connection }).create();
+  await queue.create({ retryBackoff: "1h", maxDeliveries: 5, deadLetter: "dead" });
+  await queue.addBulk(numbered(2));
+
+  const handle = (job) => Promise.reject(job.data ? new Reject("never") : new Error("not now"));
+  const worker = new Worker("t", handle, { connection, log: () => {} });
+  await until(async () => (await nodes.sum("dead", "hwm")) === 1);
+  await until(async () => (await nodes.sum("t", "delayed")) === 1);
+  await worker.close();
 });

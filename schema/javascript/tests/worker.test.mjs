@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Queue, Worker } from "narad";
+import { Postpone, Queue, Reject, Retry, Worker } from "narad";
 import { Balancer, Nodes, numbered, start, until } from "./support.mjs";
 
 test("working", async (t) => {
@@ -92,6 +92,92 @@ test("working", async (t) => {
     for (const reason of ["undefined", "text", "{ status: 500 }", "TypeError: a: b: TypeError"]) {
       assert.ok(listed.includes(`"reason":"${reason}`), listed);
     }
+  });
+
+  async function listed(topic, state) {
+    const answer = await fetch(`${nodes.url("n1")}/v1/topics/${topic}/jobs?state=${state}`);
+    return (await answer.json()).jobs;
+  }
+
+  /** Runs a job for each function, and returns the retries and the one dead letter. */
+  async function failed(name, handlers) {
+    const deadLetter = `${name}-dead`;
+    await filled(deadLetter, []);
+    await filled(name, numbered(handlers.length), {
+      retryBackoff: "1h",
+      maxDeliveries: 5,
+      deadLetter,
+    });
+
+    const worker = new Worker(name, ({ data }) => handlers[data](), quiet);
+    await until(async () => (await nodes.sum(name, "delayed")) === handlers.length - 1);
+    await until(async () => (await listed(deadLetter, "ready")).length === 1);
+    await worker.close();
+    return [await listed(name, "delayed"), (await listed(deadLetter, "ready"))[0]];
+  }
+
+  await t.test(
+    "outcomes count inside causes and lists of errors, unless they are mixed",
+    async () => {
+      const all = (...errors) => new AggregateError(errors, "all");
+      const retry = (hours) => new Retry(`${hours}h`, { delayMs: hours * 3_600_000 });
+      const thrown = [
+        all(retry(2), all(retry(9))),
+        new Error("outer", { cause: all(new Postpone(3_600_000)) }),
+        all(new Reject("never"), all(all(all(new TypeError("no stock"))))),
+        new Error("outer", { cause: new Reject("never", { cause: new Error("inner") }) }),
+      ];
+
+      const handlers = thrown.map((error) => () => Promise.reject(error));
+      const [[retried, postponed, mixed], letter] = await failed("nested", handlers);
+      assert.equal(retried.reason, "9h");
+      assert.equal(postponed.deliveries, 0);
+      assert.match(mixed.reason, /TypeError: no stock$/);
+      assert.equal(letter.headers["narad.reason"], "never: inner");
+    },
+  );
+
+  await t.test("a failure's detail has its message, its frames and its cause", async () => {
+    function innermost(message, Kind = Error) {
+      throw Object.assign(new Kind(message, { cause: new RangeError("root") }), { key: "secret" });
+    }
+    const broken = Object.defineProperty(new Error("odd"), "stack", { get: innermost });
+
+    const [[short, long, odd], letter] = await failed("traced", [
+      () => innermost("no\nstock \ud83d"),
+      () => innermost(`no stock ${"ö".repeat(9_000)}`),
+      () => Promise.reject(broken),
+      () => innermost("no stock", Reject),
+    ]);
+    assert.deepEqual([odd.reason, odd.detail], ["odd", undefined]);
+
+    for (const { detail } of [short, long, letter]) {
+      assert.match(
+        detail,
+        /^\w+: no\sstock.*\n {4}at innermost [\s\S]*\nCaused by: RangeError: root\n/,
+      );
+      assert.doesNotMatch(detail, /secret|dist.worker|runInAsyncScope/);
+    }
+  });
+
+  await t.test("a running worker notices a new rate and a pause", async () => {
+    await filled("urgent", []);
+    await filled("later", numbered(1));
+    const logged = [];
+    const worker = new Worker("urgent,later", () => {}, {
+      connection,
+      log: (line) => logged.push(line),
+    });
+
+    const parkedAtLater = /later\/leases\?max=1&wait=100ms/;
+    await until(async () => (await nodes.sum("later", "frontier")) === 1);
+    await until(() => balancer.count(/urgent\/leases\?max=1&wait=100ms/) > 1);
+    assert.equal(balancer.count(parkedAtLater), 0);
+
+    await nodes.narad("narad topic alter later --max-rate 10/s && narad topic pause urgent");
+    await until(() => balancer.count(parkedAtLater) > 0 && logged.length > 0);
+    await worker.close();
+    assert.match(logged.join("\n"), /^urgent is paused.*$/);
   });
 
   await t.test("a forced close aborts the handler, and costs no delivery", async () => {

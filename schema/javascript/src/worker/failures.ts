@@ -4,6 +4,8 @@ import { asValue, isTransient, type NaradError, Postpone, Reject, Retry } from "
 import type { Leases, Route } from "./leases.js";
 import type { Lease, Setup, State } from "./state.js";
 import { reasonOf } from "./text.js";
+import { wishOf } from "./thrown.js";
+import { traceOf } from "./trace.js";
 
 const DELAY_MAX_MS = 12 * 3_600_000;
 /** The first delay in a topic without a backoff, so that a failing job makes no busy loop. */
@@ -31,7 +33,8 @@ export class Failures {
     this.#leases = leases;
   }
 
-  async settle(lease: Lease, error: unknown): Promise<void> {
+  async settle(lease: Lease, thrown: unknown): Promise<void> {
+    const error = wishOf(thrown) ?? thrown;
     if (error instanceof Postpone) return await this.#postpone(lease, error);
     if (error instanceof Reject) return await this.#reject(lease, error);
     return await this.#fail(lease, error);
@@ -51,7 +54,8 @@ export class Failures {
 
   async #reject(lease: Lease, error: Reject): Promise<void> {
     const reason = reasonOf(error);
-    const refusal = await this.#send(lease, `rejects?reason=${encodeURIComponent(reason)}`);
+    const route = `rejects?reason=${encodeURIComponent(reason)}`;
+    const refusal = await this.#send(lease, route, traceOf(error));
 
     if (refusal && isRefusal(refusal)) {
       const { message } = refusal;
@@ -79,7 +83,7 @@ export class Failures {
     this.#setup.log(`${lease} failed in delivery ${lease.message.deliveries}: ${reason}`, error);
     const delay = delayMs > 0 ? `&delay=${delayMs}ms` : "";
     const route = `nacks?reason=${encodeURIComponent(reason)}${delay}`;
-    this.#release(lease, await this.#send(lease, route));
+    this.#release(lease, await this.#send(lease, route, traceOf(error)));
   }
 
   /** The wait before the retry, 0 for the topic's own, or undefined if a stop may be the cause. */
@@ -108,7 +112,7 @@ export class Failures {
   /** The backoff can have changed. The last known one does if no node answers soon. */
   async #refreshSettings(lease: Lease): Promise<void> {
     let isDone = false;
-    const describing = lease.source.describe(this.#setup.cluster).catch(asValue);
+    const describing = lease.source.describe(this.#setup).catch(asValue);
     void describing.then(() => {
       isDone = true;
       this.#state.notify();
@@ -127,13 +131,19 @@ export class Failures {
     return Math.min(Math.max(Math.ceil(delayMs), 1), DELAY_MAX_MS);
   }
 
-  async #send(lease: Lease, route: Route): Promise<NaradError | undefined> {
+  async #send(lease: Lease, route: Route, detail?: string): Promise<NaradError | undefined> {
     lease.hasEnded = true;
     if (lease.isLost) return undefined;
 
     // An owner that is away must not stall the other partitions.
     const timer = setTimeout(() => this.#state.freeSlot(lease), SLOW_MS);
-    const failed = await this.#leases.settle(route, [lease]);
+    let failed = await this.#leases.settle(route, [lease], { detail });
+
+    // Nodes before 0.17.0 refuse a reject that has a detail.
+    if (detail && failed.get(lease)?.code === "invalid") {
+      failed = await this.#leases.settle(route, [lease]);
+    }
+
     clearTimeout(timer);
     return failed.get(lease);
   }

@@ -17,6 +17,12 @@ const LOOK_MAX_MS = 250;
 /** A route below the topic, with its query. */
 export type Route = string;
 
+interface SettleOptions {
+  /** Of a nack or reject. */
+  detail?: string | undefined;
+  mayRepeat?: (error: NaradError) => boolean;
+}
+
 export function byPartition(leases: Iterable<Lease>): Iterable<Lease[]> {
   const groups = new Map<string, Lease[]>();
   for (const lease of leases) {
@@ -41,13 +47,13 @@ export class Leases {
   async settle(
     route: Route,
     leases: Lease[],
-    mayRepeat: (error: NaradError) => boolean = () => true,
+    { detail, mayRepeat = () => true }: SettleOptions = {},
   ): Promise<Map<Lease, NaradError>> {
     const failed = new Map<Lease, NaradError>();
     const beganMs = performance.now();
 
     for (let open = leases, failures = 0; ; failures++) {
-      const errors = await this.#send(route, open);
+      const errors = await this.#send(route, open, detail);
       const { isStopping, isForced } = this.#state;
       const endMs = beganMs + (isStopping ? STOP_PATIENCE_MS : PATIENCE_MS);
       const isLate = isForced || performance.now() >= endMs;
@@ -65,14 +71,14 @@ export class Leases {
     }
   }
 
-  async #send(route: Route, leases: Lease[]): Promise<(NaradError | undefined)[]> {
+  async #send(route: Route, leases: Lease[], detail?: string): Promise<(NaradError | undefined)[]> {
     const errors: (NaradError | undefined)[] = [];
 
     while (errors.length < leases.length) {
       const rest = leases.slice(errors.length);
-      const handles = rest.map(({ message }) => ({ receipt_handle: message.receipt_handle }));
+      const lines = rest.map(({ message }) => ({ receipt_handle: message.receipt_handle, detail }));
       const path = `${rest[0]?.source.path}/${route}`;
-      const request = { method: "POST", path, body: JSON.stringify(handles) } as const;
+      const request = { method: "POST", path, body: JSON.stringify(lines) } as const;
       const answer = await this.#setup.cluster.send(request).catch(asValue);
 
       // When all lines are refused, the answer is only the first one's error.
@@ -153,7 +159,7 @@ export class Leases {
     for (const lease of leases) lease.renewedMs = Infinity;
 
     let hasWarned = false;
-    const failed = await this.settle(route, leases, (error) => {
+    const mayRepeat = (error: NaradError): boolean => {
       const running = leases.find((lease) => !lease.hasEnded);
       if (running && !hasWarned) {
         this.#setup.log(
@@ -162,7 +168,8 @@ export class Leases {
       }
       hasWarned = true;
       return running !== undefined;
-    });
+    };
+    const failed = await this.settle(route, leases, { mayRepeat });
 
     for (const lease of leases) {
       lease.renewedMs = beganMs;

@@ -26,7 +26,7 @@ const TURN_MS = 3;
 const SLOW_POLL_MS = 1_000;
 const HURRY_MS = 10_000;
 /** How often a topic's settings are read. */
-const SETTINGS_AGE_MS = 30_000;
+const SETTINGS_AGE_MS = 5_000;
 
 export class Polls {
   readonly #setup: Setup;
@@ -35,6 +35,8 @@ export class Polls {
   readonly #leases: Leases;
   readonly #run: (lease: Lease) => void;
   readonly #schedule: Schedule;
+  /** The topic of the latest job. */
+  #latest: Source | undefined;
   #failures = 0;
   #hasWarnedOfAge = false;
 
@@ -77,13 +79,10 @@ export class Polls {
     }
 
     while (!source.settings && !this.#state.isStopping) {
-      const described = await source.describe(this.#setup.cluster).catch(asValue);
+      const described = await source.describe(this.#setup).catch(asValue);
       this.#note(source, described);
 
       if (described instanceof NaradError) await this.#state.pause(pauseMs(this.#failures));
-      else if (described.paused) {
-        this.#setup.log(`${name} is paused; nothing comes until narad topic resume`);
-      }
     }
   }
 
@@ -121,7 +120,11 @@ export class Polls {
 
     const hasRoom = state.freeSlots() >= turns.length;
     const waitMs = hasRoom ? LONG_POLL_MS : Math.max(SHORT_POLL_MS, 20 * turns.length);
-    for (const { source } of turns.slice(0, hasRoom ? undefined : Math.min(state.freeSlots(), 1))) {
+    const sources = turns.map((turn) => turn.source);
+
+    // A topic with a rate saves up too little for the next probe, so it gets the one poll.
+    if (!hasRoom && this.#latest?.settings?.max_rate) sources.unshift(this.#latest);
+    for (const source of sources.slice(0, hasRoom ? undefined : Math.min(state.freeSlots(), 1))) {
       if (!source.hasLongPoll) void this.#longPoll(source, waitMs);
     }
 
@@ -151,7 +154,7 @@ export class Polls {
   async #poll({ source, room, ahead }: Turn, waitMs: number, carried: Lease[]): Promise<Lease[]> {
     const { cluster, consumer } = this.#setup;
     if (performance.now() > source.describedMs + SETTINGS_AGE_MS) {
-      void source.describe(cluster).catch(asValue);
+      void source.describe(this.#setup).catch(asValue);
     }
 
     // Naming the time keeps a lowered setting from ending a lease before its extension.
@@ -173,6 +176,7 @@ export class Polls {
 
     this.#note(source, answer);
     if (hasFailed) return [];
+    if (answer.lines.length > 0) this.#latest = source;
 
     const nowMs = performance.now();
     return answer.lines.map((line) => new Lease(source, line as Message, visibilityMs, nowMs));

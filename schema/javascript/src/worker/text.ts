@@ -2,11 +2,12 @@
 
 import { inspect } from "node:util";
 import { Reject, Retry } from "../errors.js";
+import { membersOf } from "./thrown.js";
 
 /** What a node keeps of a reason. */
 const REASON_MAX_BYTES = 512;
 /** Causes can form a circle. */
-const CAUSES_MAX = 3;
+const CAUSES_MAX = 8;
 /** A terminal's colours, its strings such as links, and its other sequences. */
 // biome-ignore lint/suspicious/noControlCharactersInRegex: it is there to find them.
 const ESCAPES = /\x1b(?:\[[ -?]*[@-~]?|[\]PX^_][^\x07\x1b]*\x07?|[ -/]*[0-~]?)/g;
@@ -24,7 +25,7 @@ function describe(error: unknown, depth: number): string {
   const own = [isPlain ? "" : error.name, error.message].filter(Boolean).join(": ");
 
   // `fetch failed` says why only in its cause, and a refused connection in its list of errors.
-  const cause = error instanceof AggregateError ? error.errors[0] : error.cause;
+  const [cause] = membersOf(error);
   if (cause === undefined || depth === CAUSES_MAX) return own || error.name;
   return `${own}: ${describe(cause, depth + 1)}`;
 }
@@ -38,8 +39,12 @@ export function reasonOf(error: unknown): string {
     // A getter of the error has thrown too.
   }
 
-  // Encoding also replaces half a surrogate pair, which no URL can hold.
-  const bytes = Buffer.from(plainLine(text)).subarray(0, REASON_MAX_BYTES);
+  return cut(plainLine(text), REASON_MAX_BYTES);
+}
+
+/** Whole characters. Encoding also replaces half a surrogate pair, which no node would take. */
+export function cut(text: string, maxBytes: number): string {
+  const bytes = Buffer.from(text.slice(0, maxBytes)).subarray(0, maxBytes);
   return bytes.toString().replace(/\ufffd$/, "");
 }
 

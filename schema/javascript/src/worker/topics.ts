@@ -1,9 +1,9 @@
 // A worker's topics, and the order in which it polls them.
 
 import { checkTopic, checkWhole } from "../checks.js";
-import type { Cluster } from "../cluster.js";
 import { NaradError } from "../errors.js";
 import type { Topics } from "../types.js";
+import type { Setup } from "./state.js";
 
 /** A job from the last topic costs one poll of each earlier topic. */
 const TOPICS_MAX = 64;
@@ -16,6 +16,7 @@ interface Settings {
   retry_backoff: string;
   ordered: boolean;
   paused: boolean;
+  max_rate?: string;
   dedup_until_done?: boolean;
 }
 
@@ -40,14 +41,14 @@ export class Source {
   }
 
   /** Reads the settings anew. Concurrent callers share the request. */
-  describe(cluster: Cluster): Promise<Settings> {
-    this.#describing ??= this.#readSettings(cluster).finally(() => {
+  describe(setup: Setup): Promise<Settings> {
+    this.#describing ??= this.#readSettings(setup).finally(() => {
       this.#describing = undefined;
     });
     return this.#describing;
   }
 
-  async #readSettings(cluster: Cluster): Promise<Settings> {
+  async #readSettings({ cluster, log }: Setup): Promise<Settings> {
     this.describedMs = performance.now();
     const { lines } = await cluster.send({ method: "GET", path: this.path });
 
@@ -56,6 +57,9 @@ export class Source {
       throw new NaradError("tooOld", "the node is too old", "upgrade it to 0.12.0 or newer");
     }
 
+    if (settings.paused && !this.settings?.paused) {
+      log(`${this.name} is paused; nothing comes until narad topic resume`);
+    }
     this.settings = settings;
     return settings;
   }
