@@ -456,8 +456,8 @@ impl AdaptiveCopyThrottle {
         }
         self.clear_recent();
         if self.calibrating_windows > 0 {
-            // Drop the minimum rate limit, which served only to measure the baseline latency.
             self.calibrating_windows = 0;
+            // Drop the minimum rate limit, which served only to measure the baseline latency.
             self.limit = None;
         }
         self.starting_limit(has_foreground)
