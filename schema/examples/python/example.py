@@ -77,13 +77,13 @@ async def wrong_types(client: narad.Client, topic: str) -> None:
 
 
 async def errors(client: narad.Client, topic: str) -> None:
-    one = [Record(b"x")]
+    records = [Record(b"x")]
     async with expect("unknownTopic", "produce to a topic that is not there"):
-        await client.produce(topic + "-not-there", one)
+        await client.produce(topic + "-not-there", records)
     async with expect("unknownTopic", "consume from a topic that is not there"):
         await client.consume(topic + "-not-there")
     async with expect("unknownPartition", "produce to a partition that is not there"):
-        await client.produce(topic, one, partition=PARTITIONS)
+        await client.produce(topic, records, partition=PARTITIONS)
     async with expect("unknownPartition", "replay of a partition that is not there"):
         _ = [record async for record in client.replay(topic, PARTITIONS)]
     async with expect("topicExists", "create a topic twice"):
@@ -219,7 +219,8 @@ class Work:
 
     def batch(self) -> list[Record]:
         """Keyed records, records without a key, and some with an empty key."""
-        first, out = len(self.produced), []
+        first = len(self.produced)
+        out = []
         for number in range(first, first + BATCH):
             key = None if number % 3 == 0 else b"" if number % 101 == 1 else b"key-%d" % (number % 40)
             out.append(Record(b"%08d " % number + os.urandom(number % 700), key))
@@ -241,20 +242,21 @@ async def consume_all(client: narad.Client, topic: str, work: Work, all_produced
     last_progress = time.monotonic()
     while not (all_produced.is_set() and len(work.consumed) >= len(work.produced)):
         deliveries = await client.consume(topic, max_records=200, wait_ms=2_000)
-        done, failed = [], []
-        for one in deliveries:
-            value = one.record.value
+        done = []
+        failed = []
+        for delivery in deliveries:
+            value = delivery.record.value
             # The produce call may not have been answered yet, but what came must have been sent.
             if int(value[:8]) % 97 == 5 and value not in work.given_back:
                 work.given_back.add(value)
-                failed.append(one)
+                failed.append(delivery)
             else:
-                done.append(one)
+                done.append(delivery)
         work.stale_acks += len(await client.ack(topic, done)) + len(await client.nack(topic, failed, 100))
-        for one in done:
-            work.consumed[one.record.value] += 1
-            work.consumed_keys[one.record.value] = one.record.key
-            if work.consumed[one.record.value] == 1:
+        for delivery in done:
+            work.consumed[delivery.record.value] += 1
+            work.consumed_keys[delivery.record.value] = delivery.record.key
+            if work.consumed[delivery.record.value] == 1:
                 last_progress = time.monotonic()
         missing = len(work.produced) - len(work.consumed)
         check(time.monotonic() - last_progress < PATIENCE_S, f"{missing} records do not come")
@@ -279,7 +281,8 @@ async def start_move(admin: narad.Client, topic: str, partition: int) -> tuple[n
 
 async def move_one(client: narad.Client, admin: narad.Client, topic: str, work: Work, partition: int) -> None:
     """Moves a partition to another node, and goes on producing until it is there."""
-    produced, began = len(work.produced), time.monotonic()
+    produced = len(work.produced)
+    began = time.monotonic()
     before, target, move_id = await start_move(admin, topic, partition)
     while True:
         await produce_batch(client, topic, work)
@@ -302,7 +305,8 @@ async def move_one(client: narad.Client, admin: narad.Client, topic: str, work: 
 
 async def through_moves(client: narad.Client, admin: narad.Client, topic: str, count: int) -> Work:
     """Produces and consumes at the same time, and moves partitions in the middle."""
-    work, all_produced = Work(), asyncio.Event()
+    work = Work()
+    all_produced = asyncio.Event()
 
     async def produce_all() -> None:
         while len(work.produced) < count // 2:
@@ -350,15 +354,15 @@ async def compare(client: narad.Client, topic: str, work: Work) -> None:
     replayed = collections.Counter()
     logs: list[list[narad.Replayed]] = []
     for partition in range(PARTITIONS):
-        logs.append([one async for one in client.replay(topic, partition)])
-        for one in logs[partition]:
-            value = one.record.value
+        logs.append([stored async for stored in client.replay(topic, partition)])
+        for stored in logs[partition]:
+            value = stored.record.value
             if value in work.produced:
                 replayed[value] += 1
-                same = one.record.key == work.produced[value].key
+                same = stored.record.key == work.produced[value].key
                 check(same, f"record {value[:8]!r} has another key in the log")
-            expected = work.placed.get((partition, one.offset))
-            check(expected in (None, value), f"another record is at {partition}:{one.offset}")
+            expected = work.placed.get((partition, stored.offset))
+            check(expected in (None, value), f"another record is at {partition}:{stored.offset}")
     lost = work.produced.keys() - replayed.keys()
     check(not lost, f"{len(lost)} records are not in the logs")
     twice = sum(times - 1 for times in replayed.values())
@@ -371,16 +375,16 @@ async def compare(client: narad.Client, topic: str, work: Work) -> None:
     for partition, log in enumerate(logs):
         if log:
             since = log[len(log) // 2].record.time_ms
-            first = next(n for n, one in enumerate(log) if one.record.time_ms >= since)
-            by_time = [one async for one in client.replay(topic, partition, from_time_ms=since)]
+            first = next(n for n, stored in enumerate(log) if stored.record.time_ms >= since)
+            by_time = [stored async for stored in client.replay(topic, partition, from_time_ms=since)]
             check(by_time == log[first:], f"the replay of partition {partition} by time differs")
 
     # Acks move with their partition. Only if the former owner did not answer the handover do records come again.
     until = time.monotonic() + PATIENCE_S
     while True:
-        for one in await client.consume(topic, max_records=1_000):
-            check(one.record.value in work.produced, "a record that was never produced")
-            await client.ack(topic, [one])
+        for delivery in await client.consume(topic, max_records=1_000):
+            check(delivery.record.value in work.produced, "a record that was never produced")
+            await client.ack(topic, [delivery])
         partitions = (await client.describe_topic(topic)).partitions
         if all(p.known and p.frontier == p.hwm for p in partitions):
             break

@@ -96,7 +96,7 @@ export class Cluster {
     this.#listedMs = performance.now();
     const { lines } = await endpoint.send({ method: "GET", path: "/v1/cluster/members" });
 
-    const known = new Map(this.#endpoints.map((one) => [one.address.url.href, one]));
+    const known = new Map(this.#endpoints.map((other) => [other.address.url.href, other]));
     const listed = new Set(this.#given);
     for (const member of (lines[0] as { members: Member[] }).members) {
       if (!member.http_addr || member.status !== "alive") continue;

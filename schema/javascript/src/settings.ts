@@ -151,7 +151,7 @@ function readAuthorities(path: string): string {
   const blocks = decode(bytes).match(/-----BEGIN [^-]*CERTIFICATE-----[^-]*-----END [^-]*-----/g);
 
   try {
-    return (blocks ?? [bytes]).map((one) => new X509Certificate(one).toString()).join("");
+    return (blocks ?? [bytes]).map((block) => new X509Certificate(block).toString()).join("");
   } catch {
     throw unreadable(path, "it has no certificate in PEM or DER format");
   }

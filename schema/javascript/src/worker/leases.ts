@@ -144,7 +144,9 @@ export class Leases {
       });
       for (const group of byPartition(due)) void this.#extend(group);
 
-      const lengths = sources.map((one) => visibilityMs ?? one.settings?.visibility_ms ?? 100);
+      const lengths = sources.map(
+        (source) => visibilityMs ?? source.settings?.visibility_ms ?? 100,
+      );
       timer = setTimeout(look, Math.min(LOOK_MAX_MS, Math.min(...lengths) / 6));
     };
 

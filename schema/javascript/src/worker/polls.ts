@@ -201,7 +201,7 @@ export class Polls {
     }
 
     source.isCutOff = hasFailed;
-    const isOutage = this.#setup.sources.every((one) => one.isCutOff || !one.settings);
+    const isOutage = this.#setup.sources.every((other) => other.isCutOff || !other.settings);
     this.#failures = hasFailed && (isOutage || !source.settings) ? this.#failures + 1 : 0;
   }
 

@@ -128,7 +128,9 @@ export class Schedule {
     if (!this.hasWeights) return this.#sources.map((source) => ({ source, room, ahead }));
 
     const heaviest = Math.max(...this.#sources.map(weightOf));
-    const ordered = [...this.#sources].sort((one, other) => one.virtualTime - other.virtualTime);
+    const ordered = [...this.#sources].sort(
+      (first, second) => first.virtualTime - second.virtualTime,
+    );
 
     let weightLeft = this.#totalWeight;
     return ordered.map((source) => {
@@ -142,7 +144,7 @@ export class Schedule {
   /** A topic earns no credit while it is empty. */
   charge(source: Source, jobs: number): void {
     const now = source.virtualTime;
-    for (const one of this.#sources) one.virtualTime = Math.max(one.virtualTime - now, 0);
+    for (const other of this.#sources) other.virtualTime = Math.max(other.virtualTime - now, 0);
     source.virtualTime = jobs / weightOf(source);
   }
 }

@@ -120,12 +120,13 @@ class Client(Calls):
 
         With `from_time_ms` it begins at the first record from `start` on whose time is that or later.
         """
-        start, end = count("start", start, most=LAST_OFFSET), count("end", end, most=LAST_OFFSET)
+        start = count("start", start, most=LAST_OFFSET)
+        end = count("end", end, most=LAST_OFFSET)
         while start < end:
             page, start = await self._page(topic, partition, start, end, from_time_ms)
             from_time_ms = 0
-            for one in page:
-                yield one
+            for replayed in page:
+                yield replayed
 
     async def connected(self) -> Any:
         """pycapnp's `Node` after the login, for the schema's other calls. Nothing is retried there."""

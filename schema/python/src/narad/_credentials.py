@@ -93,10 +93,12 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
         if holder or (login and credentials.tls is None):
             raise _no_certificate("a login needs TLS and ca.crt")
         return None, login
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
     context.verify_flags = (context.verify_flags | _PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
+
     path = Path(credentials.certs_dir, "ca.crt")
     what = str(path)
     try:
@@ -122,7 +124,8 @@ def _read(path: Path) -> tuple[bytes, str]:
 
 def _identify(context: ssl.SSLContext, path: Path, user: str) -> None:
     """Loads a user's chain in either order. OpenSSL takes the first certificate for the user's, and only files."""
-    key, uri = path.with_suffix(".key"), f"narad:user:{user}".encode()
+    key = path.with_suffix(".key")
+    uri = f"narad:user:{user}".encode()
     chain = [base64.b64decode(block) for block in _PEM_CERTIFICATE.findall(_read(path)[1])]
     ordered = sorted(chain, key=lambda der: uri not in der)
     if ordered == chain:
@@ -167,10 +170,10 @@ def certificate_error(server: str, why: str, context: ssl.SSLContext | None) -> 
 def _authority_out_of_date(context: ssl.SSLContext, detail: str) -> str | None:
     """The subject of an authority that has the fault `expired` or `not_yet_valid`."""
     authorities: list[Any] = context.get_ca_certs()
-    for one in authorities:
-        start, end = (ssl.cert_time_to_seconds(one[field]) for field in ("notBefore", "notAfter"))
+    for authority in authorities:
+        start, end = (ssl.cert_time_to_seconds(authority[field]) for field in ("notBefore", "notAfter"))
         if {"expired": end < time.time(), "not_yet_valid": start > time.time()}.get(detail):
-            return ", ".join(value for names in one["subject"] for _, value in names)
+            return ", ".join(value for names in authority["subject"] for _, value in names)
     return None
 
 

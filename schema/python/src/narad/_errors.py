@@ -37,9 +37,9 @@ Reason = Union[str, bytes, BaseException]
 _REASONS = (str, bytes, bytearray, BaseException)
 
 
-def counted(count: int, one: str, many: str) -> str:
+def counted(count: int, singular: str, plural: str) -> str:
     """A count with the words that agree with it, as in "1 record is" and "2 records are"."""
-    return f"{count} {one if count == 1 else many}"
+    return f"{count} {singular if count == 1 else plural}"
 
 
 def is_foreign(error: BaseException) -> bool:
@@ -92,7 +92,7 @@ class ProduceError(NaradError):
     """Records of a batch have failed. `results` has a `Placed` or a `NaradError` for each, in order."""
 
     def __init__(self, results: list[Placed | NaradError]) -> None:
-        failed = [one for one in results if isinstance(one, NaradError)]
+        failed = [result for result in results if isinstance(result, NaradError)]
         first = failed[0]
         records = counted(len(results), "record", "records")
         message = f"{len(failed)} of {records} failed, the first because: {first.message}"
@@ -128,13 +128,16 @@ class Retry(Exception):
             if isinstance(first, str) and re.fullmatch(r"\s*[\d.]+\s*(ms|s|m|h)?\s*", first):
                 raise WrongArgument(f"{first!r} is text: give a delay in ms or as a timedelta, and a reason as reason=")
             first, second = None if second == "" else second, first
+
         if first is not None and delay is not None:
             raise WrongArgument("give delay or delay_ms, not both")
         if first is None and delay is None:
-            self.delay_ms, self._names_delay = 0, False
+            self.delay_ms = 0
+            self._names_delay = False
         else:
             self.delay_ms = remaining_ms("the delay of Retry", first if delay is None else delay)
             self._names_delay = True
+
         super().__init__(self.delay_ms)
         if second:
             self.reason = second if isinstance(second, str) else read_reason(second)

@@ -95,7 +95,7 @@ NO_EXTRAS = Extras()
 
 def extras_bytes(item: dict[str, Any]) -> int:
     """Their part in the size of a call; never less than the node counts."""
-    sizes = [len(one["name"].encode()) + len(one["value"]) + _HEADER_COST_BYTES for one in item["headers"]]
+    sizes = [len(header["name"].encode()) + len(header["value"]) + _HEADER_COST_BYTES for header in item["headers"]]
     return sum(sizes) + len(item.get("dedupId", b"")) + _RECORD_COST_BYTES
 
 
@@ -139,8 +139,9 @@ def give_random_ids(items: list[dict[str, Any]]) -> None:
 def _headers(given: object) -> dict[str, bytes]:
     if given is None:
         return {}
-    if isinstance(given, (list, tuple)) and all(isinstance(one, (list, tuple)) and len(one) == 2 for one in given):
-        pairs, given = len(given), dict(given)
+    if isinstance(given, (list, tuple)) and all(isinstance(pair, (list, tuple)) and len(pair) == 2 for pair in given):
+        pairs = len(given)
+        given = dict(given)
         if len(given) < pairs:
             raise ValueError("headers has a name twice")
     if not isinstance(given, Mapping):

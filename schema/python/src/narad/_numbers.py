@@ -64,7 +64,8 @@ def remaining_ms(name: str, given: object) -> int:
 
 def format_duration(time: timedelta) -> str:
     """As the command line writes it: `1m 30s`."""
-    parts, left_us = [], time // timedelta(microseconds=1)
+    parts = []
+    left_us = time // timedelta(microseconds=1)
     for unit, unit_us in ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1):
         whole, left_us = divmod(left_us, unit_us)
         if whole:

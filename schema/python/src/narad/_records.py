@@ -138,7 +138,7 @@ class Delivery(_Delivery):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Without the hold: a copy in another process would see no extensions.
-        return type(self), tuple(self), {key: one for key, one in vars(self).items() if key in ("alone", "topic")}
+        return type(self), tuple(self), {key: value for key, value in vars(self).items() if key in ("alone", "topic")}
 
 
 class Replayed(NamedTuple):
@@ -162,7 +162,9 @@ def record_fields(record: Record) -> Fields:
         extras = record._extras
     else:
         try:
-            value, key, time_ms = record.value, record.key, record.time_ms
+            value = record.value
+            key = record.key
+            time_ms = record.time_ms
         except AttributeError:
             raise TypeError(f"records must be a list of Record, not of {type(record).__name__}") from None
         extras = record._extras if isinstance(record, Record) else NO_EXTRAS
@@ -199,10 +201,11 @@ _LEASE_ERROR = schema.LeaseResult.schema.fields["error"]
 
 
 def read_record(record: Any) -> Record:
-    get, has = record._get_by_field, record._has_by_field
+    get = record._get_by_field
+    has = record._has_by_field
     read = _new(Record, (get(_VALUE), get(_KEY) if has(_KEY) else None, get(_TIME_MS)))
     if has(_HEADERS):  # a record with only a due time or an id has an empty list
-        headers = {one.name: one.value for one in get(_HEADERS)}
+        headers = {header.name: header.value for header in get(_HEADERS)}
         dedup_id = get(_DEDUP_ID) if has(_DEDUP_ID) else None
         read._extras = Extras(
             headers, 0, get(_AT_MS), headers_were_read=True, time_was_read=True, dedup_id=dedup_id, id_was_read=True
@@ -210,8 +213,8 @@ def read_record(record: Any) -> Record:
     return read
 
 
-def _read_delivery(one: Any) -> Delivery:
-    get = one._get_by_field
+def _read_delivery(delivery: Any) -> Delivery:
+    get = delivery._get_by_field
     of_lease = get(_LEASE)._get_by_field
     lease = _new(Lease, (of_lease(_PARTITION), of_lease(_OFFSET), of_lease(_NONCE)))
     return _new(Delivery, (read_record(get(_RECORD)), lease, get(_DELIVERIES)))
@@ -219,7 +222,7 @@ def _read_delivery(one: Any) -> Delivery:
 
 def read_deliveries(answer: Any) -> list[Delivery]:
     records = answer._get("records")
-    deliveries = [_read_delivery(one) for one in records]
+    deliveries = [_read_delivery(delivery) for delivery in records]
     if len(deliveries) == 1 and records[0]._get_by_field(_ALONE):  # such a record comes without others
         deliveries[0].alone = True
     return deliveries

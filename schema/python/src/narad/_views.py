@@ -185,7 +185,7 @@ def _copy(value: Any) -> Any:
     if isinstance(value, (int, float, str, bytes)):
         return value
     if hasattr(value, "__len__"):
-        return [_copy(one) for one in value]
+        return [_copy(item) for item in value]
     if hasattr(value, "raw"):
         return enumerant(value)
     name = value.schema.node.displayName.rpartition(":")[2]

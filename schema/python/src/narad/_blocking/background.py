@@ -38,7 +38,8 @@ class _Poll(selectors.BaseSelector):
         self._keys: dict[Any, selectors.SelectorKey] = {}
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        reading, writing = events & selectors.EVENT_READ, events & selectors.EVENT_WRITE
+        reading = events & selectors.EVENT_READ
+        writing = events & selectors.EVENT_WRITE
         self._poll.register(fileobj, (POLLIN if reading else 0) | (POLLOUT if writing else 0))
         key = self._keys[fileobj] = selectors.SelectorKey(fileobj, fileobj, events, data)  # asyncio passes numbers
         return key

@@ -233,7 +233,8 @@ class BlockingClient:
         self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
     ) -> Iterator[Replayed]:
         """As `Client.replay`."""
-        start, end = count("start", start, most=LAST_OFFSET), count("end", end, most=LAST_OFFSET)
+        start = count("start", start, most=LAST_OFFSET)
+        end = count("end", end, most=LAST_OFFSET)
         while start < end:
             page, start = self._page(topic, partition, start, end, from_time_ms)
             from_time_ms = 0

@@ -49,7 +49,7 @@ class HandlerThreads:
 
     def are_busy(self) -> bool:
         """Handlers that are past the time limit do not count, since they may never end."""
-        return self._link is not None and not all(one._hold.ended for one in self._link.jobs.in_time())
+        return self._link is not None and not all(delivery._hold.ended for delivery in self._link.jobs.in_time())
 
     def attach(self, link: Link) -> None:
         self._link = link

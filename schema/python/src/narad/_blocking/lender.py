@@ -61,7 +61,9 @@ class _Loan:
         self.free()
 
     def take_back(self) -> None:
-        self.borrower, self.is_stuck, self.is_on_loop = None, False, True
+        self.borrower = None
+        self.is_stuck = False
+        self.is_on_loop = True
         self.client._state.take_back()
 
 
@@ -226,8 +228,10 @@ class OnLoop:
     """Stands for the lender's client in a worker, whose calls all begin on the event loop."""
 
     def __init__(self, lender: Lender, *, is_patient: bool = False) -> None:
-        self._lender, self._is_patient = lender, is_patient
-        self._floor, self._give_up_s = lender.client._floor, lender.client._give_up_s
+        self._lender = lender
+        self._is_patient = is_patient
+        self._floor = lender.client._floor
+        self._give_up_s = lender.client._give_up_s
 
     def _patient(self) -> OnLoop:
         return OnLoop(self._lender, is_patient=True)

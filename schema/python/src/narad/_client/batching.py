@@ -116,7 +116,9 @@ class Joiner:
             answer.cancel()
 
     async def _send_next(self, key: Hashable, attempt: Attempt) -> None:
-        queue, shares, joined_bytes = self._queues[key], [], 0
+        queue = self._queues[key]
+        shares = []
+        joined_bytes = 0
         joined: list[Fields] = []
         while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= CALL_MAX_BYTES - _LARGE_BYTES:
             items, size, answer = queue.popleft()

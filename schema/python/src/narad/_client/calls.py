@@ -96,7 +96,8 @@ class Calls(Sender):
     async def _consume(
         self, read: ReadDeliveries, topic: str, max_records: int, max_bytes: int, wait_ms: Millis, visibility_ms: Millis
     ) -> list[Delivery]:
-        max_records, max_bytes = count("max_records", max_records), count("max_bytes", max_bytes)
+        max_records = count("max_records", max_records)
+        max_bytes = count("max_bytes", max_bytes)
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
         return await self._lease(topic, max_records, wait_ms, visibility_ms, TRANSIENT, max_bytes, read)
@@ -338,7 +339,7 @@ class Calls(Sender):
         )
         if unreached:
             done = "counted" if dry_run else "purged"
-            missing = "; ".join(f"{one.node} is left out: {one.reason}" for one in unreached)
+            missing = "; ".join(f"{missed.node} is left out: {missed.reason}" for missed in unreached)
             message = f"{counted(records, 'record is', 'records are')} {done}, but {missing}"
             raise NaradError("unavailable", message, "repeat it later")
         return records
@@ -406,7 +407,8 @@ class Calls(Sender):
     async def settle_job(self, topic: str, partition: int, offset: int, action: JobAction) -> None:
         """Gives back, dead-letters or discards one record, even if a consumer holds it."""
         _check_choice("action", action, JobAction)
-        partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
+        partition = count("partition", partition)
+        offset = count("offset", offset, most=LAST_OFFSET)
         await self._call(lambda node: node.settleJob(topic, partition, offset, action), lambda _: None, TRY_AGAIN)
 
     async def redrive_job(self, topic: str, partition: int, offset: int) -> str:
@@ -414,7 +416,8 @@ class Calls(Sender):
 
         It is stored there before it is acked here, so after an unknown outcome it may be in both.
         """
-        partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
+        partition = count("partition", partition)
+        offset = count("offset", offset, most=LAST_OFFSET)
         return await self._call(
             lambda node: node.redriveJob(topic, partition, offset), lambda answer: str(answer.to), TRY_AGAIN
         )
@@ -422,7 +425,7 @@ class Calls(Sender):
     async def members(self) -> list[Member]:
         """The nodes of the cluster."""
         return await self._call(
-            lambda node: node.members(), lambda answer: [view(Member, one) for one in answer.members]
+            lambda node: node.members(), lambda answer: [view(Member, member) for member in answer.members]
         )
 
     async def move_to(self, topic: str, partition: int, node_id: str) -> int:
@@ -479,7 +482,7 @@ class Calls(Sender):
             lambda answer: list(map(read_settled, answer.results)),
         )
         if not isinstance(results, NaradError) and len(results) == len(done):
-            done = [one for one, error in zip(done, results) if error]
+            done = [delivery for delivery, error in zip(done, results) if error]
         return await self.ack(topic, done)
 
     async def _rules(self, topic: str) -> Rules:
@@ -497,7 +500,7 @@ class Calls(Sender):
         from_time_ms = count("from_time_ms", whole_ms, most=UINT64_MAX)
 
         def read(answer: Any) -> tuple[list[Replayed], int]:
-            page = [Replayed(one.offset, read_record(one.record)) for one in answer.records]
+            page = [Replayed(stored.offset, read_record(stored.record)) for stored in answer.records]
             return page, answer.next if start < answer.next < answer.hwm else end
 
         return await self._call(lambda node: node.replay(topic, partition, start, end, fromTimeMs=from_time_ms), read)
@@ -523,7 +526,7 @@ def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError
 
 
 def _read_unreached(answer: Any) -> list[Unreached]:
-    return [view(Unreached, one) for one in answer.unreached]
+    return [view(Unreached, missed) for missed in answer.unreached]
 
 
 def _read_topic(answer: Any) -> Topic:

@@ -81,7 +81,8 @@ class Order:
 
     def learn(self, topic: str, is_ordered: bool) -> None:
         if (now := time.monotonic()) >= self._known_until:
-            self._known, self._known_until = {}, now + _KNOWN_S
+            self._known = {}
+            self._known_until = now + _KNOWN_S
         self._known[topic] = is_ordered
 
     @contextlib.contextmanager

@@ -31,8 +31,8 @@ def partition_for_key(key: bytes, partitions: int) -> int:
 
 def _read_owners(answer: Any) -> tuple[list[Known], Owners]:
     members = read_members(answer.nodes)
-    alive = {one.id: one for one in members if not one.is_dead and one.addr}
-    return members, [alive.get(one.owner) for one in answer.topic.partitions]
+    alive = {member.id: member for member in members if not member.is_dead and member.addr}
+    return members, [alive.get(partition.owner) for partition in answer.topic.partitions]
 
 
 async def look_up(own: Line, topic: str) -> Owners | None:

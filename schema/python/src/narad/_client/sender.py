@@ -181,7 +181,7 @@ class Sender:
 
     async def _settle(self, deliveries: Iterable[Delivery], send: SendItems, join: Hashable = None) -> Unsettled:
         deliveries = list(deliveries)
-        leases = [lease_fields(one) for one in deliveries]
+        leases = [lease_fields(delivery) for delivery in deliveries]
         attempt: Attempt = partial(self._attempt, send, read_settled)
         if join:
             # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
@@ -193,7 +193,7 @@ class Sender:
         for error in results:
             if error and error.whole_call:
                 raise copy.copy(error)
-        return [(one, error) for one, error in zip(deliveries, results) if error]
+        return [(delivery, error) for delivery, error in zip(deliveries, results) if error]
 
     async def _in_turn(
         self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
@@ -229,7 +229,7 @@ class Sender:
     ) -> list[Any]:
         owner, line = route or ("", None)
         results = await self._attempt(send, read, items, line=line)
-        if line and any_failed(results) and any(type(one) is NaradError and one.code in TRANSIENT for one in results):
+        if line and any_failed(results) and _errors_of(results, TRANSIENT):
             self._here().spread.lines.rest(owner)
         return results
 
@@ -242,7 +242,7 @@ class Sender:
         results = await line.attempt(lambda node: send(node, items), lambda answer: list(map(read, answer.results)))
         if not isinstance(results, NaradError):
             if len(results) == len(items):
-                if any_failed(results) and any(type(one) is NaradError and one.code in ELSEWHERE for one in results):
+                if any_failed(results) and _errors_of(results, ELSEWHERE):
                     line.drop()
                 return results
             results = NaradError("internal", "the node did not answer every item", "see its log")
@@ -256,7 +256,7 @@ class Sender:
         if not any_failed(results):
             return results
         in_doubt: set[int] = set()
-        while left := {at: one for at, one in enumerate(results) if type(one) is NaradError and one.code in TRANSIENT}:
+        while left := _errors_of(results, TRANSIENT):
             in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
             if not await backoff.wait(max(error.retry_after_ms for error in left.values())):
                 # The last attempt's "not done" says nothing about an earlier one whose answer was lost.
@@ -289,6 +289,11 @@ async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
         else:
             results += await store(part)
     return results
+
+
+def _errors_of(results: list[Any], codes: frozenset[str]) -> dict[int, NaradError]:
+    """The errors with one of these codes, by their index."""
+    return {at: result for at, result in enumerate(results) if type(result) is NaradError and result.code in codes}
 
 
 def any_failed(results: list[Any]) -> bool:

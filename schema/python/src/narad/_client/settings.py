@@ -35,7 +35,7 @@ def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
     known = [*schema.TopicSettings.schema.fieldnames, "dedupWindow"]
     if (name := re.sub("_(.)", lambda found: found[1].upper(), keyword)) in known:
         return name
-    settings = [re.sub("([A-Z])", r"_\1", one).lower() for one in known]
+    settings = [re.sub("([A-Z])", r"_\1", field).lower() for field in known]
     nearest = difflib.get_close_matches(keyword.lower(), [*settings, *other_keywords], n=1)
     hint = f"did you mean {nearest[0]}?" if nearest else f"the settings are {', '.join(settings)}"
     raise TypeError(f"unknown keyword argument {keyword!r}; {hint}")
@@ -70,25 +70,31 @@ def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
     if settings.get("ordered") and not topic.settings.ordered:
         message = f"the topic is {done}, but it is not ordered: the node's release does not know that setting"
         raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
+
     if settings.get("dedupWindowMs") and not topic.settings.dedupWindowMs:
         message = f"the topic is {done}, but without its dedup window: the node's release does not know that setting"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+
     if settings.get("dedupUntilDone") and not topic.settings.dedupUntilDone:
         message = f"the topic is {done}, but without dedup_until_done: the node's release is older than 0.12.0"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+
     if has_max_rate(settings) and not topic.settings.maxRate:
         message = f"the topic is {done}, but without max_rate: the node's release is older than 0.16.0"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+
     has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
     if (has_backoff and not topic.settings.retryBackoff) or (
         settings.get("quotaBytes") and not topic.settings.quotaBytes
     ):
         message = f"the topic is {done}, but without its retry backoff or quota: the node's release knows neither"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+
     switches = {"deleteAcked": "delete_acked", "feedOnly": "feed_only", "paused": "paused"}
     if lost := [name for field, name in switches.items() if settings.get(field) and not getattr(topic.settings, field)]:
         message = f"the topic is {done}, but without {' and '.join(lost)}: the node's release is older than 0.7.0"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+
     for warning in topic.warnings:
         log(logging.WARNING, "topic %s: %s", topic.name, warning)
     return topic

@@ -126,5 +126,5 @@ class Spread:
         turns.is_stale = False
 
         # With one owner there is nothing to spread, and a change of route would let records overtake others.
-        addresses = [one.addr for one in owners if one]
+        addresses = [owner.addr for owner in owners if owner]
         turns.addresses = addresses if len(set(addresses)) > 1 else []

@@ -29,7 +29,9 @@ class Channel:
         self.is_lent = False
         #: How often bytes have come.
         self.arrivals = 0
-        self._socket, self._number, self._tls = connection, connection.fileno(), tls
+        self._socket = connection
+        self._number = connection.fileno()
+        self._tls = tls
         self._is_closed = False
         #: What the socket has not taken yet. The callers wait for their answers, which bounds it.
         self._backlog: list[bytes] = []
@@ -159,7 +161,8 @@ class Channel:
     async def _write_backlog(self) -> None:
         try:
             while self._backlog:
-                data, self._backlog = b"".join(self._backlog), []
+                data = b"".join(self._backlog)
+                self._backlog = []
                 await self.loop.sock_sendall(self._socket, data)
         except OSError as cause:
             self._break(str(cause))

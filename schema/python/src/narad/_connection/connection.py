@@ -221,7 +221,8 @@ class Connection:
     def _set_timer(self, deadline: float) -> None:
         if self._timer:
             self._timer.cancel()
-        self._timer, self._timer_at = None, deadline
+        self._timer = None
+        self._timer_at = deadline
         if deadline < math.inf:
             self._timer = self.channel.loop.call_later(deadline - time.monotonic(), self._check_deadlines)
 

@@ -50,7 +50,8 @@ async def _start_kj() -> None:
         if any(guest.node is not None for guest in _thread.guests):
             raise RuntimeError("another event loop of this thread has an open client; close that first")
         await _thread.kj.__aexit__(None, None, None)
-    _thread.loop, _thread.kj = loop, capnp.kj_loop()
+    _thread.kj = capnp.kj_loop()
+    _thread.loop = loop
     await _thread.kj.__aenter__()
 
 

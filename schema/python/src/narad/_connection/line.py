@@ -72,7 +72,8 @@ class Line:
     def beside(self, server: str, call_max_s: float) -> Line:
         """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
         line = self.unconnected()
-        line._servers, line._is_main = [address(server)], False
+        line._servers = [address(server)]
+        line._is_main = False
         line._call_s = min(self._call_s, call_max_s)
         return line
 
@@ -215,7 +216,9 @@ class Line:
         return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
 
     async def _dial(self, place: Address, connect_s: float) -> Connection | NaradError:
-        (host, port), connection, tls = place, None, None
+        host, port = place
+        connection = None
+        tls = None
         try:
             tls, login = load(self._credentials)
             connection = Connection(Channel(*await within(connect_s, open_stream(host, port, tls))))

@@ -34,7 +34,7 @@ class Known(NamedTuple):
 
 
 def read_members(members: Any) -> list[Known]:
-    return [Known(one.id, one.addr, one.incarnation, enumerant(one.status) == "dead") for one in members]
+    return [Known(member.id, member.addr, member.incarnation, enumerant(member.status) == "dead") for member in members]
 
 
 class Roster:
@@ -58,12 +58,12 @@ class Roster:
         dead: set[Address] = set() if is_whole else set(self.dead)
         alive: set[Address] = set()
 
-        for one in members:
-            if one.id in known or len(known) < _MEMBERS_MAX:
+        for member in members:
+            if member.id in known or len(known) < _MEMBERS_MAX:
                 with contextlib.suppress(ValueError):  # after a restore a member has no address
-                    place = address(one.addr)
-                    known[one.id] = place, one.incarnation
-                    (dead if one.is_dead else alive).add(place)
+                    place = address(member.addr)
+                    known[member.id] = place, member.incarnation
+                    (dead if member.is_dead else alive).add(place)
 
         self._members = known
         self._is_whole |= is_whole
@@ -72,7 +72,8 @@ class Roster:
     def others(self, most: int) -> list[Address]:
         """The next few of the learned addresses, the dead ones last."""
         learned = [place for place, _ in self._members.values() if place not in self._given]
-        at, self._turn = self._turn % (len(learned) or 1), self._turn + most
+        at = self._turn % (len(learned) or 1)
+        self._turn += most
         return sorted(learned[at:] + learned[:at], key=self.dead.__contains__)[:most]
 
     def admits(self, place: Address, node_id: str, incarnation: int, cluster: int) -> bool:
@@ -81,7 +82,8 @@ class Roster:
             is_ours = cluster == self._cluster
         else:
             known = self._members.values()
-            is_ours = any(one == incarnation for _, one in known) or not any(at == place and one for at, one in known)
+            is_known = any(number == incarnation for _, number in known)
+            is_ours = is_known or not any(at == place and number for at, number in known)
         if place not in self._given:
             return is_ours
         # The user's address says which cluster is meant, unless its node has left that cluster.
@@ -89,6 +91,8 @@ class Roster:
         if not is_ours and self._cluster and has_left:
             return False
         if cluster and self._cluster and not is_ours:
-            self._members, self._is_whole = {}, False
-        self._given[place], self._cluster = node_id, cluster or self._cluster
+            self._members = {}
+            self._is_whole = False
+        self._given[place] = node_id
+        self._cluster = cluster or self._cluster
         return True

@@ -24,7 +24,8 @@ class Tls:
     """TLS in memory. There is no orderly shutdown: messages have their own lengths, so an abrupt end hides nothing."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_hostname=NODE_NAME)
 
     async def shake_hands(self, connection: socket.socket) -> None:
@@ -50,7 +51,8 @@ class Tls:
     def decrypt(self, data: bytes) -> tuple[bytes, str | None]:
         """The clear text, and why the stream ends after it, if it does."""
         self._in.write(data)
-        pieces, end = [], None
+        pieces = []
+        end = None
         try:
             while self._in.pending and not end:
                 pieces.append(self._tls.read(_RECORD_BYTES))

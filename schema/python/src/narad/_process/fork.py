@@ -33,7 +33,8 @@ def notice() -> None:
     """Runs the resets after a fork. Calls do this too: a server written in C may fork without Python's hooks."""
     global _pid, forked_by
     if _pid != os.getpid():
-        _pid, forked_by = os.getpid(), threading.get_ident()
+        forked_by = threading.get_ident()
+        _pid = os.getpid()
         for reset in _resets:
             reset()
 

@@ -52,7 +52,8 @@ NativeSocket = _native("socket", "socket")
 #: None on Windows.
 native_poll = _native("select", "poll")
 #: The flags of poll(2), which `select` lacks on Windows.
-POLLIN, POLLOUT = 1, 4
+POLLIN = 1
+POLLOUT = 4
 # Neither library patches these modules.
 NativeQueue: Any = _queue.SimpleQueue
 native_getaddrinfo: Any = _socket.getaddrinfo

@@ -34,12 +34,14 @@ class Frames:
             self._missing_bytes -= len(data)
             if self._missing_bytes > 0:
                 return
-            data, self._pieces = b"".join(self._pieces), []
+            data = b"".join(self._pieces)
+            self._pieces = []
         rest = memoryview(data)
         while rest:
             size_bytes, segments = _measure(rest)
             if size_bytes > len(rest):
-                self._pieces, self._missing_bytes = [bytes(rest)], size_bytes - len(rest)
+                self._pieces = [bytes(rest)]
+                self._missing_bytes = size_bytes - len(rest)
                 return
             yield rest[:size_bytes], segments
             rest = rest[size_bytes:]
@@ -59,7 +61,8 @@ def _measure(data: memoryview) -> tuple[int, list[memoryview]]:
         return end, []
     segments = []
     for words in struct.unpack_from(f"<{others + 1}I", data, 4):
-        start, end = end, end + words * _WORD_BYTES
+        start = end
+        end += words * _WORD_BYTES
         segments.append(data[start:end])
     if end > MESSAGE_MAX_BYTES:
         raise ProtocolError(f"a message is larger than {MESSAGE_MAX_BYTES >> 20} MiB")

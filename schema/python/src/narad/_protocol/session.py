@@ -24,13 +24,15 @@ rpc: Any = _parser.load(str(Path(__file__).with_name("rpc.capnp")))
 #: What pycapnp raises while it reads a malformed message.
 MALFORMED = (capnp.KjException, UnicodeDecodeError)
 #: The ids of our questions go round in this range. Those below are a guest's, and some peers reserve those above.
-_FIRST_ID, _END_ID = 1 << 30, 1 << 31
+_FIRST_ID = 1 << 30
+_END_ID = 1 << 31
 #: Words that may be read for each word of a message. Pointers that overlap could otherwise make endless work.
 _READS_PER_WORD = 8
 #: Messages of unknown kinds that are echoed. A node sends none, and a peer that does not read must not pile echoes up.
 _ECHOES_MAX = 16
 _ECHO_MAX_BYTES = 1 << 10
-_DISCONNECTED, _UNIMPLEMENTED = 2, 3
+_DISCONNECTED = 2
+_UNIMPLEMENTED = 3
 #: The reason with which a stopping node aborts a connection. No call that is still unanswered was started.
 _GOODBYE = "narad:goodbye"
 #: The reason with which a closing client says that it has read none of the answers that it has not
@@ -45,7 +47,8 @@ _CONTENT = rpc.Payload.schema.fields["content"]
 _NODE_ID = schema.Node.schema.node.id
 #: A message of one word: the segment table, the `Message` up to its pointer, and that word.
 _short_message = struct.Struct("<IIQQQQ").pack
-_FINISH, _RELEASE = 4, 6
+_FINISH = 4
+_RELEASE = 6
 
 
 def _finish(number: int, *, releases: bool = True) -> bytes:
@@ -128,7 +131,8 @@ class Session:
         self.ended: Failure | None = None
 
     def take_unsent(self) -> bytes:
-        unsent, self._unsent = self._unsent, []
+        unsent = self._unsent
+        self._unsent = []
         return b"".join(unsent)
 
     def bootstrap(self) -> Question:
@@ -205,8 +209,9 @@ class Session:
     def _give_back(self, question: Question) -> None:
         """The receipt goes last: until then, the node gives the records back if the connection ends."""
         try:
-            leases = [one.lease.to_dict() for one in question.outcome.records]
-            releases = [_release(one.senderHosted) for one in question.payload.capTable if one._has("senderHosted")]
+            leases = [delivery.lease.to_dict() for delivery in question.outcome.records]
+            table = question.payload.capTable
+            releases = [_release(entry.senderHosted) for entry in table if entry._has("senderHosted")]
         except MALFORMED as cause:
             return self.end(Failure(words(cause)))
 
@@ -226,7 +231,7 @@ class Session:
 
         A consume counts until the next call, since a signal's exception may have cut it off anywhere.
         """
-        is_open = self._giving_back or any(one.topic is not None for one in self._questions.values())
+        is_open = self._giving_back or any(question.topic is not None for question in self._questions.values())
         if self.ended or not (is_open or self._unconfirmed or self._latest_method == "consume"):
             return b""
         return bytes(rpc.Message.new_message(abort={"reason": _UNREAD}).to_bytes())
@@ -234,7 +239,10 @@ class Session:
     def end(self, reason: Failure) -> None:
         """Fails the unanswered questions, and all later ones."""
         if not self.ended:
-            questions, self._questions, self._unsent, self.ended = self._questions, {}, [], reason
+            questions = self._questions
+            self._questions = {}
+            self._unsent = []
+            self.ended = reason
             for question in questions.values():
                 question._end(reason)
 
@@ -294,7 +302,8 @@ class Session:
             return _failure(answer.exception)
         payload = answer._get_by_field(_RESULTS)
         if question.grants_node and len(table := payload.capTable) and table[0]._has("senderHosted"):
-            self._node, self._blanks = table[0].senderHosted, {}
+            self._node = table[0].senderHosted
+            self._blanks = {}
         if self._node is None:
             raise ProtocolError("the peer offers no interface")
 
@@ -311,7 +320,8 @@ class Session:
 
 
 def _failure(exception: Any) -> Failure:
-    kind, reason = exception.type, exception.reason
+    kind = exception.type
+    reason = exception.reason
     if kind == _DISCONNECTED and reason.endswith(_GOODBYE):
         return Goodbye(reason)
     return Unimplemented(reason) if kind == _UNIMPLEMENTED else Failure(reason)

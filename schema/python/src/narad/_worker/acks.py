@@ -26,8 +26,8 @@ def _place(delivery: Delivery) -> Place:
 def _by_partition(deliveries: list[Delivery]) -> dict[Place, list[Delivery]]:
     """Each gets a call of its own, since an owner that is away must not hold up other leases."""
     batches = defaultdict(list)
-    for one in deliveries:
-        batches[_place(one)].append(one)
+    for delivery in deliveries:
+        batches[_place(delivery)].append(delivery)
     return batches
 
 
@@ -49,7 +49,7 @@ class Acks:
 
     def send_queued(self, but_of: str | None = None) -> None:
         if self._jobs.succeeded:
-            self.send(self._jobs.take_succeeded(None if but_of is None else lambda one: one.topic != but_of))
+            self.send(self._jobs.take_succeeded(None if but_of is None else lambda delivery: delivery.topic != but_of))
 
     def is_detoured(self, delivery: Delivery) -> bool:
         return _place(delivery) in self._detours
@@ -69,8 +69,8 @@ class Acks:
 
     def give_back(self, deliveries: list[Delivery]) -> list[Task]:
         """No handler has seen these, so their deliveries do not count."""
-        batches = _by_partition([one for one in deliveries if not one._hold.gone])
-        return [self._settling.add_batch(self._nack(place[0], one), len(one)) for place, one in batches.items()]
+        batches = _by_partition([delivery for delivery in deliveries if not delivery._hold.gone])
+        return [self._settling.add_batch(self._nack(place[0], batch), len(batch)) for place, batch in batches.items()]
 
     async def _nack(self, topic: str, batch: list[Delivery]) -> None:
         await settle(batch, self._client.nack(topic, batch, unread=True))
@@ -82,22 +82,23 @@ class Acks:
         try:
             results, deliveries = poll if isinstance(poll, tuple) else await poll
         except asyncio.CancelledError:
-            for one in acks:
-                one._hold.leave_unsettled(NO_ANSWER)
+            for delivery in acks:
+                delivery._hold.leave_unsettled(NO_ANSWER)
             raise
         except RuntimeError:  # the client is closed, which the acks report
-            results, deliveries = [], None
+            results = []
+            deliveries = None
         finally:
             self._settling.stop_clock(task)
 
         refused = acks[len(results) :]
-        for one, error in zip(acks, results):
+        for delivery, error in zip(acks, results):
             if error is None:
-                one._hold.settled()
+                delivery._hold.settled()
             elif error.code == "staleLease":
-                one._hold.leave_unsettled(error)
+                delivery._hold.leave_unsettled(error)
             else:
-                refused.append(one)
+                refused.append(delivery)
 
         if refused:
             self.send(refused)

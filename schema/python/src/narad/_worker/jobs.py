@@ -105,7 +105,7 @@ class Jobs:
                 self.succeeded = []
                 return taken
 
-            self.succeeded = [one for one in taken if not is_wanted(one)]
+            self.succeeded = [delivery for delivery in taken if not is_wanted(delivery)]
             return list(filter(is_wanted, taken))
 
     def take_back(self) -> list[Delivery]:
@@ -114,14 +114,14 @@ class Jobs:
         with self._lock:
             kept: deque[Delivery] = deque()
             taken = []
-            for one in self.ready:
-                if now >= one._hold.start_by:
+            for delivery in self.ready:
+                if now >= delivery._hold.start_by:
                     self._window.note_overdue()
-                    taken.append(one)
-                elif self._may_start(one):
-                    kept.append(one)
+                    taken.append(delivery)
+                elif self._may_start(delivery):
+                    kept.append(delivery)
                 else:
-                    taken.append(one)
+                    taken.append(delivery)
 
             self.ready = kept
             return taken
@@ -145,7 +145,7 @@ class Jobs:
     def in_time(self) -> list[Delivery]:
         """The running jobs, apart from those that are past the time limit and may never end."""
         with self._lock:
-            return [one for hold, one in self.running.items() if not hold.timed_out]
+            return [delivery for hold, delivery in self.running.items() if not hold.timed_out]
 
     def is_empty(self) -> bool:
         """Handlers that are past the time limit or abandoned do not count, since they may never end."""
@@ -160,9 +160,9 @@ class Jobs:
     def abandon(self) -> list[Delivery]:
         """Marks the handlers that still run, so that their ends are ignored."""
         with self._lock:
-            left = [one for hold, one in self.running.items() if not hold.timed_out and not hold.ended]
-            for one in left:
-                one._hold.is_abandoned = one._hold.gone = True
+            left = [delivery for hold, delivery in self.running.items() if not hold.timed_out and not hold.ended]
+            for delivery in left:
+                delivery._hold.is_abandoned = delivery._hold.gone = True
             return left
 
     def time_out(self, began_before: float) -> tuple[list[Delivery], float]:

@@ -149,19 +149,22 @@ class Keeper:
         errors: dict[object, Exception]
         try:
             call = self._client.extend(self._topic, deliveries, self._visibility_ms)
-            errors = {one.lease: error for one, error in await within(self._interval_s * _EXTENSIONS_PER_LEASE, call)}
+            unsettled = await within(self._interval_s * _EXTENSIONS_PER_LEASE, call)
+            errors = {delivery.lease: error for delivery, error in unsettled}
         except asyncio.TimeoutError:  # later calls have taken over
             for delivery, hold in held:
                 if self._holds(delivery):
                     hold.report_unanswered()
             return
         except (NaradError, RuntimeError) as failure:  # the latter: the client is closed
-            errors = {one.lease: failure for one in deliveries}
+            errors = {delivery.lease: failure for delivery in deliveries}
+
         for delivery, hold in held:
             if not self._holds(delivery):  # its own ack may have overtaken the extension
                 continue
             if (error := errors.get(delivery.lease)) is None:
-                hold.until, hold.trouble = max(hold.until, until), ""
+                hold.until = max(hold.until, until)
+                hold.trouble = ""
             elif isinstance(error, NaradError) and error.code in LEASE_GONE:
                 hold.lose("it ran out, or an operator or a cancel has ended it")
             else:

@@ -66,7 +66,8 @@ class Outcomes:
             reason = "the worker was stopped" if shown is None else reason_of(shown)
             if not hold.gone:
                 hold.log(logging.WARNING, f"goes back uncounted because of the stop: {reason}", shown)
-            delay_ms, error = 0, unread
+            delay_ms = 0
+            error = unread
         finally:
             self._keepers[delivery.topic].release(delivery)
 
@@ -92,6 +93,7 @@ class Outcomes:
             await self._doubt(DOUBT_SIGNAL_MS)
         self._keepers[delivery.topic].release(delivery)
         reason = reason_of(wish)
+
         try:
             if isinstance(wish, Postpone):
                 delay_ms = self._bounded(hold, wish.delay_ms)
@@ -136,7 +138,8 @@ class Outcomes:
             log(logging.WARNING, message, refusal)
 
         self._settling.stop_clock(task)
-        hold, end = keeper.hold(delivery), time.monotonic() + delay_ms / 1000
+        hold = keeper.hold(delivery)
+        end = time.monotonic() + delay_ms / 1000
         with contextlib.suppress(asyncio.CancelledError):  # by `asyncio.run`, which ends all tasks
             while self._stop.is_wanted() and not hold.gone and (left_s := end - time.monotonic()) > 0:
                 await asyncio.sleep(min(left_s, TICK_S))
@@ -154,12 +157,14 @@ class Outcomes:
             raise Unread
         if isinstance(error, Retry):
             return await self._retried(delivery, hold, error)
+
         ends = isinstance(error, WrongHandler) or asks_to_exit(error)
         was_wanted = self._stop.is_wanted()
         if ends:
             self._end_worker(error)
         if not was_wanted:
             raise Unread
+
         first_ms = 0 if isinstance(error, WrongHandler) else self._retry_delay_ms
         delay_ms = doubled(first_ms, delivery)
         if not ends:
@@ -169,6 +174,7 @@ class Outcomes:
         doubt_ms = 0 if ends else doubt_time_ms(error, delay_ms, is_last=is_last, by_topic=by_topic)
         if not ends:
             await self._doubt(doubt_ms)
+
         hold.log(logging.ERROR, _failure_line(delivery, error), error)
         return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, AT_ONCE_MS)
 

@@ -81,6 +81,7 @@ class Polls:
         self._acks = acks
         self._window = window
         self._rules = rules
+
         self._latest_topic = ""
         self._cut_off: set[str] = set()
         self._hurry_until = dict.fromkeys(schedule.names, 0.0)
@@ -137,7 +138,8 @@ class Polls:
         self._acks.is_open = True
         for topic, records in self._schedule.plan(room):
             if self._returning:  # a probe would miss these records, so the round begins anew
-                returning, self._returning = self._returning, []
+                returning = self._returning
+                self._returning = []
                 await asyncio.wait(returning, timeout=_RETURN_S)
                 return True
             if not self._worker.may_poll():
@@ -160,7 +162,7 @@ class Polls:
         wait_ms = BRIEF_MS if began < self._hurry_until[topic] else 0
 
         got = None
-        if acks := self._jobs.take_succeeded(lambda one: one.topic == topic):
+        if acks := self._jobs.take_succeeded(lambda delivery: delivery.topic == topic):
             poll = self._client._ack_and_consume(topic, acks, records, ahead, wait_ms, self._visibility_ms)
             got = await self._acks.carry(acks, poll)
 

@@ -33,19 +33,19 @@ async def settle(deliveries: list[Delivery], call: Awaitable[Unsettled]) -> None
     """Waits until the owner answers, or the time is over. Logs each lease that is not settled."""
     errors: dict[object, object]
     try:
-        errors = {one.lease: error for one, error in await call}
+        errors = {delivery.lease: error for delivery, error in await call}
     except asyncio.CancelledError:
-        for one in deliveries:
-            one._hold.leave_unsettled(NO_ANSWER)
+        for delivery in deliveries:
+            delivery._hold.leave_unsettled(NO_ANSWER)
         raise
     except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-        errors = {one.lease: error for one in deliveries}
+        errors = {delivery.lease: error for delivery in deliveries}
 
-    for one in deliveries:
-        if errors and one.lease in errors:
-            one._hold.leave_unsettled(errors[one.lease])
+    for delivery in deliveries:
+        if errors and delivery.lease in errors:
+            delivery._hold.leave_unsettled(errors[delivery.lease])
         else:
-            one._hold.settled()
+            delivery._hold.settled()
 
 
 class Settling:

@@ -34,11 +34,12 @@ class Schedule:
     def __init__(self, topics: Topics) -> None:
         if isinstance(topics, str):
             topics = topics.split(",")
-        if not isinstance(topics, (Sequence, Mapping)) or not all(isinstance(one, str) for one in topics):
+        if not isinstance(topics, (Sequence, Mapping)) or not all(isinstance(entry, str) for entry in topics):
             raise WrongArgument('topic must be a name, a list as in ["urgent", "normal"], or a dict of weights')
         if not 1 <= len(topics) <= _TOPICS_MAX:
             raise WrongArgument(f"a worker takes 1 to {_TOPICS_MAX} topics")
-        self._has_weights = isinstance(topics, Mapping) or any("=" in one for one in topics)
+
+        self._has_weights = isinstance(topics, Mapping) or any("=" in entry for entry in topics)
         self._weights: dict[str, int] = {}
         for name, weight in topics.items() if isinstance(topics, Mapping) else map(_entry, topics):
             if not name:
@@ -47,10 +48,12 @@ class Schedule:
                 raise WrongArgument(f"the topic {name!r} is named twice")
             self._weights[name] = count(f"the weight of {name!r}", weight, 1, _WEIGHT_MAX)
         self.names = list(self._weights)
+
         if self._has_weights and not isinstance(topics, Mapping):
-            for name in (one.strip() for one in topics if "=" not in one):
+            for name in (entry.strip() for entry in topics if "=" not in entry):
                 message = "%s has no weight, so it gets 1; write %s=1, or leave all weights out for a strict order"
                 log(logging.WARNING, message, name, name)
+
         # A worker begins at a random place of the rotation, so that workers of a few jobs keep the shares too.
         # The system's generator ignores a program's `random.seed`.
         draw = random.SystemRandom()
@@ -61,7 +64,8 @@ class Schedule:
         """Each topic, with the records to ask it for if the topics before it are empty."""
         if not self._has_weights:
             return [(name, room) for name in self.names]
-        plan, total = [], sum(self._weights.values())
+        plan = []
+        total = sum(self._weights.values())
         for name in sorted(self.names, key=self._times.__getitem__):
             plan.append((name, -(-room * self._weights[name] // total)))
             total -= self._weights[name]

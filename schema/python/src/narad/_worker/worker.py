@@ -182,7 +182,7 @@ class Worker:
                 return await within(_STOP_REPORT_S, self._until_settled())
 
             if busy := self._jobs.in_time():
-                records = ", ".join(f"{one.topic}/{one.lease[0]}@{one.lease[1]}" for one in busy[:_REPORTED_MAX])
+                records = ", ".join(f"{job.topic}/{job.lease[0]}@{job.lease[1]}" for job in busy[:_REPORTED_MAX])
                 message = "stopping for %d s; handlers that still run: %d, for %s"
                 log(logging.WARNING, message, time.monotonic() - began, len(busy), records)
 
@@ -235,8 +235,8 @@ class Worker:
         self.look()
 
     def _give_back(self, deliveries: list[Delivery]) -> list[Task]:
-        for one in deliveries:
-            self._keepers[one.topic].release(one)
+        for delivery in deliveries:
+            self._keepers[delivery.topic].release(delivery)
         return self._acks.give_back(deliveries)
 
     def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]:
@@ -371,8 +371,8 @@ class Worker:
             begun = [], None
 
         if isinstance(begun, tuple) and begun[0] == [None] * len(acks) and (got := begun[1]) and not got[0].alone:
-            for one in acks:
-                one._hold.settled()
+            for delivery in acks:
+                delivery._hold.settled()
             jobs.hold(done.topic, got)
             jobs.add(got, 1)
             jobs.is_polling = False
