@@ -29,7 +29,8 @@ pub struct BackupArgs {
 }
 
 fn failed_at(member: &MemberView, error: WireError) -> CliError {
-    let (id, down) = (&member.id, error.fault().is_none());
+    let id = &member.id;
+    let down = error.fault().is_none();
     let mut error = prefix_error_with_node(id, error);
     if down {
         error.hint = format!(
@@ -62,7 +63,8 @@ async fn begin<'a>(
 
 pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -> CliResult {
     let dir = std::path::absolute(&args.dir)?.display().to_string();
-    let (began, progress) = (Instant::now(), ProgressDisplay::new(session.json));
+    let began = Instant::now();
+    let progress = ProgressDisplay::new(session.json);
     let (members, backups) = loop {
         let mut members = session.members().await?.members;
         members.retain(|member| args.node.as_ref().is_none_or(|id| *id == member.id));
@@ -91,10 +93,8 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
     progress.set_message("copying and verifying");
     let finished = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
     drop((progress, backups));
-    let (mut rows, mut nodes) = (
-        table_with_headers(&["node", "directory", ">records", ">size"]),
-        BTreeMap::new(),
-    );
+    let mut rows = table_with_headers(&["node", "directory", ">records", ">size"]);
+    let mut nodes = BTreeMap::new();
     for (member, view) in members.iter().zip(finished) {
         let view = view.map_err(|error| failed_at(member, error))?;
         if !view.warning.is_empty() {

@@ -220,7 +220,8 @@ fn sign(
     note: impl Fn(&str),
 ) -> CliResult<Vec<PathBuf>> {
     let issuer = CertificateIssuer::load(dir)?;
-    let (mut made, mut notes) = (Vec::new(), BTreeSet::new());
+    let mut made = Vec::new();
+    let mut notes = BTreeSet::new();
     for holder in leaves.names.iter().cloned().map(holder) {
         let files = tls::files_of(dir, &holder);
         if !leaves.renew {
@@ -247,7 +248,8 @@ fn sign(
 
 /// Shows up to `most` certificates of each file.
 fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
-    let (mut rows, mut all) = (table_with_headers(&["file", "for", "expires"]), Vec::new());
+    let mut rows = table_with_headers(&["file", "for", "expires"]);
+    let mut all = Vec::new();
     for path in files {
         let certificates = File::read(path)?.certificates().unwrap_or_else(|error| {
             ProgressDisplay::new(as_json).print_notice(&error.to_string());
@@ -255,7 +257,10 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
         });
         for der in certificates.iter().take(most) {
             let parsed = certificates::parse_der_certificate(der);
-            let is_ca = path.ends_with(CA_FILE) || parsed.as_ref().is_some_and(|one| one.is_ca());
+            let is_ca = path.ends_with(CA_FILE)
+                || parsed
+                    .as_ref()
+                    .is_some_and(|certificate| certificate.is_ca());
             let holder = match tls::holder(der) {
                 Principal::Nobody if is_ca => "authority".into(),
                 holder => holder.to_string(),

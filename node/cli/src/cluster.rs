@@ -162,9 +162,9 @@ async fn drained_owner(session: &CliSession, topic: &str, index: u32) -> Option<
     let partition = topic
         .partitions
         .into_iter()
-        .find(|one| one.index == index)?;
+        .find(|partition| partition.index == index)?;
     let members = session.members().await.ok()?.members;
-    let drains = |one: &MemberView| one.id == partition.owner && one.draining;
+    let drains = |member: &MemberView| member.id == partition.owner && member.draining;
     members.iter().any(drains).then_some(partition.owner)
 }
 
@@ -292,11 +292,9 @@ fn disk_warnings(view: &FullMembersView) -> impl Iterator<Item = String> {
 
 /// The notes about a member that are printed below the table.
 fn notes(member: &FullMemberView) -> String {
-    let (id, count, features) = (
-        &member.id,
-        member.failed_partitions,
-        member.features_awaiting_upgrade().join(", "),
-    );
+    let id = &member.id;
+    let count = member.failed_partitions;
+    let features = member.features_awaiting_upgrade().join(", ");
     let failed = (count > 0).then(|| format!("{id} cannot serve {count} of its partitions (failed): its /readyz and its log name them"));
     let older =
         (!features.is_empty()).then(|| format!("{id} holds back until it is upgraded: {features}"));

@@ -292,10 +292,11 @@ impl Run<'_> {
     /// Prints and acks a batch, keeping the leases of records that a slow reader has not reached.
     /// Returns the number of rounds.
     async fn hand_over(&mut self, mut rest: &[Delivery]) -> CliResult<u32> {
-        self.unread = rest.iter().map(|one| one.lease).collect();
+        self.unread = rest.iter().map(|delivery| delivery.lease).collect();
         let visibility_ms = self.visibility_ms;
         let renew_after = Duration::from_millis(visibility_ms.into()) / 3;
-        let (mut turns, mut renewed) = (0_u32, Instant::now());
+        let mut turns = 0_u32;
+        let mut renewed = Instant::now();
         let mut last = false;
         while !rest.is_empty() && !last {
             last = self.interrupt.is_requested();
@@ -324,7 +325,7 @@ impl Run<'_> {
             self.tally.printed += count as u64;
             self.tally.bytes += shown
                 .iter()
-                .map(|one| one.record.bytes() as u64)
+                .map(|delivery| delivery.record.bytes() as u64)
                 .sum::<u64>();
             let leases: Vec<Lease> = self.unread.drain(..count).collect();
             if self.args.no_ack {
@@ -347,12 +348,12 @@ impl Run<'_> {
             pipe.write_rest_of_line()?;
             *count = 1;
         } else if let Some(pipe) = &mut self.pipe {
-            for one in deliveries {
+            for delivery in deliveries {
                 let line = || {
                     if as_json {
-                        delivery_json(one).to_string().into_bytes()
+                        delivery_json(delivery).to_string().into_bytes()
                     } else {
-                        one.record.value.clone()
+                        delivery.record.value.clone()
                     }
                 };
                 if !pipe.write_and_await_read(line, until)? {
@@ -364,11 +365,11 @@ impl Run<'_> {
                 }
             }
         } else {
-            for one in deliveries {
+            for delivery in deliveries {
                 if as_json {
-                    self.out.write_json_line(&delivery_json(one))?;
+                    self.out.write_json_line(&delivery_json(delivery))?;
                 } else {
-                    self.out.write_record_line(&one.record.value)?;
+                    self.out.write_record_line(&delivery.record.value)?;
                 }
             }
             self.out.flush()?;
@@ -392,10 +393,10 @@ impl Run<'_> {
     }
 }
 
-fn delivery_json(one: &Delivery) -> Value {
-    let mut line = record_json(one.lease.offset.0, &one.record);
-    line["partition"] = one.lease.partition.0.into();
-    line["deliveries"] = one.deliveries.into();
+fn delivery_json(delivery: &Delivery) -> Value {
+    let mut line = record_json(delivery.lease.offset.0, &delivery.record);
+    line["partition"] = delivery.lease.partition.0.into();
+    line["deliveries"] = delivery.deliveries.into();
     line
 }
 

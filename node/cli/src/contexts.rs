@@ -219,7 +219,8 @@ impl Saved {
 
 /// Merges the command-line options over the `saved` context.
 fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
-    let (given, old) = (global.login.clone(), saved.sources);
+    let given = global.login.clone();
+    let old = saved.sources;
     let absolute =
         |path: Option<PathBuf>| path.map(|path| std::path::absolute(&path).unwrap_or(path));
     // Login options that name another identity replace the context's saved login as a whole.
@@ -269,7 +270,7 @@ pub fn resolve_servers_and_credentials(
             if named
                 || user_input::split_list(&global.server)
                     .iter()
-                    .all(|one| context.server.contains(one)) =>
+                    .all(|server| context.server.contains(server)) =>
         {
             context.clone()
         }
@@ -407,7 +408,7 @@ pub(super) fn warn_overridden_servers(global: &GlobalArgs, is_named: bool, saved
     let servers = user_input::split_list(&global.server);
     let from_variable = std::env::var("NARAD_SERVER")
         .is_ok_and(|value| user_input::split_list(&[value]) == servers);
-    if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
+    if is_named && from_variable && servers.iter().any(|server| !saved.contains(server)) {
         ProgressDisplay::new(global.json).print_notice(&format!(
             "NARAD_SERVER overrides the context: this goes to {}, not to {}",
             servers.join(","),

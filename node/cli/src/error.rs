@@ -148,7 +148,8 @@ impl From<WireFault> for CliError {
 
 impl From<WireError> for CliError {
     fn from(error: WireError) -> Self {
-        let (message, transient) = (error.to_string(), error.is_transient());
+        let message = error.to_string();
+        let transient = error.is_transient();
         let told = match error {
             WireError::Fault(fault) => Self::from(fault),
             WireError::Connect { addr, message, .. } => Self::new(

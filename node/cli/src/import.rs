@@ -119,7 +119,8 @@ struct Import<'a> {
 }
 
 pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -> CliResult {
-    let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
+    let user = args.from_user.as_deref();
+    let timeout = session.options().deadline;
     let from = ImportSourceClient::new(&args.from, user, args.authorities()?, timeout)?;
     let mut state = ImportCheckpointFile::open(&args.state, &from.url)?;
     // This request is made only for the cluster id in its response, so the node that it names does
@@ -225,7 +226,9 @@ impl Import<'_> {
                 .partition_checkpoint(&import_checkpoint_key(there, here.id, index))
                 .is_none()
         };
-        if (0..topic.partitions).all(is_new) && here.partitions.iter().any(|one| one.hwm > 0) {
+        if (0..topic.partitions).all(is_new)
+            && here.partitions.iter().any(|partition| partition.hwm > 0)
+        {
             self.progress.print_notice(&format!(
                 "{name} has records already, and {} has no position for it: all records of the source are added",
                 self.args.state.display()
@@ -289,12 +292,12 @@ impl Import<'_> {
         here: &'a TopicView,
     ) -> Option<&'a PartitionView> {
         let mut pairs = topic.partition_stats.iter().zip(&here.partitions);
-        let short = pairs.find(|(there, one)| {
+        let short = pairs.find(|(there, partition)| {
             let saved = self.position(topic, there, here);
             let has_stored = saved.bare && saved.next > there.oldest_offset;
-            one.known && one.hwm < saved.end_here.max(has_stored.into())
+            partition.known && partition.hwm < saved.end_here.max(has_stored.into())
         });
-        short.map(|(_, one)| one)
+        short.map(|(_, partition)| partition)
     }
 
     /// Waits until the destination partitions are open and hold the records of earlier imports,
@@ -302,7 +305,7 @@ impl Import<'_> {
     async fn opened(&self, topic: &ImportSourceTopic, mut here: TopicView) -> CliResult<TopicView> {
         let until = Instant::now() + OPENING;
         while Instant::now() < until
-            && (here.partitions.iter().any(|one| !one.known)
+            && (here.partitions.iter().any(|partition| !partition.known)
                 || self.shortened(topic, &here).is_some())
         {
             tokio::time::sleep(OPENING_PAUSE).await;
@@ -397,14 +400,15 @@ impl Import<'_> {
         partition: &ImportSourcePartition,
         here: &TopicView,
     ) -> CliResult {
-        let (index, key) = (
-            partition.index,
-            import_checkpoint_key(&topic.name, here.id, partition.index),
-        );
+        let index = partition.index;
+        let key = import_checkpoint_key(&topic.name, here.id, partition.index);
         let mut position = self.position(topic, partition, here);
         position.abandoned = false;
         position.created_at = topic.created_at;
-        let known = here.partitions.get(index as usize).filter(|one| one.known);
+        let known = here
+            .partitions
+            .get(index as usize)
+            .filter(|partition| partition.known);
         if let Some(known) = known.filter(|_| position.sent.is_empty()) {
             position.end_here = known.hwm;
         }

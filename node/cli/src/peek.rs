@@ -67,16 +67,19 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
     check_partition_exists(&topic, args.partition)?;
     topic
         .partitions
-        .retain(|one| args.partition.is_none_or(|index| index == one.index));
+        .retain(|partition| args.partition.is_none_or(|index| index == partition.index));
     let most = args.count.unwrap_or(u64::MAX);
-    let (mut records, mut bytes, mut skipped) = (0, 0, 0);
+    let mut records = 0;
+    let mut bytes = 0;
+    let mut skipped = 0;
     let mut out = BufferedStdout::new();
     for partition in topic
         .partitions
         .iter()
-        .filter(|one| one.known && one.failure.is_empty())
+        .filter(|partition| partition.known && partition.failure.is_empty())
     {
-        let (mut from, to) = (Offset(partition.frontier), Offset(partition.hwm));
+        let mut from = Offset(partition.frontier);
+        let to = Offset(partition.hwm);
         while from < to && records < most {
             let ask = ReplayRequest {
                 partition: PartitionIndex(partition.index),
@@ -87,16 +90,16 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
                 max_bytes: BATCH.1,
             };
             let batch = session.peek_once_full(&args.topic, ask).await?;
-            for one in &batch.records {
+            for replayed in &batch.records {
                 if session.json {
-                    let mut line = record_json(one.offset.0, &one.record);
+                    let mut line = record_json(replayed.offset.0, &replayed.record);
                     line["partition"] = partition.index.into();
                     out.write_json_line(&line)?;
                 } else {
-                    out.write_record_line(&one.record.value)?;
+                    out.write_record_line(&replayed.record.value)?;
                 }
                 records += 1;
-                bytes += one.record.bytes() as u64;
+                bytes += replayed.record.bytes() as u64;
             }
             skipped += batch.skipped;
             from = if batch.next > from { batch.next } else { to };
@@ -127,23 +130,26 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
 /// Fails if an owner cannot read a partition, which would otherwise look empty.
 fn none_failed(topic: &TopicView, args: &PeekArgs) -> CliResult {
     let partitions = topic.partitions.iter();
-    let mut asked = partitions.filter(|one| args.partition.is_none_or(|index| index == one.index));
-    let Some(one) = asked.find(|one| !one.failure.is_empty()) else {
+    let mut asked =
+        partitions.filter(|partition| args.partition.is_none_or(|index| index == partition.index));
+    let Some(partition) = asked.find(|partition| !partition.failure.is_empty()) else {
         return Ok(());
     };
-    let message = format!("{}/{} is not shown: {}", topic.name, one.index, one.failure);
-    let hint = format!("see the log of node {}", one.owner);
+    let message = format!(
+        "{}/{} is not shown: {}",
+        topic.name, partition.index, partition.failure
+    );
+    let hint = format!("see the log of node {}", partition.owner);
     Err(CliError::new("closed", message, hint))
 }
 
 /// Shows the records of one state, with what their owners know of them.
 async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResult {
-    let (mut next, mut records, most) = (
-        Some((args.partition.unwrap_or(0), 0)),
-        0,
-        args.count.unwrap_or(u64::MAX),
-    );
-    let (mut out, mut left_out) = (BufferedStdout::new(), BTreeSet::new());
+    let mut next = Some((args.partition.unwrap_or(0), 0));
+    let mut records = 0;
+    let most = args.count.unwrap_or(u64::MAX);
+    let mut out = BufferedStdout::new();
+    let mut left_out = BTreeSet::new();
     while let Some((partition, offset)) = next.filter(|_| records < most) {
         let query = JobsQuery {
             state,
@@ -161,7 +167,8 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
             out.write_line(jobs_table(&page.jobs, state))?;
         }
         left_out.extend(unreached_node_messages(&page.unreached));
-        (next, records) = (page.next, records + page.jobs.len() as u64);
+        next = page.next;
+        records += page.jobs.len() as u64;
     }
     out.flush()?;
     if session.json {

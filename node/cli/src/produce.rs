@@ -105,9 +105,10 @@ pub(crate) async fn run_produce_command(
     let mut tally = Tally::default();
     let result = pump(
         session,
-        (&args, line_names, in_flight),
+        &args,
+        line_names,
         source,
-        bounds,
+        SendLimits { bounds, in_flight },
         interrupt,
         &mut tally,
     )
@@ -116,21 +117,31 @@ pub(crate) async fn run_produce_command(
     result
 }
 
+/// How large a batch may be, and how many may be under way at once.
+struct SendLimits {
+    bounds: BatchLimits,
+    in_flight: usize,
+}
+
 async fn pump(
     session: &CliSession,
-    (args, line_names, in_flight): (&ProduceArgs, LineNames, usize),
+    args: &ProduceArgs,
+    line_names: LineNames,
     source: ProduceInput,
-    bounds: BatchLimits,
+    limits: SendLimits,
     interrupt: &mut Interrupt,
     tally: &mut Tally,
 ) -> CliResult {
+    let SendLimits { bounds, in_flight } = limits;
     let progress = ProgressDisplay::new(session.json);
     let began = Instant::now();
     let mut batches = source.spawn_reader_thread(bounds);
     let spreader = session.round_robin_producer(&args.topic);
     let mut running = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
-    let (mut reading, mut read_bytes, mut is_id_used) = (true, 0_u64, false);
+    let mut reading = true;
+    let mut read_bytes = 0_u64;
+    let mut is_id_used = false;
     while reading || !running.is_empty() {
         let room = reading && running.len() < in_flight;
         let early = early(args.rate, read_bytes, began);
@@ -309,7 +320,9 @@ async fn send(
     let mut sent = Sent::default();
     let began = Instant::now();
     let patience = session.timeout.unwrap_or(GIVE_UP_AFTER);
-    let (mut pause, mut has_told, mut before) = (PAUSE.0, false, None);
+    let mut pause = PAUSE.0;
+    let mut has_told = false;
+    let mut before = None;
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
         let call = match args.partition.map(PartitionIndex) {
@@ -350,7 +363,8 @@ async fn send(
                 .filter(|(_, record)| record.extras.dedup_id().is_none());
             sent.sent_again += without_ids.count() as u64;
         }
-        (pause, before) = ((pause * 2).min(PAUSE.1), Some(error));
+        pause = (pause * 2).min(PAUSE.1);
+        before = Some(error);
     }
     sent.in_doubt_from = Some(records[0].0);
     sent
@@ -375,7 +389,8 @@ fn take_results(
     results: Vec<Result<Stored, WireFault>>,
     sent: &mut Sent,
 ) -> Vec<WireError> {
-    let (mut results, mut errors) = (results.into_iter(), Vec::new());
+    let mut results = results.into_iter();
+    let mut errors = Vec::new();
     records.retain(
         |(_, record)| match results.next().expect("the client has counted them") {
             Ok(produced) => {

@@ -56,8 +56,8 @@ pub(super) async fn fetch_topic_with_stats(
         topic
             .partitions
             .iter_mut()
-            .filter(|one| one.owner == dead.id)
-            .for_each(|one| one.known = false);
+            .filter(|partition| partition.owner == dead.id)
+            .for_each(|partition| partition.known = false);
     }
     Ok(topic)
 }
@@ -69,19 +69,19 @@ impl RemainingRecordCounts {
             blocked_by: topic.blocked_by(),
             ..Self::default()
         };
-        for one in &topic.partitions {
+        for partition in &topic.partitions {
             let absent = || Absent {
-                partition: one.index,
-                owner: one.owner.clone(),
-                failure: one.failure.clone(),
+                partition: partition.index,
+                owner: partition.owner.clone(),
+                failure: partition.failure.clone(),
             };
-            if !one.failure.is_empty() {
+            if !partition.failure.is_empty() {
                 sum.failed.push(absent());
-            } else if !one.known {
+            } else if !partition.known {
                 sum.unreachable.push(absent());
             }
-            let backlog = one.backlog;
-            sum.ready = sum.ready.saturating_add(one.ready());
+            let backlog = partition.backlog;
+            sum.ready = sum.ready.saturating_add(partition.ready());
             sum.oldest_ready_ms = sum.oldest_ready_ms.max(backlog.oldest_ready_ms);
             sum.oldest_lease_ms = sum.oldest_lease_ms.max(backlog.oldest_lease_ms);
             sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
@@ -175,10 +175,10 @@ fn describe_records(count: u64, why: &str) -> Option<String> {
 }
 
 fn named(partitions: &[Absent], what: &str) -> Vec<String> {
-    let line = |one: &Absent| {
+    let line = |absent: &Absent| {
         format!(
             "partition {} on {} {what}{}",
-            one.partition, one.owner, one.failure
+            absent.partition, absent.owner, absent.failure
         )
     };
     let more = partitions.len().saturating_sub(NAMED_MAX);

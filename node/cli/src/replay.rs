@@ -161,23 +161,24 @@ async fn pump(
         let batch = batch?;
         from_time = WallMs(0);
         if tally.at < batch.start.0 {
-            let (from, before) = (tally.at, batch.start.0.min(to));
+            let from = tally.at;
+            let before = batch.start.0.min(to);
             progress.print_notice(&format!(
                 "offsets {from} to {} are no longer kept (retention, trim or --delete-acked)",
                 before - 1
             ));
         }
-        for one in &batch.records {
+        for replayed in &batch.records {
             if session.json {
-                let mut line = record_json(one.offset.0, &one.record);
+                let mut line = record_json(replayed.offset.0, &replayed.record);
                 if args.partition.is_none() {
                     line["partition"] = partition.into();
                 }
                 out.write_json_line(&line)?;
             } else {
-                out.write_record_line(&one.record.value)?;
+                out.write_record_line(&replayed.record.value)?;
             }
-            tally.bytes += one.record.bytes() as u64;
+            tally.bytes += replayed.record.bytes() as u64;
         }
         tally.printed += batch.records.len() as u64;
         tally.skipped += batch.skipped;

@@ -290,14 +290,14 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
         out.write_line(wrap_text(&format!(
             "the dead-letter topic {missing} does not exist, so spent records stay here ({} now): create it, or \
              name another with narad topic alter {} --dead-letter",
-            Count::sum(topic, |one| one.backlog.spent),
+            Count::sum(topic, |partition| partition.backlog.spent),
             topic.name
         )))?;
     }
     if topic
         .partitions
         .iter()
-        .any(|one| !one.known && one.failure.is_empty())
+        .any(|partition| !partition.known && partition.failure.is_empty())
     {
         out.write_line(
             "\n?: the owner could not be asked now; narad cluster members shows who is alive",
@@ -316,14 +316,16 @@ fn pinned(topic: &TopicView) -> Vec<String> {
     } else {
         UNDELETABLE_ACKED_WARN_BYTES
     };
-    partitions.retain(|one| one.backlog.pinned_bytes >= much_bytes);
-    partitions.sort_by_key(|one| std::cmp::Reverse(one.backlog.pinned_bytes));
-    let sentence = |one: &&PartitionView| {
-        let (name, index, offset) = (&topic.name, one.index, one.frontier);
+    partitions.retain(|partition| partition.backlog.pinned_bytes >= much_bytes);
+    partitions.sort_by_key(|partition| std::cmp::Reverse(partition.backlog.pinned_bytes));
+    let sentence = |partition: &&PartitionView| {
+        let name = &topic.name;
+        let index = partition.index;
+        let offset = partition.frontier;
         format!(
             "the unfinished record {offset} of {name}/{index} keeps {} of acked records on the disk: see narad peek \
              --in-flight and --delayed, or end it with narad topic discard {name} --partition {index} --offset {offset}",
-            units::format_size(one.backlog.pinned_bytes)
+            units::format_size(partition.backlog.pinned_bytes)
         )
     };
     partitions.iter().take(NAMED_MAX).map(sentence).collect()
@@ -331,7 +333,8 @@ fn pinned(topic: &TopicView) -> Vec<String> {
 
 /// The topic's rate, and the share of each partition if it has several.
 fn describe_rate(topic: &TopicView) -> Option<String> {
-    let (rate, share) = (&topic.all_settings.max_rate, topic.max_rate_share()?);
+    let rate = &topic.all_settings.max_rate;
+    let share = topic.max_rate_share()?;
     Some(match topic.partitions.len() {
         1 => rate.clone(),
         count => format!("{rate}, {share} for each of its {count} partitions"),
@@ -405,7 +408,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         out.write_line(format_args!("max rate    {rate}"))?;
     }
     switches(topic, out)?;
-    let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
+    let duplicates = Count::sum(topic, |partition| partition.backlog.duplicates);
     if settings.dedup_until_done
         || duplicates.records() > 0
         || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms)

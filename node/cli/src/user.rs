@@ -139,7 +139,8 @@ async fn new_key(
 ) -> CliResult<(Value, String)> {
     let (user, AccessKey { id, secret }) = session.set_access_key(name, grants).await?;
     let mut value = json!(user);
-    (value["access_key_id"], value["secret_access_key"]) = (json!(id), json!(secret.0));
+    value["access_key_id"] = json!(id);
+    value["secret_access_key"] = json!(secret.0);
     Ok((
         value,
         format!("AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={}", secret.0),
@@ -147,7 +148,7 @@ async fn new_key(
 }
 
 pub(super) async fn run_user_command(session: &CliSession, command: UserCommand) -> CliResult {
-    let one = |user: UserView| (json!(user), listed(&[user]));
+    let shown = |user: UserView| (json!(user), listed(&[user]));
     let mut token = Secret::default();
     let (mut value, mut text) = match command {
         UserCommand::List => {
@@ -161,13 +162,13 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
         UserCommand::Add { who, grants } => {
             let added = session.add_user(&who.name, &grants, &who.secret()?).await?;
             token = added.1;
-            one(added.0)
+            shown(added.0)
         }
         UserCommand::Grant(args) => {
-            one(session.change_grants(&args.name, &args.grants, &[]).await?)
+            shown(session.change_grants(&args.name, &args.grants, &[]).await?)
         }
         UserCommand::Revoke(args) => {
-            one(session.change_grants(&args.name, &[], &args.grants).await?)
+            shown(session.change_grants(&args.name, &[], &args.grants).await?)
         }
         UserCommand::Passwd(who) => {
             token = session.set_secret(&who.name, &who.secret()?).await?;
@@ -177,7 +178,7 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
             )
         }
         UserCommand::Quota { name, partitions } => {
-            one(session.set_quota(&name, partitions).await?)
+            shown(session.set_quota(&name, partitions).await?)
         }
         UserCommand::Delete { name } => {
             session.delete_user(&name).await?;

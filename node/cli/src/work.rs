@@ -188,7 +188,9 @@ pub(crate) fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResul
 
 impl Run<'_> {
     async fn work(&self, session: &CliSession, grace: Duration) -> CliResult {
-        let (args, as_json, began) = (self.args, session.json, Instant::now());
+        let args = self.args;
+        let as_json = session.json;
+        let began = Instant::now();
         let mut options = WorkerOptions::new(args.concurrency);
         options.visibility_ms = args.visibility_ms.unwrap_or(0);
         options.grace = grace.saturating_add(ENDING);
@@ -282,7 +284,8 @@ impl Run<'_> {
             }
         })?;
         self.bytes.update(|sum| sum + task.record.bytes() as u64);
-        let (partition, offset) = (task.lease.partition.0, task.lease.offset.0);
+        let partition = task.lease.partition.0;
+        let offset = task.lease.offset.0;
         let place = format!("{}/{partition}@{offset}", task.topic());
         drop(task);
         let overdue = async {
@@ -344,7 +347,8 @@ impl Run<'_> {
         if let Some(error) = self.obstacle.take() {
             return Err(error);
         }
-        let (args, is_signalled) = (self.args, *self.wish.borrow() > Wish::Work);
+        let args = self.args;
+        let is_signalled = *self.wish.borrow() > Wish::Work;
         if self.ended.get() > 0 {
             Err(CliError::interrupted(
                 &format!("commands that had not finished: {}", self.ended.get()),
@@ -392,7 +396,8 @@ fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
     };
     std::thread::spawn(move || {
         let _ = signals.wait();
-        let (first, timed) = (Instant::now(), sender.clone());
+        let first = Instant::now();
+        let timed = sender.clone();
         sender.send_replace(Wish::Finish);
         std::thread::spawn(move || {
             std::thread::sleep(grace);

@@ -126,8 +126,11 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
         )
     });
     let told = checked.and_then(|config| {
-        let (node, dir) = (&config.node_id, config.data_dir.display().to_string());
-        let (addr, bulk, shards) = (&config.addr, &config.bulk_addr, config.shards);
+        let node = &config.node_id;
+        let dir = config.data_dir.display().to_string();
+        let addr = &config.addr;
+        let bulk = &config.bulk_addr;
+        let shards = config.shards;
         let mut out = BufferedStdout::new();
         if as_json {
             out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;

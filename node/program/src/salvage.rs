@@ -106,10 +106,11 @@ pub fn resend_removed_node_records(
     dir: &DataDir,
     servers: Vec<String>,
     credentials: Credentials,
-    what: SalvageScope,
+    scope: SalvageScope,
 ) -> Result<SalvagedRecordCounts, SalvageError> {
     let root = dir.path().to_path_buf();
-    let (node, cluster) = (dir.node_id().clone(), dir.cluster_id());
+    let node = dir.node_id().clone();
+    let cluster = dir.cluster_id();
     let renamed = dir.is_restored_as_new_cluster();
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .name("salvage")
@@ -127,7 +128,8 @@ pub fn resend_removed_node_records(
             root: root.clone(),
             topics: None,
         };
-        let (mut handed, mut refused) = (SalvagedRecordCounts::default(), None);
+        let mut handed = SalvagedRecordCounts::default();
+        let mut refused = None;
         // If one topic refuses a salvaged record, the salvage continues with the other logs.
         let mut count = |outcome| {
             match outcome {
@@ -140,7 +142,7 @@ pub fn resend_removed_node_records(
         for wal in wals {
             count(salvage.wal(&wal).await)?;
         }
-        if what == SalvageScope::Everything {
+        if scope == SalvageScope::Everything {
             for found in layout::scan(&root).await?.copies {
                 count(salvage.copy(&root, found.copy).await)?;
             }
@@ -316,7 +318,8 @@ impl Salvage {
         let Some(view) = self.topic(topic, until).await? else {
             return Ok(unwanted);
         };
-        let (name, is_ordered) = (view.name.clone(), view.all_settings.ordered);
+        let name = view.name.clone();
+        let is_ordered = view.all_settings.ordered;
         records = records
             .into_iter()
             .map(|record| record.salvaged(is_ordered))
@@ -344,7 +347,8 @@ impl Salvage {
                         }
                     }
                     ErrorCode::TooLarge | ErrorCode::Invalid | ErrorCode::UnknownPartition => {
-                        let (topic, fault) = (name, Box::new(fault.clone()));
+                        let topic = name;
+                        let fault = Box::new(fault.clone());
                         return Err(SalvageError::Refused { topic, fault });
                     }
                     _ => {}
@@ -433,7 +437,8 @@ fn keep_untaken<T>(
     records: &mut Vec<Record>,
     outcomes: Vec<Result<T, WireFault>>,
 ) -> Option<WireFault> {
-    let (mut first, mut anew) = (None, None);
+    let mut first = None;
+    let mut anew = None;
     let mut outcomes = outcomes.into_iter();
     records.retain_mut(|record| match outcomes.next() {
         Some(Ok(_)) => false,
@@ -475,7 +480,8 @@ mod tests {
         let refused = confirmed(&node, view.clone());
         assert!(matches!(refused, Err(SalvageError::NotRemoved { node }) if node.0 == "n3"));
         for (removed, lost) in [(true, false), (false, true)] {
-            (view.removed, view.lost) = (removed, lost);
+            view.removed = removed;
+            view.lost = lost;
             assert!(
                 confirmed(&node, view.clone())
                     .expect("its cluster")

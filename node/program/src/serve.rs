@@ -93,7 +93,8 @@ fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget),
         tracing::warn!("{memory}");
     }
     if memory.mover_thread_count() < config.movers {
-        let (wanted, movers) = (config.movers, memory.mover_thread_count());
+        let wanted = config.movers;
+        let movers = memory.mover_thread_count();
         tracing::warn!(
             wanted,
             movers,
@@ -209,11 +210,8 @@ fn take_leave(
     farewell: PendingSalvage,
     credentials: Credentials,
 ) -> Result<bool, ServeError> {
-    let PendingSalvage {
-        scope: what,
-        servers,
-    } = farewell;
-    let handing = || salvage::resend_removed_node_records(dir, servers, credentials, what);
+    let PendingSalvage { scope, servers } = farewell;
+    let handing = || salvage::resend_removed_node_records(dir, servers, credentials, scope);
     let handed =
         notify::with_extended_systemd_timeout("handing over what only this disk holds", handing)
             .map_err(ServeError::Salvage)?;
@@ -225,7 +223,7 @@ fn take_leave(
             "records that only this disk held were handed to the cluster"
         );
     }
-    if what != SalvageScope::Everything {
+    if scope != SalvageScope::Everything {
         return Ok(false);
     }
     tracing::info!("nothing that is needed is left on this disk: the node can be switched off");

@@ -47,9 +47,9 @@ pub(super) fn choose(
     hosts
 }
 
-fn is_same_host(one: &str, other: &str) -> bool {
+fn is_same_host(host: &str, other: &str) -> bool {
     let address = |host: &str| host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-    one.eq_ignore_ascii_case(other) || (address(one).is_some() && address(one) == address(other))
+    host.eq_ignore_ascii_case(other) || (address(host).is_some() && address(host) == address(other))
 }
 
 /// The hosts of a file's first certificate, without those that every node gets anyway.

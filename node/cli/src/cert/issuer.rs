@@ -141,13 +141,15 @@ impl CertificateIssuer {
     ) -> CliResult<CertificateDer<'static>> {
         let fields = |der: &[u8]| {
             yasna::parse_der(der, |reader| {
-                reader.collect_sequence_of(|one| one.read_der())
+                reader.collect_sequence_of(|field| field.read_der())
             })
             .expect("rcgen writes sequences in DER")
         };
         let sequence = |fields: &[Vec<u8>]| {
             yasna::construct_der(|writer| {
-                writer.write_sequence(|all| fields.iter().for_each(|one| all.next().write_der(one)))
+                writer.write_sequence(|all| {
+                    fields.iter().for_each(|field| all.next().write_der(field))
+                })
             })
         };
         let draft = fields(params.signed_by(key, &self.signer)?.der());
@@ -155,8 +157,9 @@ impl CertificateIssuer {
         content[ISSUER_FIELD].clone_from(&self.name);
         let content = sequence(&content);
         let signature = rcgen::SigningKey::sign(self.signer.key(), &content)?;
-        let signature =
-            yasna::construct_der(|one| one.write_bitvec_bytes(&signature, signature.len() * 8));
+        let signature = yasna::construct_der(|writer| {
+            writer.write_bitvec_bytes(&signature, signature.len() * 8)
+        });
         Ok(sequence(&[content, draft[1].clone(), signature]).into())
     }
 
@@ -170,7 +173,8 @@ impl CertificateIssuer {
             Principal::Node(_) => (&[Side::Server, Side::Client], &LOOPBACK),
             _ => (&[Side::Client], &[&[]]),
         };
-        let (key, now) = (KeyPair::generate()?, UnixTime::now());
+        let key = KeyPair::generate()?;
+        let now = UnixTime::now();
         let mut drafts = Vec::new();
         for &loopback in loopback {
             let mut hosts = hosts.to_vec();
@@ -232,10 +236,8 @@ impl CertificateIssuer {
     ) -> Result<Option<CertificateRejection>, CertificateRejection> {
         let chain =
             CertificateChain::build_from_leaf(std::slice::from_ref(leaf), &self.authorities);
-        let (sent, root) = (
-            chain.without_root(),
-            Vec::from_iter(chain.top_authority().cloned()),
-        );
+        let sent = chain.without_root();
+        let root = Vec::from_iter(chain.top_authority().cloned());
         let against = |authorities: &[CertificateDer<'_>]| {
             let verify = |&side| tls::verify(leaf, &sent, authorities, side, now);
             sides.iter().try_for_each(verify)

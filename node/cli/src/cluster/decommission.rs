@@ -42,8 +42,9 @@ pub(super) async fn run_decommission_command(
             }
             checked => checked?,
         };
-        let limit = session.copy_limit_since().await?;
-        let (estimate, estimated_ms) = estimate(&checked, &session.full_moves().await?, limit);
+        let (limit, since_move_id) = session.copy_limit_since().await?;
+        let moves = session.full_moves().await?;
+        let (estimate, estimated_ms) = estimate(&checked, &moves, limit, since_move_id);
         if args.dry_run {
             if session.json {
                 let mut plan = serde_json::json!(checked);
@@ -119,12 +120,14 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
 fn estimate(
     plan: &PlanView,
     moves: &FullMovesView,
-    (limit, since_move_id): (u64, u64),
+    limit: u64,
+    since_move_id: u64,
 ) -> (String, Option<u64>) {
-    let (text, (_, bytes, is_whole)) = (format_totals(plan), totals(plan));
+    let text = format_totals(plan);
+    let (_, bytes, is_whole) = totals(plan);
     let all = moves.moves.iter().chain(&moves.finished);
-    let comparable = all.filter(|one| one.move_id > since_move_id && one.bytes_per_s > 0);
-    let mut paces: Vec<u64> = comparable.map(|one| one.bytes_per_s).collect();
+    let comparable = all.filter(|view| view.move_id > since_move_id && view.bytes_per_s > 0);
+    let mut paces: Vec<u64> = comparable.map(|view| view.bytes_per_s).collect();
     paces.sort_unstable();
     let (pace, why) = match paces.get(paces.len() / 2) {
         _ if bytes == 0 && is_whole => return (text, Some(0)),
@@ -179,7 +182,8 @@ mod tests {
             ..MembersView::default()
         };
         for draining in [false, true] {
-            let (order, cancel) = (args(false, false), args(true, false));
+            let order = args(false, false);
+            let cancel = args(true, false);
             assert_eq!(was_carried_out(&view(draining, false), &order), draining);
             assert_eq!(was_carried_out(&view(draining, false), &cancel), !draining);
             // What a node without a leader shows may be older than the order.
@@ -208,20 +212,16 @@ mod tests {
         };
         let finished = (1..).zip([0, 10, 100, 900]).map(of);
         let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
-        let says = |plan: &PlanView, limit, words: &str| {
-            let (text, ms) = estimate(plan, &moves, limit);
+        let says = |plan: &PlanView, limit, since_move_id, words: &str| {
+            let (text, ms) = estimate(plan, &moves, limit, since_move_id);
             assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };
-        says(&plan, (0, 0), "5000 partitions to move, 1000 MiB; about 10");
-        says(
-            &plan,
-            (10 << 20, 0),
-            "10.0 MiB/s that copies are limited to",
-        );
+        says(&plan, 0, 0, "5000 partitions to move, 1000 MiB; about 10");
+        says(&plan, 10 << 20, 0, "10.0 MiB/s that copies are limited to");
         // The limit has changed after the third move, or after the last.
-        says(&plan, (0, 3), "900 MiB/s of the latest moves");
-        says(&plan, (0, 4), UNKNOWN);
+        says(&plan, 0, 3, "900 MiB/s of the latest moves");
+        says(&plan, 0, 4, UNKNOWN);
         let unreported = |total_bytes| PlanView {
             total_bytes,
             notes: vec![format!("wait {}", narad_core::planner::AWAITS_REPORTS)],
@@ -229,10 +229,11 @@ mod tests {
         };
         says(
             &unreported(0),
-            (1, 0),
+            1,
+            0,
             &format!("move, size not known yet; {UNKNOWN}"),
         );
-        says(&unreported(2), (0, 0), &format!("at least 2 B; {UNKNOWN}"));
+        says(&unreported(2), 0, 0, &format!("at least 2 B; {UNKNOWN}"));
         let step = |bytes| PlanStepView {
             bytes,
             ..PlanStepView::default()
@@ -241,6 +242,6 @@ mod tests {
             steps: vec![step(2), step(0)],
             ..PlanView::default()
         };
-        says(&of_old_node, (0, 0), "2 partitions to move, at least 2 B");
+        says(&of_old_node, 0, 0, "2 partitions to move, at least 2 B");
     }
 }

@@ -110,14 +110,17 @@ fn text(node: &str, loss: &LossView) -> String {
         count_with_noun(loss.partitions.len(), "partition", "partitions"),
         sizes(&loss.partitions)
     ));
-    for one in &loss.partitions {
-        text.push_str(&format!("\n    {}/{}", one.topic, one.partition));
-        match one.bytes {
+    for partition in &loss.partitions {
+        text.push_str(&format!(
+            "\n    {}/{}",
+            partition.topic, partition.partition
+        ));
+        match partition.bytes {
             Some(bytes) => text.push_str(&format!(", {}", units::format_size(bytes))),
             None => text.push_str(", size not known"),
         }
-        if !one.target.is_empty() {
-            text.push_str(&format!(" (a copy is under way to {})", one.target));
+        if !partition.target.is_empty() {
+            text.push_str(&format!(" (a copy is under way to {})", partition.target));
         }
     }
     text.push_str(&old_copies(&loss.copies));
@@ -142,7 +145,10 @@ fn text(node: &str, loss: &LossView) -> String {
 
 /// Formats the total size of the partitions, and how many have an unknown size.
 fn sizes(partitions: &[LostPartitionView]) -> String {
-    let known: Vec<u64> = partitions.iter().filter_map(|one| one.bytes).collect();
+    let known: Vec<u64> = partitions
+        .iter()
+        .filter_map(|partition| partition.bytes)
+        .collect();
     let all = units::format_size(known.iter().sum());
     match partitions.len() - known.len() {
         0 => format!("{all} as last reported"),
@@ -161,23 +167,23 @@ fn old_copies(copies: &[LostCopyView]) -> String {
         "\n  {} old copies that it had not handed over yet",
         copies.len()
     );
-    let rank = |one: &&LostCopyView| u8::from(one.end == "completed");
+    let rank = |copy: &&LostCopyView| u8::from(copy.end == "completed");
     let mut sorted: Vec<&LostCopyView> = copies.iter().collect();
     sorted.sort_by_key(rank);
-    for one in sorted {
-        let what = match one.end.as_str() {
+    for copy in sorted {
+        let holds = match copy.end.as_str() {
             "promoted" => format!(
                 "acknowledged records from offset {} on may be on its disk only: its place was taken while it was \
                  dead",
-                one.from
+                copy.from
             ),
             "completed" => format!(
                 "everything below offset {} went along when it moved",
-                one.from
+                copy.from
             ),
             _ => "may be the last of what it holds: the owner after it was given up".to_owned(),
         };
-        text.push_str(&format!("\n    {}/{}: {what}", one.topic, one.partition));
+        text.push_str(&format!("\n    {}/{}: {holds}", copy.topic, copy.partition));
     }
     text
 }

@@ -54,7 +54,8 @@ pub(super) async fn run_moves_command(
 /// Names the throttle if it holds a running move back. The moves are shown even if it cannot be
 /// read.
 async fn throttle_note(session: &CliSession, view: &FullMovesView) -> String {
-    let is_throttled = |one: &FullMoveView| one.bottleneck == Some(Bottleneck::Throttle);
+    let is_throttled =
+        |move_view: &FullMoveView| move_view.bottleneck == Some(Bottleneck::Throttle);
     if !view.moves.iter().any(is_throttled) {
         return String::new();
     }
@@ -67,14 +68,14 @@ async fn throttle_note(session: &CliSession, view: &FullMovesView) -> String {
 }
 
 /// Describes the corrupt data that a partition move found on its source node, if any.
-pub(super) fn describe_source_damage(one: &FullMoveView) -> Option<String> {
+pub(super) fn describe_source_damage(move_view: &FullMoveView) -> Option<String> {
     let MoveView {
         topic,
         partition,
         source,
         damage,
         ..
-    } = &one.progress;
+    } = &move_view.progress;
     (!damage.is_empty()).then(|| format!("{topic}/{partition} was damaged on {source}: {damage}"))
 }
 
@@ -101,8 +102,8 @@ fn history_table(view: &FullMovesView) -> String {
         ">takeover",
         ">other",
     ];
-    let rows = view.finished.iter().map(|one| {
-        let split = &one.split;
+    let rows = view.finished.iter().map(|ended| {
+        let split = &ended.split;
         let parts = [
             split.settle_us,
             split.drain_us,
@@ -111,11 +112,11 @@ fn history_table(view: &FullMovesView) -> String {
             split.flip_us,
             split.takeover_us,
         ];
-        let other_us = parts.into_iter().fold(one.freeze_us, u64::saturating_sub);
-        let times = [one.freeze_us].into_iter().chain(parts).chain([other_us]);
+        let other_us = parts.into_iter().fold(ended.freeze_us, u64::saturating_sub);
+        let times = [ended.freeze_us].into_iter().chain(parts).chain([other_us]);
         let mut row = vec![
-            format!("{}/{}", one.topic, one.partition),
-            one.target.clone(),
+            format!("{}/{}", ended.topic, ended.partition),
+            ended.target.clone(),
         ];
         row.extend(times.map(|us| match us {
             0 => "-".to_owned(),
@@ -188,15 +189,22 @@ pub(super) fn format_bytes_left<'a>(
     moves: impl Iterator<Item = &'a FullMoveView>,
     count: usize,
 ) -> String {
-    let known: Vec<u64> = moves.filter_map(|one| one.known_bytes_left()).collect();
-    let (bytes, is_whole) = (known.iter().sum(), known.len() >= count);
+    let known: Vec<u64> = moves
+        .filter_map(|move_view| move_view.known_bytes_left())
+        .collect();
+    let bytes = known.iter().sum();
+    let is_whole = known.len() >= count;
     let left = if is_whole || bytes > 0 { " left" } else { "" };
     units::format_partly_known_size(bytes, is_whole) + left
 }
 
 /// Summarizes the running partition moves in one line.
 pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
-    let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
+    let speed: u64 = view
+        .moves
+        .iter()
+        .map(|move_view| move_view.bytes_per_s)
+        .sum();
     let mut text = format!("{} moving, {planned} more planned", view.moves.len());
     if !view.moves.is_empty() {
         text += &format!(
@@ -207,7 +215,11 @@ pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> S
     if speed > 0 {
         text += &format!(" at {}", units::format_rate(speed));
     }
-    if let Some(stuck) = view.moves.iter().find(|one| !one.last_error.is_empty()) {
+    if let Some(stuck) = view
+        .moves
+        .iter()
+        .find(|move_view| !move_view.last_error.is_empty())
+    {
         text.push_str(&format!(
             "; {}/{}: {}",
             stuck.topic, stuck.partition, stuck.last_error
@@ -233,7 +245,7 @@ fn overview(view: &FullMovesView) -> String {
 fn running(moves: &[FullMoveView]) -> String {
     // Show freeze details only while a partition is frozen, which is rare, to keep the table
     // narrow.
-    let frozen = moves.iter().any(|one| one.frozen_for_us > 0);
+    let frozen = moves.iter().any(|move_view| move_view.frozen_for_us > 0);
     let mut heads = vec![
         "partition",
         "from",
@@ -250,28 +262,33 @@ fn running(moves: &[FullMoveView]) -> String {
     heads.extend(frozen.then_some(">frozen"));
     heads.push("last error");
     let mut rows = table_with_headers(&heads);
-    for one in moves {
+    for move_view in moves {
         let mut row = vec![
-            format!("{}/{}", one.topic, one.partition),
-            one.source.clone(),
-            one.target.clone(),
-            one.phase.clone(),
-            one.percent().map_or("-".to_owned(), |p| p.to_string()),
-            units::format_size(one.bytes_done),
-            one.known_bytes_left()
+            format!("{}/{}", move_view.topic, move_view.partition),
+            move_view.source.clone(),
+            move_view.target.clone(),
+            move_view.phase.clone(),
+            move_view
+                .percent()
+                .map_or("-".to_owned(), |p| p.to_string()),
+            units::format_size(move_view.bytes_done),
+            move_view
+                .known_bytes_left()
                 .map_or("-".to_owned(), units::format_size),
-            pace(one),
-            ratio(one),
-            one.passes.to_string(),
-            one.eta_ms().map_or("-".to_owned(), units::format_millis),
+            pace(move_view),
+            ratio(move_view),
+            move_view.passes.to_string(),
+            move_view
+                .eta_ms()
+                .map_or("-".to_owned(), units::format_millis),
         ];
         if frozen {
-            row.push(match one.frozen_for_us {
+            row.push(match move_view.frozen_for_us {
                 0 => "-".to_owned(),
                 us => units::format_millis(us.div_ceil(1_000)),
             });
         }
-        row.push(one.last_error.clone());
+        row.push(move_view.last_error.clone());
         rows.add_row(row);
     }
     render_table(&rows)
@@ -292,32 +309,34 @@ fn finished(moves: &[FullMoveView]) -> String {
         "bottleneck",
     ];
     let mut rows = table_with_headers(&heads);
-    for one in moves {
+    for move_view in moves {
         // A target that restarted before taking ownership has made no catch-up pass, so convergence
         // is unknown.
-        let is_unconverged = one.outcome == "flipped" && one.passes > 0 && !one.converged;
+        let is_unconverged =
+            move_view.outcome == "flipped" && move_view.passes > 0 && !move_view.converged;
         let note = if is_unconverged {
             ", not converged"
         } else {
             ""
         };
-        let freeze = if one.freeze_us == 0 {
+        let freeze = if move_view.freeze_us == 0 {
             "-".to_owned()
         } else {
-            units::format_micros(one.freeze_us)
+            units::format_micros(move_view.freeze_us)
         };
         rows.add_row(vec![
-            format!("{}/{}", one.topic, one.partition),
-            one.source.clone(),
-            one.target.clone(),
-            one.outcome.clone(),
-            units::format_size(one.bytes_done),
-            pace(one),
-            ratio(one),
-            one.passes.to_string(),
-            units::format_millis(one.elapsed_ms),
+            format!("{}/{}", move_view.topic, move_view.partition),
+            move_view.source.clone(),
+            move_view.target.clone(),
+            move_view.outcome.clone(),
+            units::format_size(move_view.bytes_done),
+            pace(move_view),
+            ratio(move_view),
+            move_view.passes.to_string(),
+            units::format_millis(move_view.elapsed_ms),
             freeze,
-            one.bottleneck
+            move_view
+                .bottleneck
                 .map_or("-".to_owned(), |part| part.to_string())
                 + note,
         ]);
@@ -329,7 +348,13 @@ fn finished(moves: &[FullMoveView]) -> String {
 fn copy_times(moves: &[FullMoveView]) -> String {
     let measured: Vec<_> = moves
         .iter()
-        .filter_map(|one| Some((one, one.bottleneck?, CopyTimes::from(one.copy_times?))))
+        .filter_map(|move_view| {
+            Some((
+                move_view,
+                move_view.bottleneck?,
+                CopyTimes::from(move_view.copy_times?),
+            ))
+        })
         .collect();
     if measured.is_empty() {
         return String::new();
@@ -343,10 +368,10 @@ fn copy_times(moves: &[FullMoveView]) -> String {
     let mut heads = vec!["partition", "to", "bottleneck"];
     heads.extend(part_heads.iter().map(String::as_str));
     let mut rows = table_with_headers(&heads);
-    for (one, bottleneck, times) in measured {
+    for (move_view, bottleneck, times) in measured {
         let mut row = vec![
-            format!("{}/{}", one.topic, one.partition),
-            one.target.clone(),
+            format!("{}/{}", move_view.topic, move_view.partition),
+            move_view.target.clone(),
             bottleneck.to_string(),
         ];
         row.extend(parts.iter().map(|&part| match times.part_us(part) {
@@ -368,21 +393,21 @@ fn copy_times(moves: &[FullMoveView]) -> String {
 }
 
 /// Formats the copy rate (B), which is unknown before anything was copied.
-fn pace(one: &MoveView) -> String {
-    match one.bytes_per_s {
+fn pace(move_view: &MoveView) -> String {
+    match move_view.bytes_per_s {
         0 => "-".to_owned(),
         pace => units::format_rate(pace),
     }
 }
 
 /// Formats the ratio of write rate to copy rate (W/B), which is unknown before the first pass.
-fn ratio(one: &MoveView) -> String {
-    if one.bytes_per_s == 0 {
+fn ratio(move_view: &MoveView) -> String {
+    if move_view.bytes_per_s == 0 {
         return "-".to_owned();
     }
     format!(
         "{:.2}",
-        one.write_bytes_per_s as f64 / one.bytes_per_s as f64
+        move_view.write_bytes_per_s as f64 / move_view.bytes_per_s as f64
     )
 }
 
@@ -427,7 +452,8 @@ mod tests {
         frozen.last_error = "no leader could be reached to learn about the flip".into();
         let mut new = moving();
         new.partition = 11;
-        (new.bytes_per_s, new.phase) = (0, "open".into());
+        new.bytes_per_s = 0;
+        new.phase = "open".into();
         let text = running(&[frozen.into(), new.clone().into()]);
         assert!(text.contains("frozen") && text.contains("62 ms"), "{text}");
         for line in text.lines() {
@@ -461,11 +487,11 @@ mod tests {
     #[test]
     fn running_and_finished_moves_name_their_bottleneck_and_unmeasured_ones_name_none() {
         let shown = |times: Option<CopyTimes>| {
-            let mut one = FullMoveView::from(moving());
-            one.bottleneck = times.and_then(|times| times.bottleneck());
-            one.copy_times = times.map(Into::into);
-            let running = FullMovesView::new(vec![one.clone()], Vec::new());
-            let ended = FullMovesView::new(Vec::new(), vec![one]);
+            let mut full = FullMoveView::from(moving());
+            full.bottleneck = times.and_then(|times| times.bottleneck());
+            full.copy_times = times.map(Into::into);
+            let running = FullMovesView::new(vec![full.clone()], Vec::new());
+            let ended = FullMovesView::new(Vec::new(), vec![full]);
             [overview(&running), history(&ended), overview(&ended)].map(|text| {
                 assert!(text.lines().all(|line| line.len() <= 100), "{text}");
                 text.split_whitespace().collect::<Vec<_>>().join(" ")

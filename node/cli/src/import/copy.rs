@@ -51,7 +51,8 @@ impl PartitionImport<'_> {
             self.target.resolve_unconfirmed_records().await?;
             self.target.save_checkpoint()?;
         }
-        let (oldest, end) = (self.partition.oldest_offset, self.partition.high_watermark);
+        let oldest = self.partition.oldest_offset;
+        let end = self.partition.high_watermark;
         let position = &mut self.target.position;
         if position.next > end {
             let why = format!(
@@ -110,7 +111,7 @@ impl PartitionImport<'_> {
         step: &[u64],
         owner: &mut String,
     ) -> CliResult<(Vec<ImportReadOutcome>, CliResult)> {
-        let is_json = |read: &ImportReadOutcome| matches!(read, ImportReadOutcome::Found(one) if one.form == ImportedPayloadFidelity::Json);
+        let is_json = |read: &ImportReadOutcome| matches!(read, ImportReadOutcome::Found(record) if record.form == ImportedPayloadFidelity::Json);
         for _ in 0..MOVES_MAX {
             let route = self.owners.route_to_owner(owner, self.topic).await?;
             let source = match &route {
@@ -127,7 +128,9 @@ impl PartitionImport<'_> {
                         .fetch_topic(&self.topic.name)
                         .await?
                         .partition_stats;
-                    now.retain(|one| one.index == self.partition.index && one.owner_node != *owner);
+                    now.retain(|stats| {
+                        stats.index == self.partition.index && stats.owner_node != *owner
+                    });
                     if let Some(moved) = now.pop() {
                         *owner = moved.owner_node;
                         continue;
@@ -159,7 +162,8 @@ impl PartitionImport<'_> {
         source: &ImportSourceClient,
         step: &[u64],
     ) -> (Vec<ImportReadOutcome>, CliResult) {
-        let (name, index) = (&self.topic.name, self.partition.index);
+        let name = &self.topic.name;
+        let index = self.partition.index;
         let mut answers = futures::stream::iter(step)
             .map(|&offset| source.fetch_record(name, index, offset, self.args.json_strings))
             .buffered(CONCURRENT_IMPORT_READS);
@@ -174,7 +178,8 @@ impl PartitionImport<'_> {
     }
 
     async fn store(&mut self, reads: impl Iterator<Item = (u64, ImportReadOutcome)>) -> CliResult {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for (offset, read) in reads {
             if let Some(item) = self.admit(offset, read) {
                 if bytes + item.record.bytes() > BATCH_MAX_BYTES {

@@ -103,7 +103,8 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
 
 /// The bytes up to the closing quote of a Go string, and what follows it.
 fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let (mut bytes, mut text) = (quoted.iter(), Vec::new());
+    let mut bytes = quoted.iter();
+    let mut text = Vec::new();
     let hex = |bytes: &mut std::slice::Iter<'_, u8>, digits| {
         (0..digits).try_fold(0, |sum, _| {
             Some(sum << 4 | char::from(*bytes.next()?).to_digit(16)?)
@@ -120,7 +121,7 @@ fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
                 }
                 letter => {
                     // These escape letters stand for the ASCII codes from 7 on.
-                    let control = b"abtnvfr".iter().position(|&one| one == letter);
+                    let control = b"abtnvfr".iter().position(|&escape| escape == letter);
                     text.push(control.map_or(letter, |at| 7 + at as u8));
                 }
             },
@@ -147,11 +148,15 @@ fn is_json(bytes: &[u8]) -> bool {
 }
 
 fn nesting(json: &[u8]) -> usize {
-    let (mut bytes, mut in_string) = (json.iter(), false);
-    let (mut depth, mut deepest) = (0usize, 0);
+    let mut bytes = json.iter();
+    let mut in_string = false;
+    let mut depth = 0usize;
+    let mut deepest = 0;
     while let Some(byte) = bytes.next() {
         match byte {
-            b'\\' => drop(bytes.next()),
+            b'\\' => {
+                bytes.next();
+            }
             b'"' => in_string = !in_string,
             b'[' | b'{' if !in_string => depth += 1,
             b']' | b'}' if !in_string => depth = depth.saturating_sub(1),

@@ -81,13 +81,13 @@ impl ImportReport {
 
     pub(super) fn add_deleted_partitions(&mut self, partitions: Vec<AbandonedPartitionImport>) {
         self.skipped
-            .extend(partitions.into_iter().map(|one| Skipped {
-                partition: Some(one.index),
+            .extend(partitions.into_iter().map(|partition| Skipped {
+                partition: Some(partition.index),
                 ..Skipped::new(
-                    &one.topic,
+                    &partition.topic,
                     format!(
                         "the source has deleted the topic, with {} that had not come over",
-                        count_with_noun(one.records, "record", "records")
+                        count_with_noun(partition.records, "record", "records")
                     ),
                     "they cannot be imported any more, and later runs do not list them",
                 )
@@ -211,9 +211,12 @@ impl ImportReport {
             count_with_noun(self.topics, "topic", "topics"),
             self.gone
         ))?;
-        for alike in self.skipped.chunk_by(|one, next| one.hint == next.hint) {
-            for one in alike {
-                out.write_line(format_args!("skipped {one}"))?;
+        for alike in self
+            .skipped
+            .chunk_by(|previous, next| previous.hint == next.hint)
+        {
+            for skipped in alike {
+                out.write_line(format_args!("skipped {skipped}"))?;
             }
             out.write_line(format_args!("  hint: {}", alike[0].hint))?;
         }

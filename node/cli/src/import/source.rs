@@ -206,9 +206,10 @@ impl ImportSourceClient {
     async fn call(&self, path: &str) -> CliResult<(u16, Vec<u8>)> {
         let mut tries = 0;
         loop {
-            let (this, asked) = (self.clone(), path.to_owned());
+            let client = self.clone();
+            let asked = path.to_owned();
             tries += 1;
-            let answer = tokio::task::spawn_blocking(move || this.fetch(&asked)).await;
+            let answer = tokio::task::spawn_blocking(move || client.fetch(&asked)).await;
             let pause = match answer.map_err(|error| self.request_error(error))? {
                 Ok((500, _)) if tries < TRIES => SHORT_PAUSE,
                 // 204 and 421 come while a partition changes its owner.
@@ -245,7 +246,8 @@ impl ImportSourceClient {
             #[serde(default)]
             next_page_token: String,
         }
-        let (mut names, mut token) = (Vec::new(), String::new());
+        let mut names = Vec::new();
+        let mut token = String::new();
         for _ in 0..narad_core::defaults::TOPICS_MAX {
             let query =
                 serde_urlencoded::to_string([("page_token", &token)]).expect("a pair of texts");
@@ -292,8 +294,8 @@ impl ImportSourceClient {
             (404, _) => return Ok(None),
             answer => self.parse(&path, answer)?,
         };
-        topic.partition_stats.sort_by_key(|one| one.index);
-        let indexes = topic.partition_stats.iter().map(|one| one.index);
+        topic.partition_stats.sort_by_key(|stats| stats.index);
+        let indexes = topic.partition_stats.iter().map(|stats| stats.index);
         if topic.name != name || !indexes.eq(0..topic.partitions) {
             return Err(
                 self.request_error(format!("it does not describe every partition of {name:?}"))

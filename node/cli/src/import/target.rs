@@ -105,12 +105,14 @@ impl ImportPartitionWriter<'_> {
             ..ProducerOptions::default()
         };
         let producer = self.session.producer(&self.topic.name, options);
-        let (mut receipts, partition) = (Vec::new(), Some(PartitionIndex(self.index)));
+        let mut receipts = Vec::new();
+        let partition = Some(PartitionIndex(self.index));
         for item in batch {
             receipts.push(producer.send(item.record.clone(), partition).await?);
         }
         producer.flush().await;
-        let (position, mut failure) = (&mut self.position, None);
+        let position = &mut self.position;
+        let mut failure = None;
         for (item, receipt) in batch.iter().zip(receipts) {
             match receipt.await {
                 Ok(produced) => {
@@ -138,7 +140,8 @@ impl ImportPartitionWriter<'_> {
 
     /// Finds out which of the `sent` records have arrived, and returns how many.
     pub(super) async fn resolve_unconfirmed_records(&mut self) -> CliResult<u64> {
-        let (count, until) = (self.position.sent.len(), Instant::now() + GIVE_UP);
+        let count = self.position.sent.len();
+        let until = Instant::now() + GIVE_UP;
         let mut first_look = None;
         while !self.position.sent.is_empty() {
             match self.look().await {
@@ -168,22 +171,27 @@ impl ImportPartitionWriter<'_> {
     /// Searches the destination partition, and removes the records found there from the unconfirmed
     /// set `sent`.
     async fn look(&mut self) -> Result<(), WireError> {
-        let (name, position) = (&self.topic.name, &mut self.position);
+        let name = &self.topic.name;
+        let position = &mut self.position;
         let topic = self.session.describe_topic(name).await?;
         let partition = topic.partitions.get(self.index as usize);
-        let end = partition.filter(|one| one.known).map(|one| one.hwm);
+        let end = partition
+            .filter(|partition| partition.known)
+            .map(|partition| partition.hwm);
         let end = end.ok_or_else(|| WireFault::new(ErrorCode::Unavailable, "the owner is away"))?;
         if end <= position.end_here {
             return Ok(());
         }
-        let (index, from) = (PartitionIndex(self.index), Offset(position.end_here));
+        let index = PartitionIndex(self.index);
+        let from = Offset(position.end_here);
         let mut replay = self.session.replay(name, index, from, Some(Offset(end)));
         while !position.sent.is_empty()
             && let Some(batch) = replay.next().await?
         {
             for found in batch.records {
                 let digest = digest(&found.record);
-                if let Some((&offset, _)) = position.sent.iter().find(|(_, one)| **one == digest) {
+                if let Some((&offset, _)) = position.sent.iter().find(|(_, sent)| **sent == digest)
+                {
                     position.sent.remove(&offset);
                 }
             }

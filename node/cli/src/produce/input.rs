@@ -178,10 +178,8 @@ impl ProduceArgs {
         line_names: LineNames,
         into: &mut Vec<(u64, Record)>,
     ) -> CliResult {
-        let (mut reader, extras) = (
-            CheckedJsonParser::new(line_names),
-            self.optional_record_fields()?,
-        );
+        let mut reader = CheckedJsonParser::new(line_names);
+        let extras = self.optional_record_fields()?;
         for (number, line) in (batch.first..).zip(batch.values) {
             if self.is_plain() {
                 let key = self.key.clone().map(String::into_bytes);

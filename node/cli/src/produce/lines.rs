@@ -176,7 +176,8 @@ fn read<R: Read>(
         first: 1,
         ..InputLineBatch::default()
     };
-    let (mut line, mut bytes) = (0_u64, 0);
+    let mut line = 0_u64;
+    let mut bytes = 0;
     loop {
         let mut value = Vec::new();
         let bound = bounds.record_max as u64 + 2;

@@ -52,8 +52,10 @@ impl RefusedRecords {
 
 /// Formats ascending record numbers as ranges, as in `records 2, 4 to 7`.
 fn named(numbers: &[u64]) -> String {
-    let mut runs = numbers.chunk_by(|one, next| one + 1 == *next);
-    let mut shown: Vec<String> = (runs.by_ref().take(NAMED_MAX.1))
+    let mut runs = numbers.chunk_by(|previous, next| previous + 1 == *next);
+    let mut shown: Vec<String> = runs
+        .by_ref()
+        .take(NAMED_MAX.1)
         .map(|run| match run {
             [first, .., last] => format!("{first} to {last}"),
             _ => run[0].to_string(),

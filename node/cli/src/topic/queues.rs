@@ -63,7 +63,8 @@ pub struct RecordLocationArgs {
 
 /// A message for each node that did not execute the command.
 pub(crate) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<Item = String> {
-    let sentence = |one: &Unreached| format!("{} is left out: {}", one.node, one.reason);
+    let sentence =
+        |unreached: &Unreached| format!("{} is left out: {}", unreached.node, unreached.reason);
     unreached.iter().map(sentence)
 }
 
@@ -81,10 +82,8 @@ fn purged_records(view: &PurgeView) -> String {
 
 /// Tells the user which dedup ids and related records a purge does not remove.
 async fn note_relatives(session: &CliSession, name: &str, forget_ids: bool) -> CliResult {
-    let (topic, progress) = (
-        session.locate(name).await?.topic,
-        ProgressDisplay::new(session.json),
-    );
+    let topic = session.locate(name).await?.topic;
+    let progress = ProgressDisplay::new(session.json);
     if !forget_ids && !topic.all_settings.dedup_until_done {
         progress.print_notice("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
     }
@@ -172,11 +171,9 @@ pub(super) async fn run_purge_command(
 }
 
 pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) -> CliResult {
-    let (name, id, key) = (
-        &args.name,
-        &args.dedup_id,
-        args.key.as_deref().map(str::as_bytes),
-    );
+    let name = &args.name;
+    let id = &args.dedup_id;
+    let key = args.key.as_deref().map(str::as_bytes);
     let outcome = session
         .cancel_in(name, args.partition, id.as_bytes(), key)
         .await?;
@@ -252,7 +249,9 @@ pub(super) async fn run_redrive_one_command(
     session: &CliSession,
     args: &RecordLocationArgs,
 ) -> CliResult {
-    let (name, partition, offset) = (&args.name, args.partition, args.offset);
+    let name = &args.name;
+    let partition = args.partition;
+    let offset = args.offset;
     let to = session.redrive_job(name, partition, offset).await?;
     print_result(
         session.json,
@@ -284,26 +283,26 @@ fn consumers_table(view: &ConsumersView) -> String {
         ">last call",
     ];
     let mut rows = table_with_headers(&heads);
-    for one in &view.consumers {
+    for consumer in &view.consumers {
         let oldest = [
-            units::format_millis(one.oldest_lease_ms),
-            one.oldest_partition.to_string(),
-            one.oldest_offset.to_string(),
+            units::format_millis(consumer.oldest_lease_ms),
+            consumer.oldest_partition.to_string(),
+            consumer.oldest_offset.to_string(),
         ];
         let mut row = Vec::from(lease_holder_table_cells([
-            &one.name,
-            &one.user,
-            &one.address,
+            &consumer.name,
+            &consumer.user,
+            &consumer.address,
         ]));
-        row.push(units::format_count(one.held));
-        row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
+        row.push(units::format_count(consumer.held));
+        row.extend(oldest.map(|cell| if consumer.held > 0 { cell } else { "-".into() }));
         // No node has seen a call of a consumer without an address.
         let calls = [
-            format!("{:.1}", one.acks_per_s),
-            units::format_millis(one.idle_ms),
+            format!("{:.1}", consumer.acks_per_s),
+            units::format_millis(consumer.idle_ms),
         ];
         row.extend(calls.map(|cell| {
-            if one.address.is_empty() {
+            if consumer.address.is_empty() {
                 "-".into()
             } else {
                 cell

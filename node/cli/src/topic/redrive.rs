@@ -135,19 +135,20 @@ async fn store(
     leased: Vec<(RedriveRecordAction, Delivery<Record>)>,
     moved: &mut [u64],
 ) -> CliResult {
-    let (mut producers, mut receipts) = (BTreeMap::new(), Vec::new());
+    let mut producers = BTreeMap::new();
+    let mut receipts = Vec::new();
     let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
     for (fate, Delivery { record, lease, .. }) in leased {
         let (topic, partition, record, is_plain) = if let RedriveRecordAction::Move(index) = fate {
             moved[index] += 1;
             let to = &plan.to[index];
-            let one = RedriveRecord::new(
+            let moving = RedriveRecord::new(
                 record,
                 &to.name,
                 to.partitions.len(),
                 plan.skips_child_topic_delay(to),
             );
-            (to, one.partition, one.record, !one.needs_hand_over)
+            (to, moving.partition, moving.record, !moving.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
             // Drop the dedup id, or the copy would be discarded as a duplicate of the original,
@@ -177,7 +178,9 @@ async fn store(
         let stored = session
             .produce_salvaged_full(topic, &records, partition)
             .await?;
-        stored.into_iter().try_for_each(|one| one.map(drop))?;
+        stored
+            .into_iter()
+            .try_for_each(|outcome| outcome.map(drop))?;
     }
     for receipt in receipts {
         receipt.await?;
@@ -193,7 +196,8 @@ async fn drive(
     held: &mut Vec<Lease>,
 ) -> CliResult<Vec<u64>> {
     let from = &plan.from.name;
-    let (mut moved, mut renewed) = (vec![0; plan.to.len()], Instant::now());
+    let mut moved = vec![0; plan.to.len()];
+    let mut renewed = Instant::now();
     while moved.iter().sum::<u64>() < plan.wanted {
         if renewed.elapsed() >= RENEW_EVERY {
             renewed = Instant::now();
@@ -203,19 +207,23 @@ async fn drive(
                 session.settle_once(from, leases, extend).await?;
             }
         }
-        let fate = |one: &Delivery<Record>| {
-            plan.action_for_record(one.lease.partition, one.lease.offset, &one.record)
+        let fate = |delivery: &Delivery<Record>| {
+            plan.action_for_record(
+                delivery.lease.partition,
+                delivery.lease.offset,
+                &delivery.record,
+            )
         };
         let (stay, go): (Vec<_>, Vec<_>) = session
             .consume_to_redrive(from, BATCH)
             .await?
             .into_iter()
-            .map(|one| (fate(&one), one))
+            .map(|delivery| (fate(&delivery), delivery))
             .partition(|(fate, _)| *fate == RedriveRecordAction::Hold);
         if stay.is_empty() && go.is_empty() {
             break;
         }
-        held.extend(stay.iter().chain(&go).map(|(_, one)| one.lease));
+        held.extend(stay.iter().chain(&go).map(|(_, delivery)| delivery.lease));
         let first = held.len() - go.len();
         store(session, plan, go, &mut moved).await?;
         if first < held.len() {
@@ -307,24 +315,25 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
     }
     let touches = plan.describe_side_effects();
     super::removal::print_side_effects(session, &touches);
-    let (moved, each, verb) = if args.dry_run {
-        let each = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());
-        (plan.expected, each.collect(), "would go")
+    let (moved, counts, verb) = if args.dry_run {
+        let counts = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());
+        (plan.expected, counts.collect(), "would go")
     } else {
-        let each = carry_out(session, &plan).await?;
-        (Count::Exactly(each.iter().sum()), each, "went")
+        let counts = carry_out(session, &plan).await?;
+        (Count::Exactly(counts.iter().sum()), counts, "went")
     };
     let names = plan.to.iter().map(|topic| &topic.name);
-    let each: BTreeMap<_, _> = names
-        .zip(each)
+    let by_topic: BTreeMap<_, _> = names
+        .zip(counts)
         .filter(|(_, records)| *records > 0)
         .collect();
-    let (to, waiting) = (plan.destination_names(|count| count.moves), plan.waiting);
+    let to = plan.destination_names(|count| count.moves);
+    let waiting = plan.waiting;
     print_result(
         session.json,
         &serde_json::json!({
             "to": to, "waiting": waiting, "records": moved.records(), "exact": matches!(moved, Count::Exactly(_)),
-            "dry_run": args.dry_run, "touches": touches, "records_by_topic": each,
+            "dry_run": args.dry_run, "touches": touches, "records_by_topic": by_topic,
         }),
         format_args!("{moved} of {waiting} records {verb} to {to}"),
     )?;

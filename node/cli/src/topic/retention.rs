@@ -12,8 +12,11 @@ use narad_wire::view::{Count, Expiring, Retention, Settings};
 
 async fn refuse_to_end_backlog(session: &CliSession, name: &str) -> CliResult {
     let topic = session.describe_topic(name).await?;
-    let unacked = Count::sum(&topic, |one| one.waiting() + one.backlog.in_flight);
-    let is_empty = unacked.records() == 0 && topic.partitions.iter().all(|one| one.known);
+    let unacked = Count::sum(&topic, |partition| {
+        partition.waiting() + partition.backlog.in_flight
+    });
+    let is_empty =
+        unacked.records() == 0 && topic.partitions.iter().all(|partition| partition.known);
     if is_empty || topic.all_settings.feed_only {
         return Ok(());
     }
@@ -56,14 +59,16 @@ pub(super) async fn refuse_unaccepted_data_loss(
         topic
             .partitions
             .iter()
-            .filter_map(|one| one.expiring)
+            .filter_map(|partition| partition.expiring)
             .map(of)
             .fold(0, u64::saturating_add)
     };
     let silent = topic
         .partitions
         .iter()
-        .filter(|one| one.expiring.is_none() && !(one.known && one.start == one.hwm))
+        .filter(|partition| {
+            partition.expiring.is_none() && !(partition.known && partition.start == partition.hwm)
+        })
         .count();
     if sum(|of| of.records) == 0 && silent == 0 {
         return Ok(());

@@ -27,8 +27,8 @@ pub(super) fn spread(topic: &TopicView) -> String {
     for partition in &topic.partitions {
         *owners.entry(&partition.owner).or_default() += 1;
     }
-    let each: Vec<String> = owners.iter().map(|(id, n)| format!("{id} {n}")).collect();
-    each.join(", ")
+    let shares: Vec<String> = owners.iter().map(|(id, n)| format!("{id} {n}")).collect();
+    shares.join(", ")
 }
 
 pub(super) fn topics_table(topics: &[FullTopicView]) -> String {
@@ -40,7 +40,7 @@ pub(super) fn topics_table(topics: &[FullTopicView]) -> String {
 
 fn topic_row(topic: &FullTopicView) -> Vec<String> {
     let partitions = || topic.partitions.iter();
-    let more = if partitions().all(|one| one.known) {
+    let more = if partitions().all(|partition| partition.known) {
         ""
     } else {
         "+?"
@@ -53,8 +53,8 @@ fn topic_row(topic: &FullTopicView) -> Vec<String> {
         topic.partitions.len().to_string(),
         sum(&PartitionView::unfinished),
     ];
-    row.extend((0..STATES.len()).map(|state| sum(&|one| count_states(one)[state])));
-    let moving = partitions().filter(|one| !one.target.is_empty());
+    row.extend((0..STATES.len()).map(|state| sum(&|partition| count_states(partition)[state])));
+    let moving = partitions().filter(|partition| !partition.target.is_empty());
     row.extend([
         units::format_count(topic.failures) + more,
         moving.count().to_string(),
@@ -81,7 +81,9 @@ pub(super) fn partitions_table(topic: &TopicView) -> String {
 
 fn partition_row(partition: &PartitionView) -> Vec<String> {
     let offsets = [partition.start, partition.frontier, partition.hwm];
-    let figures = (offsets.map(units::format_count).into_iter())
+    let figures = offsets
+        .map(units::format_count)
+        .into_iter()
         .chain([units::format_size(partition.bytes)])
         .chain(count_states(partition).map(units::format_count));
     let mut row = vec![
@@ -107,7 +109,8 @@ mod tests {
             target: "n2".into(),
             ..PartitionView::default()
         };
-        (partition.backlog.blocked, partition.backlog.spent) = (1_000_000, 1_000_000);
+        partition.backlog.blocked = 1_000_000;
+        partition.backlog.spent = 1_000_000;
         let topic = TopicView {
             name: "mails".into(),
             parent: "events".into(),

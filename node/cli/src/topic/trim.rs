@@ -16,12 +16,15 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
     // Describing the topic waits until a partition that has just moved is open at its new owner.
     let epochs = async || {
         let topic = session.describe_topic(name).await?;
-        CliResult::Ok(Vec::from_iter(topic.partitions.iter().map(|one| one.epoch)))
+        CliResult::Ok(Vec::from_iter(
+            topic.partitions.iter().map(|partition| partition.epoch),
+        ))
     };
-    let (mut before, mut trimmed) = (epochs().await?, Vec::new());
+    let mut before = epochs().await?;
+    let mut trimmed = Vec::new();
     for _ in 0..TRIM_ROUNDS_MAX {
         let nodes = session.locate(name).await?.nodes;
-        let each = nodes.into_iter().map(async |node| {
+        let calls = nodes.into_iter().map(async |node| {
             let outcome = async {
                 session
                     .trim_topic(session.address_of(&node).await?, name)
@@ -32,16 +35,15 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
                 .map_err(|error| prefix_error_with_node(&node.id, error))
         });
         trimmed.retain(Result::is_ok);
-        trimmed.extend(join_all(each).await);
+        trimmed.extend(join_all(calls).await);
         match epochs().await {
             Ok(now) if now != before => before = now,
             _ => break,
         }
     }
-    let (records, bytes) = trimmed
-        .iter()
-        .flatten()
-        .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    let (records, bytes) = trimmed.iter().flatten().fold((0, 0), |sum, deleted| {
+        (sum.0 + deleted.0, sum.1 + deleted.1)
+    });
     let text = format!(
         "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
         count_with_noun(

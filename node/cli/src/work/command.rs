@@ -242,8 +242,11 @@ fn watch(
 ) -> (String, Option<i32>) {
     let mut errors = Some(errors);
     let mut end = None;
-    let (mut buffer, mut last) = (vec![0; READ_BYTES], LastLine::default());
-    let (mut exited, mut exit_time, mut is_over) = (Some(exited), None::<Instant>, false);
+    let mut buffer = vec![0; READ_BYTES];
+    let mut last = LastLine::default();
+    let mut exited = Some(exited);
+    let mut exit_time = None::<Instant>;
+    let mut is_over = false;
     let mut last_reads = LAST_READS_MAX;
     while last_reads > 0 {
         let timeout = exit_time.map_or(PollTimeout::NONE, |_| LOOK_MS.into());

@@ -30,7 +30,8 @@ struct Process {
 
 impl Process {
     fn read(id: impl Display) -> Option<Self> {
-        let (mut path, mut bytes) = ([0; 32], [0; 1_024]);
+        let mut path = [0; 32];
+        let mut bytes = [0; 1_024];
         write!(&mut path[..], "/proc/{id}/stat").ok()?;
         let path = CStr::from_bytes_until_nul(&path).ok()?;
         let count = read(open(path, OFlag::O_RDONLY, Mode::empty()).ok()?, &mut bytes).ok()?;
@@ -116,7 +117,8 @@ pub(super) fn for_each_number(directory: &CStr, mut visit: impl FnMut(i32, RawFd
     ) else {
         return;
     };
-    let (fd, mut buffer) = (listing.as_raw_fd(), [0_u8; 4_096]);
+    let fd = listing.as_raw_fd();
+    let mut buffer = [0_u8; 4_096];
     loop {
         // SAFETY: the kernel writes at most the buffer's length. The C library's `opendir` would
         // allocate.

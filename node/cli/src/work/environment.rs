@@ -43,11 +43,13 @@ fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     // `narad.reason`.
     headers.sort_by_key(|(name, _)| !name.starts_with(RESERVED_HEADER_PREFIX));
     let headers = headers.into_iter().map(|(name, value)| {
-        let name = name.replace(|one: char| !one.is_ascii_alphanumeric(), "_");
+        let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         (format!("HEADER_{}", name.to_ascii_uppercase()), value)
     });
     let key = record.key.as_deref().map(|key| ("KEY".to_owned(), key));
-    let (mut variables, mut taken, mut omitted) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let mut variables = BTreeMap::new();
+    let mut taken = BTreeSet::new();
+    let mut omitted = Vec::new();
     for (name, value) in key.into_iter().chain(headers) {
         let (prefix, value) = if value.contains(&0) {
             let digits = value.iter().map(|byte| format!("{byte:02x}"));

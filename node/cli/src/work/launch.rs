@@ -30,7 +30,8 @@ const F_SETSIG: libc::c_int = 10;
 /// strings. A zero ends each of the last two lists.
 pub(super) fn write_call(file: &[u8], args: &[&[u8]], variables: &[&[u8]]) -> io::Result<File> {
     let listed = [file].into_iter().chain(args.iter().copied()).map(Some);
-    let listed = (listed.chain([None]))
+    let listed = listed
+        .chain([None])
         .chain(variables.iter().copied().map(Some))
         .chain([None]);
 

@@ -54,7 +54,9 @@ fn exports(addr: &str, certs_dir: Option<&Path>, node_id: &str) -> String {
 }
 
 pub(super) fn print_banner(config: &Config) {
-    let (addr, http, dir) = (&config.addr, &config.http_addr, config.data_dir.display());
+    let addr = &config.addr;
+    let http = &config.http_addr;
+    let dir = config.data_dir.display();
     let exports = exports(
         addr,
         config.security.certs_dir.as_deref(),

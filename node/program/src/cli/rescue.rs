@@ -30,10 +30,8 @@ fn write_as_owner_of(path: &Path) {
     if !geteuid().is_root() || owner.uid() == 0 {
         return;
     }
-    let (group, user) = (
-        setfsgid(Gid::from_raw(owner.gid())),
-        setfsuid(Uid::from_raw(owner.uid())),
-    );
+    let group = setfsgid(Gid::from_raw(owner.gid()));
+    let user = setfsuid(Uid::from_raw(owner.uid()));
     if std::fs::read_dir(path).is_err() {
         setfsuid(user);
         setfsgid(group);
@@ -91,7 +89,8 @@ async fn refuse_beside_leader(
 }
 
 async fn make_only_voter(dir: &DataDir) -> CliResult {
-    let (root, id) = (dir.path(), dir.node_id().as_str());
+    let root = dir.path();
+    let id = dir.node_id().as_str();
     // Write the marker file first: it has no effect until the node is the only voter.
     restored::set_quorum_recovered(root, true).map_err(unusable)?;
     let note = |standing: &Standing| {
@@ -115,7 +114,9 @@ async fn make_only_voter(dir: &DataDir) -> CliResult {
 /// [`CliError`]; then nothing was changed.
 pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResult {
     let dir = hold(&args.dir)?;
-    let (id, accept, as_json) = (dir.node_id().as_str(), args.accept_loss, global.json);
+    let id = dir.node_id().as_str();
+    let accept = args.accept_loss;
+    let as_json = global.json;
     let standing = super::executor("recover")?.run(async {
         narad_storage::prepare_executor(dir.path())
             .await
@@ -190,10 +191,8 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 /// # Errors
 /// [`CliError`]; what was not handed over is still on the disk.
 pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
-    let (as_json, (servers, credentials)) = (
-        global.json,
-        narad_cli::resolve_servers_and_credentials(global)?,
-    );
+    let as_json = global.json;
+    let (servers, credentials) = narad_cli::resolve_servers_and_credentials(global)?;
     super::uring()?;
     let dir = hold(&args.dir)?;
     let handed = salvage::resend_removed_node_records(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {

@@ -60,10 +60,8 @@ fn not_vacant(error: DataDirError) -> CliError {
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
-    let (copying, paths) = (
-        DirectoryCopy::begin(from, &to.join(STAGE))?,
-        list_recursively(from)?,
-    );
+    let copying = DirectoryCopy::begin(from, &to.join(STAGE))?;
+    let paths = list_recursively(from)?;
     private::restrict_to_owner(to);
     let files = paths.iter().flat_map(|path| path.metadata());
     copying.check_free_space(files.map(|file| file.len()))?;
@@ -124,7 +122,8 @@ fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io:
 }
 
 pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResult {
-    let (from, to) = (&args.backup, &std::path::absolute(&args.data_dir)?);
+    let from = &args.backup;
+    let to = &std::path::absolute(&args.data_dir)?;
     if !from.join("node.json").is_file() || from.extension().is_some_and(|end| end == "partial") {
         return Err(CliError::usage(
             format!("{} is no finished backup of a node", from.display()),

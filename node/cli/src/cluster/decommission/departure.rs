@@ -20,10 +20,12 @@ pub(super) struct DamageFoundByMoves(BTreeMap<(String, u32), FullMoveView>);
 
 impl DamageFoundByMoves {
     pub(super) fn add_moves_off_node(&mut self, node: &str, view: &FullMovesView) {
-        for one in view.finished.iter().chain(&view.moves) {
-            if one.source == node && !one.damage.is_empty() {
-                self.0
-                    .insert((one.topic.clone(), one.partition), one.clone());
+        for move_view in view.finished.iter().chain(&view.moves) {
+            if move_view.source == node && !move_view.damage.is_empty() {
+                self.0.insert(
+                    (move_view.topic.clone(), move_view.partition),
+                    move_view.clone(),
+                );
             }
         }
     }

@@ -117,7 +117,7 @@ const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
 fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
-    let done = moves.moves.iter().map(|one| one.bytes_done).sum();
+    let done = moves.moves.iter().map(|running| running.bytes_done).sum();
     (
         member.owned,
         member.inbound,
@@ -156,7 +156,8 @@ impl<'a> Drain<'a> {
     /// Records a poll without a leader, which says nothing about the drain. Fails if there is no
     /// leader for too long.
     fn unconfirmed(&mut self, now: Instant) -> CliResult {
-        (self.stuck, self.last) = (None, None);
+        self.stuck = None;
+        self.last = None;
         let since = *self.unled.get_or_insert(now);
         if now - since < STUCK_AFTER {
             return Ok(());
@@ -326,7 +327,10 @@ fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> S
         member.id, member.owned, member.outbound
     );
     if member.outbound > 0 {
-        let own = moves.moves.iter().filter(|one| one.source == member.id);
+        let own = moves
+            .moves
+            .iter()
+            .filter(|running| running.source == member.id);
         text += &format!(" ({})", format_bytes_left(own, member.outbound as usize));
     }
     if member.owned > 0 {
@@ -415,7 +419,8 @@ mod tests {
                 largest: 5 << 30,
                 roomiest: Some((NodeId("n2".into()), room)),
             };
-            let (held, holds) = (hold.to_string(), vec![(&hold).into()]);
+            let held = hold.to_string();
+            let holds = vec![(&hold).into()];
             trace(
                 &MemberView {
                     held,

@@ -60,10 +60,10 @@ fn bytes_left(member: &MemberView, plan: &PlanView, moves: &FullMovesView) -> Op
     let mut own = BTreeMap::new();
     let planned = plan.steps.iter().chain(&plan.later);
     let planned = planned.map(|step| (&step.from, (&step.topic, step.partition), 0, step.bytes));
-    let running = moves.moves.iter().filter(|one| one.source == member.id);
-    let running = running.filter_map(|one| {
-        let key = (&one.topic, one.partition);
-        Some((&one.source, key, one.bytes_done, one.known_bytes_left()?))
+    let running = moves.moves.iter().filter(|view| view.source == member.id);
+    let running = running.filter_map(|view| {
+        let key = (&view.topic, view.partition);
+        Some((&view.source, key, view.bytes_done, view.known_bytes_left()?))
     });
     for (source, key, done, left) in planned.chain(running) {
         if *source != member.id || own.insert(key, left).is_none() {
@@ -110,12 +110,13 @@ impl DrainPace {
             self.samples.clear();
             self.limit = limit;
         }
-        let mut own = moves.moves.iter().filter(|one| one.source == member.id);
+        let mut own = moves.moves.iter().filter(|view| view.source == member.id);
         let steps = own
             .clone()
-            .map(|one| one.bytes_left.min(PROGRESS_STEP_BYTES));
+            .map(|view| view.bytes_left.min(PROGRESS_STEP_BYTES));
         let step = Duration::from_millis(self.throttled_ms(steps.sum())).min(PROGRESS_STEP_MAX);
-        let are_all_failing = own.clone().count() > 0 && own.all(|one| !one.last_error.is_empty());
+        let are_all_failing =
+            own.clone().count() > 0 && own.all(|view| !view.last_error.is_empty());
         let eta_ms = going.and_then(|bytes| {
             let work = bytes.saturating_add(u64::from(member.owned) * self.partition_weight());
             let has_shrunk = self.samples.back().is_none_or(|&(_, last)| work < last);
@@ -147,11 +148,14 @@ impl DrainPace {
         while self
             .samples
             .get(1)
-            .is_some_and(|one| is_older(one, MEASURE_MAX))
+            .is_some_and(|sample| is_older(sample, MEASURE_MAX))
         {
             self.samples.pop_front();
         }
-        let earlier = self.samples.iter().rfind(|one| is_older(one, STANDSTILL));
+        let earlier = self
+            .samples
+            .iter()
+            .rfind(|sample| is_older(sample, STANDSTILL));
         if earlier.is_some_and(|&(_, before)| before <= work) {
             return None;
         }
@@ -159,7 +163,7 @@ impl DrainPace {
         let oldest = self
             .samples
             .front()
-            .filter(|one| is_older(one, MEASURE_MIN));
+            .filter(|sample| is_older(sample, MEASURE_MIN));
         match oldest {
             Some(&(at, before)) if before > work => {
                 let span_ms = u64::try_from((now - at - step).as_millis()).unwrap_or(u64::MAX);

@@ -161,7 +161,8 @@ impl<'a> RedrivePlan<'a> {
             stuck: None,
         };
         let mut scans = plan.scan_all(session).await?;
-        let (mut closed, mut is_any_open) = (plan.closed.clone(), false);
+        let mut closed = plan.closed.clone();
+        let mut is_any_open = false;
         for (index, to) in plan
             .to
             .iter()
@@ -201,7 +202,9 @@ impl<'a> RedrivePlan<'a> {
 
     async fn scan_all(&mut self, session: &CliSession) -> CliResult<Vec<Scan>> {
         self.shares = vec![RedriveDestinationCounts::default(); self.to.len()];
-        (self.without_destination, self.too_large, self.behind_key) = (0, 0, 0);
+        self.without_destination = 0;
+        self.too_large = 0;
+        self.behind_key = 0;
         let mut scans = Vec::new();
         for partition in self.from.partitions.clone() {
             scans.push(self.scan(session, &partition).await?);
@@ -272,7 +275,8 @@ impl<'a> RedrivePlan<'a> {
     }
 
     async fn scan(&mut self, session: &CliSession, partition: &PartitionView) -> CliResult<Scan> {
-        let (name, settings) = (&self.from.name, &self.from.settings);
+        let name = &self.from.name;
+        let settings = &self.from.settings;
         if !partition.known {
             return Err(CliError::new(
                 "unavailable",
@@ -292,13 +296,14 @@ impl<'a> RedrivePlan<'a> {
         let mut scan = Scan::default();
         // For an ordered topic: the keys of the records that are not redriven, and how many records
         // they block.
-        let (mut held_keys, mut behind) = (HashSet::new(), 0);
+        let mut held_keys = HashSet::new();
+        let mut behind = 0;
         while ask.from < ask.to {
             let batch = session.peek_once_full(name, ask).await?;
-            for one in &batch.records {
+            for replayed in &batch.records {
                 let stays = scan.waiting - scan.all.moves - behind;
                 scan.waiting += 1;
-                let key = one
+                let key = replayed
                     .record
                     .key
                     .as_deref()
@@ -306,20 +311,20 @@ impl<'a> RedrivePlan<'a> {
                 let key = key.map(routing::stable_hash);
                 if key.is_some_and(|key| !held_keys.insert(key)) {
                     behind += 1;
-                    self.behind_key += u64::from(self.args.wants(&one.record));
+                    self.behind_key += u64::from(self.args.wants(&replayed.record));
                     continue;
                 }
-                if !self.args.wants(&one.record) {
+                if !self.args.wants(&replayed.record) {
                     continue;
                 }
-                let Some(to) = self.destination(&one.record) else {
+                let Some(to) = self.destination(&replayed.record) else {
                     self.without_destination += 1;
                     continue;
                 };
                 if self.closed[to].is_some() {
                     self.shares[to].stays += 1;
                     continue;
-                } else if !fits(&one.record, &self.to[to]) {
+                } else if !fits(&replayed.record, &self.to[to]) {
                     self.shares[to].too_large += 1;
                     self.too_large += 1;
                     continue;
@@ -329,7 +334,7 @@ impl<'a> RedrivePlan<'a> {
                 scan.all = Reach {
                     moves: scan.all.moves + 1,
                     stays,
-                    end: one.offset.plus(1),
+                    end: replayed.offset.plus(1),
                 };
                 if stays == 0 || stays < room {
                     scan.held = scan.all;
@@ -345,10 +350,12 @@ impl<'a> RedrivePlan<'a> {
     }
 
     fn decide(&mut self, scans: &[Scan], no_requeue: Option<CliError>) {
-        let (mut expected, mut exact) = (0, true);
+        let mut expected = 0;
+        let mut exact = true;
         for (scan, partition) in scans.iter().zip(&self.from.partitions) {
             let hwm = Offset(partition.hwm);
-            let (mut moves, mut move_below) = (scan.all.moves, hwm);
+            let mut moves = scan.all.moves;
+            let mut move_below = hwm;
             let requeue_below = if no_requeue.is_none() && self.from.children.is_empty() {
                 hwm
             } else if scan.held == scan.all {
@@ -357,7 +364,8 @@ impl<'a> RedrivePlan<'a> {
                 self.requeued += scan.all.stays;
                 scan.all.end
             } else {
-                (moves, move_below) = (scan.held.moves, scan.held.end);
+                moves = scan.held.moves;
+                move_below = scan.held.end;
                 self.stuck.clone_from(&no_requeue);
                 Offset(0)
             };
@@ -406,7 +414,9 @@ impl<'a> RedrivePlan<'a> {
 
     /// The side effects of sending `count` records to one destination.
     fn touches_of(&self, topic: &TopicView, count: Count) -> Vec<TouchView> {
-        let (from, to, mut touches) = (&self.from.name, &topic.name, Vec::new());
+        let from = &self.from.name;
+        let to = &topic.name;
+        let mut touches = Vec::new();
         for child in &topic.children {
             let when = if child.delay_ms > 0 {
                 " after its delay"
@@ -452,19 +462,17 @@ impl<'a> RedrivePlan<'a> {
 
     /// Describes the dead letters that the redrive leaves in place, grouped by reason.
     fn left_out(&self) -> Vec<TouchView> {
-        let (from, to) = (
-            &self.from.name,
-            self.destination_names(|share| share.too_large),
-        );
+        let from = &self.from.name;
+        let to = self.destination_names(|share| share.too_large);
         let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
         let unmoved = self.wanted - self.expected.records();
         let mut reasons = vec![
             (
-                sum(|one| one.backlog.in_flight),
+                sum(|partition| partition.backlog.in_flight),
                 "they are in flight".to_owned(),
             ),
             (
-                sum(|one| one.backlog.delayed),
+                sum(|partition| partition.backlog.delayed),
                 "they are delayed".to_owned(),
             ),
             (
@@ -497,8 +505,9 @@ impl<'a> RedrivePlan<'a> {
             TouchView::new(from, Relation::Itself, count, note)
         };
         let mut touches: Vec<TouchView> = reasons.into_iter().map(stay).collect();
-        if let spent @ 1.. = sum(|one| one.backlog.spent) {
-            let (count, next) = (Count::Exactly(spent), &self.from.settings.dead_letter);
+        if let spent @ 1.. = sum(|partition| partition.backlog.spent) {
+            let count = Count::Exactly(spent);
+            let next = &self.from.settings.dead_letter;
             let note = format!(
                 "{from} has {} for its own dead-letter topic {next}; redrive them from there",
                 count.of("spent record")

@@ -10,7 +10,11 @@ pub(super) fn ignore_limits_of_consumers(topic: &mut TopicView) {
     if topic.all_settings.paused {
         return;
     }
-    for backlog in topic.partitions.iter_mut().map(|one| &mut one.backlog) {
+    for backlog in topic
+        .partitions
+        .iter_mut()
+        .map(|partition| &mut partition.backlog)
+    {
         let is_at_bound =
             bound < LEASES_MAX as u64 && backlog.in_flight + backlog.retries() >= bound;
         if is_at_bound || backlog.blocked_by == Some(Block::Rate) {
@@ -38,10 +42,10 @@ pub(super) const fn explain_blocked_records(topic: &TopicView) -> &'static str {
 pub(super) fn explain_undelivered(topic: &TopicView) -> String {
     let sum = |figure: fn(&PartitionView) -> u64| Count::sum(topic, figure).records();
     let all = [
-        (sum(|one| one.backlog.delayed), "delayed"),
-        (sum(|one| one.backlog.spent), "spent"),
+        (sum(|partition| partition.backlog.delayed), "delayed"),
+        (sum(|partition| partition.backlog.spent), "spent"),
         (sum(count_blocked_records), "blocked"),
-        (sum(|one| one.backlog.in_flight), "in flight"),
+        (sum(|partition| partition.backlog.in_flight), "in flight"),
     ];
     let some = all.into_iter().filter(|(records, _)| *records > 0);
     let some = Vec::from_iter(some.map(|(records, state)| format!("{records} {state}")));

@@ -44,10 +44,12 @@ fn draining(partitions: u32, size: u64, done: u64) -> Draining {
 /// The forecasts in seconds, at every other second from 0 to `until_s`, of a drain with its limit
 /// at each second.
 fn forecasts(until_s: u64, at: impl Fn(u64) -> (Draining, u64)) -> Vec<Option<u64>> {
-    let (start, mut pace) = (Instant::now(), DrainPace::default());
+    let start = Instant::now();
+    let mut pace = DrainPace::default();
     let forecast = |second| {
-        let (now, (one, limit)) = (start + Duration::from_secs(second), at(second));
-        let left = pace.observe(&one.member, &one.plan, &one.moves, limit, now);
+        let now = start + Duration::from_secs(second);
+        let (drain, limit) = at(second);
+        let left = pace.observe(&drain.member, &drain.plan, &drain.moves, limit, now);
         left.eta_ms.map(|ms| ms / 1_000)
     };
     (0..=until_s).step_by(2).map(forecast).collect()
@@ -60,26 +62,27 @@ fn large(mib: u64) -> Draining {
 
 #[test]
 fn the_bytes_are_those_of_all_partitions_of_this_node_alone() {
-    let left = |one: &Draining| bytes_left(&one.member, &one.plan, &one.moves);
+    let left = |drain: &Draining| bytes_left(&drain.member, &drain.plan, &drain.moves);
     assert_eq!(left(&draining(3, 100, 40)), Some(260));
     assert_eq!(left(&draining(5_000, 100, 40)), Some(499_960));
-    let mut one = draining(3, 100, 40);
-    one.plan.steps.push(PlanStepView {
+    let mut drain = draining(3, 100, 40);
+    drain.plan.steps.push(PlanStepView {
         from: "n2".into(),
         bytes: 7_000,
         ..PlanStepView::default()
     });
-    (one.plan.total_steps, one.plan.total_bytes) = (4, 7_300);
-    assert_eq!(left(&one), Some(260));
+    drain.plan.total_steps = 4;
+    drain.plan.total_bytes = 7_300;
+    assert_eq!(left(&drain), Some(260));
     // The target does not know the size yet.
-    one.moves.moves[0].progress = MoveView {
+    drain.moves.moves[0].progress = MoveView {
         source: "n1".into(),
         phase: "open".into(),
         ..MoveView::default()
     };
-    assert_eq!(left(&one), Some(300));
-    one.plan.notes = vec![narad_core::planner::AWAITS_REPORTS.into()];
-    assert_eq!(left(&one), None);
+    assert_eq!(left(&drain), Some(300));
+    drain.plan.notes = vec![narad_core::planner::AWAITS_REPORTS.into()];
+    assert_eq!(left(&drain), None);
 }
 
 #[test]
@@ -139,15 +142,18 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
     }
     let after = |fault: fn(&mut Draining)| {
         forecasts(6, |second| {
-            let mut one = large(second.min(4) * 100);
+            let mut drain = large(second.min(4) * 100);
             if second == 6 {
-                fault(&mut one);
+                fault(&mut drain);
             }
-            (one, 0)
+            (drain, 0)
         })[3]
     };
     assert!(after(|_| ()).is_some());
-    assert_eq!(after(|one| one.plan.blocked.push("paused".into())), None);
-    let fails = |one: &mut Draining| one.moves.moves[0].progress.last_error = "dead".into();
+    assert_eq!(
+        after(|drain| drain.plan.blocked.push("paused".into())),
+        None
+    );
+    let fails = |drain: &mut Draining| drain.moves.moves[0].progress.last_error = "dead".into();
     assert_eq!(after(fails), None);
 }
