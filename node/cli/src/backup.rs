@@ -65,6 +65,7 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
     let dir = std::path::absolute(&args.dir)?.display().to_string();
     let began = Instant::now();
     let progress = ProgressDisplay::new(session.json);
+
     let (members, backups) = loop {
         let mut members = session.members().await?.members;
         members.retain(|member| args.node.as_ref().is_none_or(|id| *id == member.id));
@@ -75,6 +76,7 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
                 "see narad cluster members",
             ));
         }
+
         match begin(session, &members, &dir).await {
             Err((member, error))
                 if matches!(error.code(), Some(ErrorCode::Busy | ErrorCode::Unavailable))
@@ -90,9 +92,11 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
             Ok(backups) => break (members, backups),
         }
     };
+
     progress.set_message("copying and verifying");
     let finished = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
     drop((progress, backups));
+
     let mut rows = table_with_headers(&["node", "directory", ">records", ">size"]);
     let mut nodes = BTreeMap::new();
     for (member, view) in members.iter().zip(finished) {
@@ -108,11 +112,13 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
         ]);
         nodes.insert(&member.id, view);
     }
+
     print_result(
         session.json,
         &json!({ "dir": dir, "nodes": nodes }),
         render_table(&rows),
     )?;
+
     match nodes
         .iter()
         .find_map(|(id, view)| Some(format!("{id}: {}", view.damaged.first()?)))

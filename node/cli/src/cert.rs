@@ -85,6 +85,7 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
         .as_deref()
         .unwrap_or(Path::new("certs"));
     let note = |text: &str| ProgressDisplay::new(global.json).print_notice(text);
+
     let most = match command {
         CertCommand::Node { .. } | CertCommand::User(_) => 1,
         CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
@@ -124,6 +125,7 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
             files
         }
     };
+
     show(&files, most, global.json)
 }
 
@@ -170,6 +172,7 @@ fn authority(
         keep(&files, "--rotate")?;
         String::new()
     };
+
     let mut params = params(
         format!("Narad CA {:08x}", rand::random::<u32>()),
         &[],
@@ -178,6 +181,7 @@ fn authority(
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let key = KeyPair::generate()?;
+
     let [crt, key_file] = files;
     if key_file.exists() {
         let kept = set_aside(&key_file)?;
@@ -186,6 +190,7 @@ fn authority(
             kept.display()
         ));
     }
+
     replace_atomically(&key_file, &key.serialize_pem(), 0o600)?;
     replace_atomically(&crt, &(params.self_signed(&key)?.pem() + &older), 0o644)?;
     Ok(crt)
@@ -270,11 +275,13 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
                     .as_ref()
                     .map_or(0, certificates::certificate_expiry_s),
             );
+
             let file = path.display().to_string();
             all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
             rows.add_row([file, holder, expires]);
         }
     }
+
     crate::terminal::output::print_result(
         as_json,
         &serde_json::json!({ "certificates": all }),

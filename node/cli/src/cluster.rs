@@ -47,6 +47,7 @@ pub(crate) async fn run_cluster_command(
                     members(&view)
                 })
             };
+
             if args.watch {
                 screen::poll_and_redraw(session.json, interrupt, &mut out, look).await?;
             } else {
@@ -111,11 +112,13 @@ pub(crate) async fn run_cluster_command(
                 ThrottleRate::Fixed(rate) => (rate, false),
             });
             let (bytes_per_s, adaptive) = session.copy_limit(set).await?;
+
             if rate == Some(ThrottleRate::Fixed(0)) && !session.json {
                 stderr_line!(
                     "narad: 0 and unlimited let copies run at full speed; narad cluster pause holds moves back"
                 );
             }
+
             if session.json {
                 out.write_json_line(&json!({"bytes_per_s": bytes_per_s, "adaptive": adaptive}))?;
             } else if adaptive {
@@ -209,6 +212,7 @@ fn members(view: &FullMembersView) -> String {
         "address",
     ];
     let mut rows = table_with_headers(&heads);
+
     for member in &view.members {
         let status = match (member.status.as_str(), member.draining) {
             (_, false) if member.disk_hung => "alive, hung".to_owned(),
@@ -237,6 +241,7 @@ fn members(view: &FullMembersView) -> String {
             member.addr.clone(),
         ]);
     }
+
     let held = view.members.iter().filter(|member| !member.held.is_empty());
     let held: String = held
         .map(|member| {
@@ -252,6 +257,7 @@ fn members(view: &FullMembersView) -> String {
         .map(notes)
         .chain(disk_warnings(view))
         .collect();
+
     let unconfirmed = if view.local {
         "\nnot confirmed: the leader could not be asked. This is what the node that answered knows; it may be old"
     } else {
@@ -266,6 +272,7 @@ fn members(view: &FullMembersView) -> String {
             view.leader, view.term, view.applied
         )
     };
+
     format!(
         "{}\n{held}{notes}\n{leader}{unconfirmed}",
         render_table(&rows)
@@ -335,6 +342,7 @@ mod tests {
             }],
             ..MembersView::default()
         };
+
         let text = members(&view);
         assert!(
             text.contains("draining") && text.contains("as a voter"),
@@ -342,6 +350,7 @@ mod tests {
         );
         assert!(text.contains("no leader"), "{text}");
         assert!(!text.contains("not confirmed"), "{text}");
+
         let local = members(&MembersView {
             local: true,
             ..view.clone()
@@ -393,6 +402,7 @@ mod tests {
             leader: "n1".into(),
             ..MembersView::default()
         };
+
         let text = members(&view);
         let row = text.lines().nth(1).expect("a row");
         for part in [

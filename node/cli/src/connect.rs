@@ -48,6 +48,7 @@ impl CliSession {
         };
         let has_tls = credentials.tls.is_some();
         let client = Client::secure(Tokio, options, credentials);
+
         let mut last = None;
         let until = Instant::now() + deadline;
         for (tried, server) in servers.iter().enumerate() {
@@ -67,6 +68,7 @@ impl CliSession {
                 Err(error) => last = Some(error),
             }
         }
+
         let mut error = CliError::from(last.expect("a server is named"));
         if servers.len() > 1 {
             error.message = format!(

@@ -119,6 +119,7 @@ pub(crate) async fn run_consume_command(
             u32::try_from(topic.settings.visibility_ms).unwrap_or(u32::MAX)
         }
     };
+
     let pipe = if args.buffered || args.no_ack {
         None
     } else {
@@ -135,10 +136,12 @@ pub(crate) async fn run_consume_command(
         held: Vec::new(),
         unread: Vec::new(),
     };
+
     let result = interrupt
         .run_with_grace_period(run.pump())
         .await
         .unwrap_or_else(|| run.interrupted());
+
     run.pipe = None;
     if !matches!(
         interrupt.run_with_grace_period(run.give_back()).await,
@@ -148,6 +151,7 @@ pub(crate) async fn run_consume_command(
             "narad: some records could not be given back; they come again when their leases end"
         );
     }
+
     let took = began.elapsed();
     let remaining = match &result {
         Err(error) if !error.quiet => None,
@@ -163,6 +167,7 @@ pub(crate) async fn run_consume_command(
         .as_ref()
         .and_then(|asked| asked.as_ref().ok()?.failed_partitions_error());
     report(session.json, run.args.no_ack, &run.tally, took, remaining);
+
     result?;
     let has_run_dry = !run.args.follow && run.args.count != Some(run.tally.printed);
     if let Some(error) = unread.filter(|_| has_run_dry) {
@@ -191,6 +196,7 @@ fn report(
         bytes: tally.bytes,
         took,
     };
+
     if as_json {
         let own = [
             ("acknowledged", tally.acked),
@@ -201,6 +207,7 @@ fn report(
         stderr_line!("{totals}");
         return;
     }
+
     let mut text = format!(
         "{} printed",
         count_with_noun(units::format_count(tally.printed), "record", "records")
@@ -219,6 +226,7 @@ fn report(
         ));
     }
     stderr_line!("narad: {text}");
+
     match remaining {
         Some(Ok(remaining)) => remaining.print_summary(),
         Some(Err(error)) => stderr_line!("narad: whether records are left is not known: {error}"),
@@ -235,6 +243,7 @@ impl Run<'_> {
         } else {
             BATCH_RECORDS
         };
+
         loop {
             let left = self
                 .args
@@ -249,6 +258,7 @@ impl Run<'_> {
             if reader_is_gone() {
                 return Err(CliError::broken_pipe());
             }
+
             let ask = ConsumeRequest {
                 max_records: u32::try_from(left).unwrap_or(u32::MAX).min(batch),
                 max_bytes: BATCH_BYTES,
@@ -266,6 +276,7 @@ impl Run<'_> {
                 }
                 return Ok(());
             }
+
             let turns = self.hand_over(&deliveries).await?;
             batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
             progress.set_message_if_terminal(format!(
@@ -298,6 +309,7 @@ impl Run<'_> {
         let mut turns = 0_u32;
         let mut renewed = Instant::now();
         let mut last = false;
+
         while !rest.is_empty() && !last {
             last = self.interrupt.is_requested();
             let (offered, turn) = match last {
@@ -311,6 +323,7 @@ impl Run<'_> {
                 }
                 true => break,
             };
+
             if renewed.elapsed() >= renew_after {
                 renewed = Instant::now();
                 let extend = Settle::Extend { visibility_ms };
@@ -318,6 +331,7 @@ impl Run<'_> {
                     .settle_once(&self.args.topic, &self.unread, extend)
                     .await?;
             }
+
             let mut count = 0;
             let printed = self.print(offered, Instant::now() + turn.min(renew_after), &mut count);
             let shown;
@@ -327,6 +341,7 @@ impl Run<'_> {
                 .iter()
                 .map(|delivery| delivery.record.bytes() as u64)
                 .sum::<u64>();
+
             let leases: Vec<Lease> = self.unread.drain(..count).collect();
             if self.args.no_ack {
                 self.held.extend(leases);
@@ -334,6 +349,7 @@ impl Run<'_> {
             } else if count > 0 {
                 ack(self.session, &self.args.topic, &leases, &mut self.tally).await?;
             }
+
             printed?;
             turns = turns.saturating_add(1);
         }

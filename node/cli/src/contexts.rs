@@ -114,6 +114,7 @@ fn load() -> CliResult<Saved> {
     let Some(path) = path().filter(|path| path.symlink_metadata().is_ok()) else {
         return Ok(Saved::default());
     };
+
     let wrong = |why: String| {
         CliError::new(
             "file",
@@ -121,9 +122,11 @@ fn load() -> CliResult<Saved> {
             "correct or delete the file",
         )
     };
+
     let text = read_text(&path)?;
     let table = user_input::parse_toml(&text).map_err(wrong)?;
     check_keys(&table, &Saved::default()).map_err(wrong)?;
+
     let contexts = table.get("contexts").and_then(toml::Value::as_table);
     for (name, context) in contexts.into_iter().flatten() {
         if let Some(context) = context.as_table() {
@@ -131,6 +134,7 @@ fn load() -> CliResult<Saved> {
                 .map_err(|why| wrong(format!("context {name:?}: {why}")))?;
         }
     }
+
     toml::from_str(&text).map_err(|error| wrong(error.to_string()))
 }
 
@@ -198,6 +202,7 @@ impl Saved {
             };
             Some(format!("{name} is not read; did you mean NARAD_{meant}?"))
         });
+
         if misspelt.is_some() || self.current.is_some() {
             return misspelt;
         }
@@ -206,6 +211,7 @@ impl Saved {
                 "no context is in use, so this goes to {DEFAULT_SERVER}; see narad context use"
             ));
         }
+
         let path = path()?;
         let error = path.symlink_metadata().err()?;
         (error.kind() == ErrorKind::PermissionDenied).then(|| {
@@ -223,6 +229,7 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
     let old = saved.sources;
     let absolute =
         |path: Option<PathBuf>| path.map(|path| std::path::absolute(&path).unwrap_or(path));
+
     // Login options that name another identity replace the context's saved login as a whole.
     let other = given.user.is_some()
         || given.as_node.is_some()
@@ -241,6 +248,7 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
         password_file: absolute(given.password_file).or(who.password_file),
         token_file: absolute(given.token_file).or(who.token_file),
     };
+
     let server = [&global.server, &saved.server]
         .into_iter()
         .find(|list| !list.is_empty())
@@ -276,6 +284,7 @@ pub fn resolve_servers_and_credentials(
         }
         _ => Context::default(),
     };
+
     if !named
         && global.server.is_empty()
         && let Some(doubt) = saved.doubt()
@@ -283,6 +292,7 @@ pub fn resolve_servers_and_credentials(
         ProgressDisplay::new(global.json).print_notice(&doubt);
     }
     warn_overridden_servers(global, named, &context.server);
+
     let Context { server, sources } = merged(global, context)?;
     let ask = |user: &str| {
         std::io::stderr().is_terminal().then(|| {
@@ -326,6 +336,7 @@ pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) 
             saved.contexts.remove(&name);
         }
     }
+
     if changes {
         let path = path()
             .ok_or_else(|| CliError::usage("there is no home directory", "set XDG_CONFIG_HOME"))?;
@@ -345,6 +356,7 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
     if in_use.is_some() && in_use != saved.current.as_deref() {
         warn("--context or NARAD_CONTEXT overrides the saved choice");
     }
+
     let mut out = BufferedStdout::new();
     let mut rows = table_with_headers(&["context", "in use", "server", "user", "certificates"]);
     for (name, Context { server, sources }) in &saved.contexts {
@@ -361,6 +373,7 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
                 .to_string_lossy(),
         ]);
     }
+
     if global.json {
         out.write_json_line(saved)?;
     } else {

@@ -123,10 +123,12 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
     let timeout = session.options().deadline;
     let from = ImportSourceClient::new(&args.from, user, args.authorities()?, timeout)?;
     let mut state = ImportCheckpointFile::open(&args.state, &from.url)?;
+
     // This request is made only for the cluster id in its response, so the node that it names does
     // not matter.
     let cluster = session.node_removal_status("import", None).await?;
     state.bind_to_cluster(cluster.cluster)?;
+
     let mut names = Vec::new();
     for topic in &args.topics {
         names.push(match topic.split_once('=') {
@@ -144,6 +146,7 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
         names = from.topic_names().await?;
     }
     state.save()?;
+
     let mut import = Import {
         session,
         args: &args,
@@ -155,6 +158,7 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
         report: ImportReport::default(),
         progress: ProgressDisplay::new(session.json),
     };
+
     for name in &names {
         if let Some(error) = lasting(import.topic(name).await)? {
             import.report.add_skipped_topic(name, error);
@@ -163,6 +167,7 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
     if args.topics.is_empty() {
         import.abandon(|there, _| names.iter().all(|name| name != there));
     }
+
     let finished = import
         .report
         .print_and_check_complete(import.progress, session.json);
@@ -192,6 +197,7 @@ impl Import<'_> {
         self.abandon(|name, position| {
             name == there && !position.is_for_topic_created_at(topic.created_at)
         });
+
         let parent = TopicName::parse(&self.state.destination_name(&topic.parent)).ok();
         if parent.as_ref() == Some(&name) {
             return Err(CliError::new(
@@ -207,6 +213,7 @@ impl Import<'_> {
                 "{other:?} and {there:?} of the source are merged into {name}"
             ));
         }
+
         let here = self.create(&topic, name.as_str()).await?;
         self.report.topics += 1;
         // A child topic attached now would get copies of its parent's records in addition to its
@@ -214,6 +221,7 @@ impl Import<'_> {
         if let Some(parent) = parent.as_ref().filter(|_| !here.attached) {
             self.advise_attach(&topic, &name, parent);
         }
+
         if self.args.no_records {
             return Ok(());
         }
@@ -221,6 +229,7 @@ impl Import<'_> {
         if here.attached && parent.is_some_and(|parent| parent.as_str() == here.parent) {
             return self.leave_to_parent(&topic, &here);
         }
+
         let is_new = |index| {
             self.state
                 .partition_checkpoint(&import_checkpoint_key(there, here.id, index))
@@ -234,6 +243,7 @@ impl Import<'_> {
                 self.args.state.display()
             ));
         }
+
         for partition in &topic.partition_stats {
             self.partition(&topic, partition, &here).await?;
         }
@@ -311,6 +321,7 @@ impl Import<'_> {
             tokio::time::sleep(OPENING_PAUSE).await;
             here = self.session.describe_topic(&here.name).await?;
         }
+
         let Some(short) = self.shortened(topic, &here) else {
             return Ok(here);
         };
@@ -384,6 +395,7 @@ impl Import<'_> {
             }
             described => described?,
         };
+
         if here.partitions.len() < topic.partitions as usize {
             return Err(CliError::new(
                 "refused",
@@ -405,6 +417,7 @@ impl Import<'_> {
         let mut position = self.position(topic, partition, here);
         position.abandoned = false;
         position.created_at = topic.created_at;
+
         let known = here
             .partitions
             .get(index as usize)
@@ -412,6 +425,7 @@ impl Import<'_> {
         if let Some(known) = known.filter(|_| position.sent.is_empty()) {
             position.end_here = known.hwm;
         }
+
         let mut copy = PartitionImport {
             args: self.args,
             from: &self.from,
@@ -430,6 +444,7 @@ impl Import<'_> {
             report: &mut self.report,
             progress: &self.progress,
         };
+
         let stop = lasting(copy.copy_records().await)?;
         let ImportPartitionWriter {
             position, stored, ..

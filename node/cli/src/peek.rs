@@ -62,17 +62,20 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
         (.., true) => return jobs(session, &args, JobState::Delayed).await,
         _ => {}
     }
+
     let began = Instant::now();
     let mut topic = remaining::fetch_topic_with_stats(session, &args.topic).await?;
     check_partition_exists(&topic, args.partition)?;
     topic
         .partitions
         .retain(|partition| args.partition.is_none_or(|index| index == partition.index));
+
     let most = args.count.unwrap_or(u64::MAX);
     let mut records = 0;
     let mut bytes = 0;
     let mut skipped = 0;
     let mut out = BufferedStdout::new();
+
     for partition in topic
         .partitions
         .iter()
@@ -90,6 +93,7 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
                 max_bytes: BATCH.1,
             };
             let batch = session.peek_once_full(&args.topic, ask).await?;
+
             for replayed in &batch.records {
                 if session.json {
                     let mut line = record_json(replayed.offset.0, &replayed.record);
@@ -101,11 +105,13 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
                 records += 1;
                 bytes += replayed.record.bytes() as u64;
             }
+
             skipped += batch.skipped;
             from = if batch.next > from { batch.next } else { to };
         }
     }
     out.flush()?;
+
     let remaining = RemainingRecordCounts::of_topic(&topic);
     if session.json {
         let mut totals = ThroughputTotals {
@@ -123,6 +129,7 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
         );
         remaining.print_summary();
     }
+
     fail_if_records_skipped(skipped)?;
     none_failed(&topic, &args)
 }
@@ -150,6 +157,7 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
     let most = args.count.unwrap_or(u64::MAX);
     let mut out = BufferedStdout::new();
     let mut left_out = BTreeSet::new();
+
     while let Some((partition, offset)) = next.filter(|_| records < most) {
         let query = JobsQuery {
             state,
@@ -159,6 +167,7 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
             max_records: (most - records).min(BATCH.0) as u32,
         };
         let page = session.full_jobs(&args.topic, query).await?;
+
         if session.json {
             page.jobs
                 .iter()
@@ -166,11 +175,13 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
         } else if !page.jobs.is_empty() {
             out.write_line(jobs_table(&page.jobs, state))?;
         }
+
         left_out.extend(unreached_node_messages(&page.unreached));
         next = page.next;
         records += page.jobs.len() as u64;
     }
     out.flush()?;
+
     if session.json {
         stderr_line!(
             "{}",
@@ -185,6 +196,7 @@ async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResu
             .iter()
             .for_each(|line| stderr_line!("narad: {line}"));
     }
+
     match left_out.is_empty() {
         true => Ok(()),
         false => none_failed(&session.describe_topic(&args.topic).await?, args),
@@ -227,6 +239,7 @@ fn jobs_table(jobs: &[FullJobView<FullRecord>], state: JobState) -> String {
         &["value", "reason?"],
     ]
     .concat();
+
     let rows = jobs.iter().map(|job| {
         let mut row = vec![
             job.partition.to_string(),
@@ -245,6 +258,7 @@ fn jobs_table(jobs: &[FullJobView<FullRecord>], state: JobState) -> String {
             }
             JobState::Delayed => row.push(units::format_millis(job.due_in_ms)),
         }
+
         row.push(excerpt(&job.record.value, VALUE_CHARS));
         row.push(match &job.reason {
             Some(reason) => excerpt(reason.as_bytes(), REASON_CHARS),

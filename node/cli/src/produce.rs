@@ -78,11 +78,13 @@ pub(crate) async fn run_produce_command(
         },
         _ => ProduceInput::Stdin,
     };
+
     // Detect an unknown topic before reading any input.
     let topic = interrupt
         .run_abortable_query(session.describe_topic(&args.topic))
         .await?;
     crate::topic::check_partition_exists(&topic, args.partition)?;
+
     let info = interrupt.run_abortable_query(session.info()).await?;
     let record_max = match topic.settings.max_record_bytes {
         0 => info.max_record_bytes,
@@ -101,6 +103,7 @@ pub(crate) async fn run_produce_command(
     } else {
         IN_FLIGHT
     };
+
     let began = Instant::now();
     let mut tally = Tally::default();
     let result = pump(
@@ -142,6 +145,7 @@ async fn pump(
     let mut reading = true;
     let mut read_bytes = 0_u64;
     let mut is_id_used = false;
+
     while reading || !running.is_empty() {
         let room = reading && running.len() < in_flight;
         let early = early(args.rate, read_bytes, began);
@@ -152,6 +156,7 @@ async fn pump(
                 if let Some(warning) = first_line.and_then(|line| args.first_line_warning(line)) {
                     progress.print_notice(&warning);
                 }
+
                 let mut records = Vec::with_capacity(batch.values.len());
                 let read = args.lines_to_records(batch, line_names, &mut records);
                 if let Err(error) = args
@@ -161,6 +166,7 @@ async fn pump(
                     failure.get_or_insert(error);
                     reading = false;
                 }
+
                 if let Some((last, _)) = records.last() {
                     tally.last = *last;
                     let sent = send(session, &spreader, args, records, interrupt.clone());
@@ -181,6 +187,7 @@ async fn pump(
             }
             Event::Sent(sent) => reading &= settle(sent, tally),
         }
+
         let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
         progress.set_message(format!(
             "{} acknowledged, {}",
@@ -188,6 +195,7 @@ async fn pump(
             units::format_rate(speed)
         ));
     }
+
     if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
         return Err(error);
     }
@@ -277,6 +285,7 @@ async fn next_event<F: Future<Output = Sent>>(
             None => Event::Interrupted,
         }
     };
+
     let sent = async {
         match running.next().await {
             Some(sent) => Event::Sent(sent),
@@ -323,6 +332,7 @@ async fn send(
     let mut pause = PAUSE.0;
     let mut has_told = false;
     let mut before = None;
+
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
         let call = match args.partition.map(PartitionIndex) {
@@ -335,6 +345,7 @@ async fn send(
         let Some(answer) = interrupt.run_with_grace_period(call).await else {
             break;
         };
+
         let errors = match answer.unwrap_or_else(|_| Err(unanswered(patience, before))) {
             Ok(results) => take_results(&mut records, results, &mut sent),
             Err(error) => vec![error; records.len()],
@@ -350,6 +361,7 @@ async fn send(
                 .collect();
             return sent;
         }
+
         if began.elapsed() >= TELL_AFTER && !session.json && !std::mem::replace(&mut has_told, true)
         {
             stderr_line!("narad: record {} is sent again: {error}", records[0].0);
@@ -357,6 +369,7 @@ async fn send(
         if interrupt.interruptible_sleep(pause).await {
             break;
         }
+
         if error.outcome_unknown() {
             let without_ids = records
                 .iter()
@@ -417,6 +430,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         bytes: tally.bytes,
         took,
     };
+
     if as_json {
         let mut out = BufferedStdout::new();
         out.write_json_line(&totals.to_json(&[
@@ -427,6 +441,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         ]))?;
         return out.flush();
     }
+
     let mut text = format!(
         "{} acknowledged ({})",
         count_with_noun(units::format_count(tally.records), "record", "records"),
@@ -458,6 +473,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
             count_with_noun(units::format_count(tally.sent_again), "was", "were")
         ));
     }
+
     stderr_line!("narad: {text}");
     Ok(())
 }

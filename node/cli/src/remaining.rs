@@ -69,6 +69,7 @@ impl RemainingRecordCounts {
             blocked_by: topic.blocked_by(),
             ..Self::default()
         };
+
         for partition in &topic.partitions {
             let absent = || Absent {
                 partition: partition.index,
@@ -80,6 +81,7 @@ impl RemainingRecordCounts {
             } else if !partition.known {
                 sum.unreachable.push(absent());
             }
+
             let backlog = partition.backlog;
             sum.ready = sum.ready.saturating_add(partition.ready());
             sum.oldest_ready_ms = sum.oldest_ready_ms.max(backlog.oldest_ready_ms);
@@ -106,6 +108,7 @@ impl RemainingRecordCounts {
                 units::format_count(some)
             ),
         };
+
         let reasons = [
             (
                 self.in_flight,
@@ -125,6 +128,7 @@ impl RemainingRecordCounts {
                     .into(),
             ),
         ];
+
         let mut lines: Vec<String> = reasons
             .iter()
             .filter_map(|(count, why)| describe_records(*count, why))

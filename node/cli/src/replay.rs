@@ -95,6 +95,7 @@ pub(crate) async fn run_replay_command(
                 .saturating_sub(1)
         }
     };
+
     let result = async {
         for partition in partitions {
             tally.at = args.from.unwrap_or(0);
@@ -103,6 +104,7 @@ pub(crate) async fn run_replay_command(
         CliResult::Ok(())
     }
     .await;
+
     report(
         session.json,
         &tally,
@@ -140,6 +142,7 @@ async fn pump(
     let began = Instant::now();
     let to = args.to.unwrap_or(u64::MAX);
     let mut from_time = WallMs(args.from_time.unwrap_or(0));
+
     while tally.at < to {
         let max_bytes = u32::try_from(READ_MAX_BYTES).expect("the limit fits");
         let ask = ReplayRequest {
@@ -159,6 +162,7 @@ async fn pump(
             ));
         };
         let batch = batch?;
+
         from_time = WallMs(0);
         if tally.at < batch.start.0 {
             let from = tally.at;
@@ -168,6 +172,7 @@ async fn pump(
                 before - 1
             ));
         }
+
         for replayed in &batch.records {
             if session.json {
                 let mut line = record_json(replayed.offset.0, &replayed.record);
@@ -180,6 +185,7 @@ async fn pump(
             }
             tally.bytes += replayed.record.bytes() as u64;
         }
+
         tally.printed += batch.records.len() as u64;
         tally.skipped += batch.skipped;
         let stands = batch.next.0 <= tally.at;
@@ -189,6 +195,7 @@ async fn pump(
             count_with_noun(units::format_count(tally.printed), "record", "records"),
             units::format_rate(units::average_bytes_per_s(tally.bytes, began.elapsed()))
         ));
+
         if stands || batch.is_done(Offset(to)) {
             break;
         }

@@ -32,22 +32,26 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
         session.full_moves(),
         session.plan()
     );
+
     for (id, error) in nodes
         .iter()
         .filter_map(|(id, node)| Some((id, node["error"].as_str()?)))
     {
         stderr_line!("narad: {id} has added nothing: {error}");
     }
+
     let report = json!({
         "version": env!("CARGO_PKG_VERSION"), "time_ms": wall_ms(), "cluster": members,
         "topics": part(topics), "moves": part(moves), "plan": part(plan), "nodes": BTreeMap::from_iter(nodes),
     });
     let report = serde_json::to_string_pretty(&report)?;
+
     if file == Path::new("-") {
         let mut out = crate::terminal::output::BufferedStdout::new();
         out.write_record_line(report.as_bytes())?;
         return out.flush();
     }
+
     crate::files::replace_atomically(file, &report, 0o600)?;
     let file = file.display().to_string();
     print_result(

@@ -131,6 +131,7 @@ async fn create(
         }
         return children::print_attach_result(session, &attached, out);
     }
+
     let topic = session
         .create_topic_with(
             &args.name,
@@ -139,6 +140,7 @@ async fn create(
             &settings,
         )
         .await?;
+
     warn(&topic);
     if session.json {
         out.write_json_line(&FullTopicView::from(topic))
@@ -171,6 +173,7 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
             topic.dead_letter_sources.join(", ")
         );
     }
+
     out.write_line(format_args!(
         "topic {} is created: {}, {}",
         topic.name,
@@ -187,12 +190,14 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
         );
     }
+
     if wanted.dedup_until_done && args.partitions.is_some() {
         return Err(CliError::usage(
             "a topic with --dedup-until-done cannot grow",
             "add the partitions first, in a command of its own",
         ));
     }
+
     let mut topic = None;
     if !change.is_empty() {
         topic = Some(
@@ -201,6 +206,7 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
                 .await?,
         );
     }
+
     // Add partitions last, because that cannot be undone.
     if let Some(partitions) = args.partitions {
         topic = Some(session.grow_topic(&args.name, partitions).await?);
@@ -208,12 +214,14 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
             "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
         ));
     }
+
     let topic = topic.ok_or_else(|| {
         CliError::usage(
             "nothing to change",
             "name a setting; narad topic alter --help lists them",
         )
     })?;
+
     warn(&topic);
     if session.json {
         return out.write_json_line(&FullTopicView::from(topic));
@@ -267,15 +275,18 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
         };
         out.write_line(format_args!("parent      {}{role}", topic.parent))?;
     }
+
     settings(topic, out)?;
     if !topic.dead_letter_sources.is_empty() {
         let sources = topic.dead_letter_sources.join(", ");
         out.write_line(format_args!("holds       the dead letters of {sources}"))?;
     }
+
     let failures = units::format_count(topic.failures);
     out.write_line(format_args!(
         "failures    {failures} since the partitions were opened"
     ))?;
+
     out.write_line(format_args!("\n{}", partitions_table(topic)))?;
     for reason in RemainingRecordCounts::of_topic(topic)
         .withheld_reasons()
@@ -285,6 +296,7 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
     {
         out.write_line(wrap_text(&reason))?;
     }
+
     if topic.dead_letter_missing {
         let missing = &topic.settings.dead_letter;
         out.write_line(wrap_text(&format!(
@@ -294,6 +306,7 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
             topic.name
         )))?;
     }
+
     if topic
         .partitions
         .iter()
@@ -382,9 +395,11 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
             shown
         }
     };
+
     let visibility = settings.visibility_ms;
     let visibility = or_default(visibility, units::format_millis(visibility), "default");
     out.write_line(format_args!("visibility  {visibility}"))?;
+
     let age = or_default(
         settings.retention_ms,
         units::format_millis(settings.retention_ms),
@@ -397,6 +412,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         "any size",
     );
     out.write_line(format_args!("kept        {age}, {bytes}"))?;
+
     let record = u64::from(settings.max_record_bytes);
     let record = or_default(record, units::format_size(record), "default");
     out.write_line(format_args!("record max  {record}"))?;
@@ -408,6 +424,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         out.write_line(format_args!("max rate    {rate}"))?;
     }
     switches(topic, out)?;
+
     let duplicates = Count::sum(topic, |partition| partition.backlog.duplicates);
     if settings.dedup_until_done
         || duplicates.records() > 0
@@ -422,6 +439,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
             duplicates.of("repeat")
         ))?;
     }
+
     if settings.quota_bytes > 0 {
         let now = if topic.at_quota {
             " (reached: produce is refused)"
@@ -433,6 +451,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
             units::format_size(settings.quota_bytes)
         ))?;
     }
+
     match settings.retry_backoff.split_once("..") {
         Some((min, max)) if min == max => out.write_line(format_args!("retry after {min}"))?,
         Some((min, max)) => {
@@ -440,6 +459,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         }
         None => {}
     }
+
     if settings.max_deliveries > 0 {
         let then = if settings.dead_letter.is_empty() {
             "nowhere"

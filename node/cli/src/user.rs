@@ -84,6 +84,7 @@ impl UserCredentialArgs {
         if self.no_password {
             return Ok(NewSecret::None);
         }
+
         let mut password = String::new();
         if std::io::stdin().is_terminal() {
             password = rpassword::prompt_password(format!("New password of {}: ", self.name))?;
@@ -106,6 +107,7 @@ impl UserCredentialArgs {
             })?;
             password.push_str(text);
         }
+
         match password.trim_end_matches(['\r', '\n']) {
             "" => Err(CliError::usage(
                 "no password",
@@ -188,6 +190,7 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
             )
         }
     };
+
     // Print only the token, so that the output can be redirected to a file. The token is never
     // shown again.
     if !token.0.is_empty() {

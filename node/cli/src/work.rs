@@ -197,18 +197,21 @@ impl Run<'_> {
         options.ahead = args.ahead;
         options.count = args.count;
         options.until_empty = args.until_empty;
+
         let stop = async {
             self.wished(Wish::Finish).await;
             let grace = humantime::format_duration(grace);
             let text = format!("stopping; running commands have {grace}, or until another signal");
             note(as_json, &text);
         };
+
         run_until_cancelled(self.note_settings(session), self.wished(Wish::Finish)).await;
         let (worked, result) = session
             .worker(&args.topic, options)
             .warnings(move |text| note(as_json, text))
             .run(async |task| self.job(task, as_json).await, stop)
             .await;
+
         let totals = ThroughputTotals {
             records: worked.acknowledged
                 + worked.failed
@@ -222,6 +225,7 @@ impl Run<'_> {
         let result = result
             .map_err(|error| self.explain(error))
             .and_then(|()| self.outcome(totals.records));
+
         let mut remaining = BTreeMap::new();
         if result.is_ok() && *self.wish.borrow() == Wish::Work {
             let asking = self.topics.names().map(async |name| {
@@ -237,6 +241,7 @@ impl Run<'_> {
                     .unwrap_or_default(),
             );
         }
+
         if result.is_ok() || totals.records > 0 {
             report(as_json, &totals, worked, &remaining);
         }
@@ -271,6 +276,7 @@ impl Run<'_> {
         if *self.wish.borrow() > Wish::Work {
             return Err(Failure::stopped());
         }
+
         let started = match reader_is_gone() {
             true => Err(SpawnError::Program(CliError::broken_pipe())),
             false => self.program.spawn_for_job(&task, &self.supervisors),
@@ -283,11 +289,13 @@ impl Run<'_> {
                 Failure::cannot_start()
             }
         })?;
+
         self.bytes.update(|sum| sum + task.record.bytes() as u64);
         let partition = task.lease.partition.0;
         let offset = task.lease.offset.0;
         let place = format!("{}/{partition}@{offset}", task.topic());
         drop(task);
+
         let overdue = async {
             let Some(limit) = self.args.time_limit else {
                 return pending().await;
@@ -302,6 +310,7 @@ impl Run<'_> {
                 Failure::stopped()
             })
         };
+
         let warn = |what: &str| note(as_json, &format!("{place} {what}"));
         self.judge(running.wait_or_terminate(end, warn).await?)
             .await
@@ -311,11 +320,13 @@ impl Run<'_> {
         if exit.status.success() {
             return Ok(());
         }
+
         if exit.is_by_stop_signal() {
             // A job that fails during the worker's shutdown is released without counting a
             // delivery.
             run_until_cancelled(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
         }
+
         let is_in = |codes: &[u8]| {
             codes
                 .iter()
@@ -347,6 +358,7 @@ impl Run<'_> {
         if let Some(error) = self.obstacle.take() {
             return Err(error);
         }
+
         let args = self.args;
         let is_signalled = *self.wish.borrow() > Wish::Work;
         if self.ended.get() > 0 {
@@ -388,12 +400,14 @@ fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
         signals.add(Signal::SIGHUP);
     }
     signals.thread_block().expect("signals can be blocked");
+
     let (sender, wish) = watch::channel(Wish::Work);
     let end_commands = |sender: watch::Sender<Wish>| {
         sender.send_replace(Wish::EndCommands);
         std::thread::sleep(ENDING + 2 * Duration::from_millis(WORKER_LAST_CALL_MS));
         std::process::exit(1)
     };
+
     std::thread::spawn(move || {
         let _ = signals.wait();
         let first = Instant::now();
@@ -427,6 +441,7 @@ fn report(
     remaining: &BTreeMap<&str, Option<RemainingRecordCounts>>,
 ) {
     let has_several = remaining.len() > 1;
+
     if as_json {
         let mut totals = totals.to_json(&[
             ("acknowledged", worked.acknowledged),
@@ -443,6 +458,7 @@ fn report(
         let _ = writeln!(std::io::stderr(), "{totals}");
         return;
     }
+
     let [records, acknowledged, failed, unsettled] = [
         totals.records,
         worked.acknowledged,
@@ -455,6 +471,7 @@ fn report(
         "{} run, {acknowledged} acknowledged, {failed} failed ({volume})",
         count_with_noun(records, "record", "records")
     );
+
     for (count, what) in [
         (worked.postponed, "postponed"),
         (worked.rejected, "rejected"),
@@ -476,6 +493,7 @@ fn report(
         ));
     }
     note(false, &text);
+
     for (name, left) in remaining {
         for line in left.iter().flat_map(RemainingRecordCounts::summary_lines) {
             note(

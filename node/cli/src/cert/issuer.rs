@@ -96,6 +96,7 @@ impl CertificateIssuer {
         let key_file = File::read(&dir.join(CA_KEY_FILE))?;
         let private = tls::signing_key(&key_file)?;
         let authorities = File::read(&dir.join(CA_FILE))?.certificates()?;
+
         let public = private.public_key();
         let ca = authorities
             .iter()
@@ -112,6 +113,7 @@ impl CertificateIssuer {
             .iter()
             .find(|(scheme, _)| private.choose_scheme(&[*scheme]).is_some())
             .ok_or_else(|| key_file.error("this kind of key cannot sign certificates"))?;
+
         let mut identity = CertificateParams::default();
         for extension in ca.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
@@ -124,6 +126,7 @@ impl CertificateIssuer {
             scheme,
             algorithm,
         };
+
         Ok(Self {
             signer: rcgen::Issuer::new(identity, key),
             name: ca.subject().as_raw().to_vec(),
@@ -152,10 +155,12 @@ impl CertificateIssuer {
                 })
             })
         };
+
         let draft = fields(params.signed_by(key, &self.signer)?.der());
         let mut content = fields(&draft[0]);
         content[ISSUER_FIELD].clone_from(&self.name);
         let content = sequence(&content);
+
         let signature = rcgen::SigningKey::sign(self.signer.key(), &content)?;
         let signature = yasna::construct_der(|writer| {
             writer.write_bitvec_bytes(&signature, signature.len() * 8)
@@ -173,6 +178,7 @@ impl CertificateIssuer {
             Principal::Node(_) => (&[Side::Server, Side::Client], &LOOPBACK),
             _ => (&[Side::Client], &[&[]]),
         };
+
         let key = KeyPair::generate()?;
         let now = UnixTime::now();
         let mut drafts = Vec::new();
@@ -186,6 +192,7 @@ impl CertificateIssuer {
             .into_iter()
             .min_by_key(|(verified, ..)| (verified.is_err(), verified != &Ok(None)))
             .expect("there is a list of names");
+
         let refused = |why: String| {
             CliError::new(
                 "certificate",
@@ -200,6 +207,7 @@ impl CertificateIssuer {
                     format!("peers that have only the root of ca.crt will refuse it: {why}")
                 }),
         );
+
         let chain =
             CertificateChain::build_from_leaf(std::slice::from_ref(&leaf), &self.authorities);
         chain.check_dates_and_usages(sides[0]).map_err(refused)?;
@@ -219,6 +227,7 @@ impl CertificateIssuer {
                 "the authority expires first, at {end}; replace it before then"
             ));
         }
+
         Ok(IssuedCertificate {
             chain_pem: encode_certificates_as_pem(&chain.without_root()),
             key_pem: key.serialize_pem(),

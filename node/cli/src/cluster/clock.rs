@@ -15,6 +15,7 @@ pub(super) async fn run_confirm_clock_command(
 ) -> CliResult {
     /// The last second of the year 9999, beyond which no date is written.
     const LAST_MS: u64 = 253_402_300_799_000;
+
     let members = session.members().await?.members;
     let unknown = || {
         CliError::new(
@@ -27,9 +28,11 @@ pub(super) async fn run_confirm_clock_command(
         .iter()
         .find(|member| member.id == node)
         .ok_or_else(unknown)?;
+
     let time_ms = session
         .confirm_clock(session.address_of(member).await?)
         .await?;
+
     if session.json {
         return out.write_json_line(&json!({"node": node, "time_ms": time_ms}));
     }

@@ -42,9 +42,11 @@ pub(super) async fn run_decommission_command(
             }
             checked => checked?,
         };
+
         let (limit, since_move_id) = session.copy_limit_since().await?;
         let moves = session.full_moves().await?;
         let (estimate, estimated_ms) = estimate(&checked, &moves, limit, since_move_id);
+
         if args.dry_run {
             if session.json {
                 let mut plan = serde_json::json!(checked);
@@ -58,6 +60,7 @@ pub(super) async fn run_decommission_command(
             }
             return Ok(());
         }
+
         for note in &checked.notes {
             progress.print_notice(note);
         }
@@ -65,6 +68,7 @@ pub(super) async fn run_decommission_command(
         precheck::confirm_drain_if_blocked(node, &checked.blocked, &args, &progress, interrupt)
             .await?;
     }
+
     let plan = match session.decommission(node, args.cancel, false).await {
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
         // An empty node may leave between two requests.
@@ -74,6 +78,7 @@ pub(super) async fn run_decommission_command(
         }
         plan => plan?,
     };
+
     if args.wait {
         return wait(session, node, interrupt, out).await;
     }
@@ -125,6 +130,7 @@ fn estimate(
 ) -> (String, Option<u64>) {
     let text = format_totals(plan);
     let (_, bytes, is_whole) = totals(plan);
+
     let all = moves.moves.iter().chain(&moves.finished);
     let comparable = all.filter(|view| view.move_id > since_move_id && view.bytes_per_s > 0);
     let mut paces: Vec<u64> = comparable.map(|view| view.bytes_per_s).collect();
@@ -135,6 +141,7 @@ fn estimate(
         _ if is_whole && limit > 0 => (limit, "that copies are limited to"),
         _ => return (text + "; the time that this takes is not known yet", None),
     };
+
     let ms = u128::from(bytes) * 1_000 / u128::from(pace);
     let ms = u64::try_from(ms.max(1)).unwrap_or(u64::MAX);
     let text = format!(
@@ -181,6 +188,7 @@ mod tests {
             local,
             ..MembersView::default()
         };
+
         for draining in [false, true] {
             let order = args(false, false);
             let cancel = args(true, false);
@@ -190,6 +198,7 @@ mod tests {
             assert!(!was_carried_out(&view(draining, true), &order));
             assert!(!was_carried_out(&view(draining, true), &cancel));
         }
+
         // It may have left already, or never have been there: who waits asks on.
         let gone = MembersView::default();
         assert!(was_carried_out(&gone, &args(false, true)));
@@ -212,16 +221,19 @@ mod tests {
         };
         let finished = (1..).zip([0, 10, 100, 900]).map(of);
         let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
+
         let says = |plan: &PlanView, limit, since_move_id, words: &str| {
             let (text, ms) = estimate(plan, &moves, limit, since_move_id);
             assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };
+
         says(&plan, 0, 0, "5000 partitions to move, 1000 MiB; about 10");
         says(&plan, 10 << 20, 0, "10.0 MiB/s that copies are limited to");
         // The limit has changed after the third move, or after the last.
         says(&plan, 0, 3, "900 MiB/s of the latest moves");
         says(&plan, 0, 4, UNKNOWN);
+
         let unreported = |total_bytes| PlanView {
             total_bytes,
             notes: vec![format!("wait {}", narad_core::planner::AWAITS_REPORTS)],
@@ -234,6 +246,7 @@ mod tests {
             &format!("move, size not known yet; {UNKNOWN}"),
         );
         says(&unreported(2), 0, 0, &format!("at least 2 B; {UNKNOWN}"));
+
         let step = |bytes| PlanStepView {
             bytes,
             ..PlanStepView::default()

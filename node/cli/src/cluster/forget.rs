@@ -33,11 +33,13 @@ pub(super) async fn run_forget_command(
         Err(error) if accept_loss && given_up(&error) => return already(session, node, out),
         Err(error) => return Err(error.into()),
     };
+
     if !session.json {
         // Print the list first: afterwards it may be the only record of what was lost.
         out.write_line(text(node, &listed))?;
         out.flush()?;
     }
+
     if !accept_loss {
         return if session.json {
             out.write_json_line(&json!({"node": node, "forgotten": false, "loss": listed}))
@@ -45,6 +47,7 @@ pub(super) async fn run_forget_command(
             out.write_line(offer(node, &listed))
         };
     }
+
     let seen = deaths.unwrap_or(listed.deaths);
     let (loss, done) = match session.forget(node, true, seen).await {
         Err(error) if given_up(&error) => (listed, true),
@@ -57,6 +60,7 @@ pub(super) async fn run_forget_command(
             "try again, or name another node with --server",
         ));
     }
+
     session.warn_node_key_still_valid(node);
     if session.json {
         out.write_json_line(&json!({"node": node, "forgotten": true, "loss": loss}))
@@ -124,6 +128,7 @@ fn text(node: &str, loss: &LossView) -> String {
         }
     }
     text.push_str(&old_copies(&loss.copies));
+
     let told = if loss.told {
         count_with_noun(
             units::format_count(loss.undispatched),
@@ -137,6 +142,7 @@ fn text(node: &str, loss: &LossView) -> String {
     if loss.told {
         text.push_str(", as last reported");
     }
+
     for note in &loss.notes {
         text.push_str(&format!("\nnote: {note}"));
     }
@@ -163,6 +169,7 @@ fn old_copies(copies: &[LostCopyView]) -> String {
     if copies.is_empty() {
         return String::new();
     }
+
     let mut text = format!(
         "\n  {} old copies that it had not handed over yet",
         copies.len()
@@ -170,6 +177,7 @@ fn old_copies(copies: &[LostCopyView]) -> String {
     let rank = |copy: &&LostCopyView| u8::from(copy.end == "completed");
     let mut sorted: Vec<&LostCopyView> = copies.iter().collect();
     sorted.sort_by_key(rank);
+
     for copy in sorted {
         let holds = match copy.end.as_str() {
             "promoted" => format!(
@@ -227,6 +235,7 @@ mod tests {
             deaths: 3,
             ..LossView::default()
         };
+
         let shown = text("n5", &loss);
         for part in ["2 old copies", "t/1: acknowledged records from offset 40"] {
             assert!(shown.contains(part), "{part} is missing:\n{shown}");
@@ -235,6 +244,7 @@ mod tests {
             shown.find("t/1") < shown.find("t/0"),
             "the worst first:\n{shown}"
         );
+
         assert!(offer("n5", &loss).contains("--deaths 3"));
         let lives = LossView::default();
         assert!(!offer("n5", &lives).contains("--accept-loss"));

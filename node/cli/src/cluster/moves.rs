@@ -35,6 +35,7 @@ pub(super) async fn run_moves_command(
     if args.wait {
         return wait(session, args.for_seconds, interrupt, out).await;
     }
+
     let look = async || {
         let view = session.full_moves().await?;
         Ok(if session.json {
@@ -45,6 +46,7 @@ pub(super) async fn run_moves_command(
             overview(&view) + &throttle_note(session, &view).await
         })
     };
+
     if !args.watch {
         return out.write_line(look().await?);
     }
@@ -90,6 +92,7 @@ fn history_table(view: &FullMovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended yet, as far as the nodes that run remember".to_owned();
     }
+
     let heads = [
         "partition",
         "to",
@@ -102,6 +105,7 @@ fn history_table(view: &FullMovesView) -> String {
         ">takeover",
         ">other",
     ];
+
     let rows = view.finished.iter().map(|ended| {
         let split = &ended.split;
         let parts = [
@@ -124,6 +128,7 @@ fn history_table(view: &FullMovesView) -> String {
         }));
         row
     });
+
     format!(
         "{}\n\nfreezes and their parts in ms; other: the call that freezes, and waits between the parts\n{}",
         finished(&view.finished),
@@ -140,6 +145,7 @@ async fn wait(
     let began = Instant::now();
     let progress = ProgressDisplay::new(session.json);
     let mut quiet = 0;
+
     let last = loop {
         let view = session.full_moves().await?;
         let plan = session.plan().await?;
@@ -153,6 +159,7 @@ async fn wait(
         } else {
             quiet = 0;
         }
+
         progress.set_message(summarize_running_moves(&view, planned));
         if patience.is_some_and(|patience| began.elapsed() >= patience) {
             return Err(CliError::new(
@@ -168,6 +175,7 @@ async fn wait(
             return Err(wait_interrupted_error());
         }
     };
+
     if session.json {
         out.write_json_line(&last)
     } else {
@@ -206,6 +214,7 @@ pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> S
         .map(|move_view| move_view.bytes_per_s)
         .sum();
     let mut text = format!("{} moving, {planned} more planned", view.moves.len());
+
     if !view.moves.is_empty() {
         text += &format!(
             ", {}",
@@ -215,6 +224,7 @@ pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> S
     if speed > 0 {
         text += &format!(" at {}", units::format_rate(speed));
     }
+
     if let Some(stuck) = view
         .moves
         .iter()
@@ -262,6 +272,7 @@ fn running(moves: &[FullMoveView]) -> String {
     heads.extend(frozen.then_some(">frozen"));
     heads.push("last error");
     let mut rows = table_with_headers(&heads);
+
     for move_view in moves {
         let mut row = vec![
             format!("{}/{}", move_view.topic, move_view.partition),
@@ -309,6 +320,7 @@ fn finished(moves: &[FullMoveView]) -> String {
         "bottleneck",
     ];
     let mut rows = table_with_headers(&heads);
+
     for move_view in moves {
         // A target that restarted before taking ownership has made no catch-up pass, so convergence
         // is unknown.
@@ -324,6 +336,7 @@ fn finished(moves: &[FullMoveView]) -> String {
         } else {
             units::format_micros(move_view.freeze_us)
         };
+
         rows.add_row(vec![
             format!("{}/{}", move_view.topic, move_view.partition),
             move_view.source.clone(),
@@ -359,6 +372,7 @@ fn copy_times(moves: &[FullMoveView]) -> String {
     if measured.is_empty() {
         return String::new();
     }
+
     let has_old_source = measured
         .iter()
         .any(|(.., times)| times.source_or_link_us > 0);
@@ -368,6 +382,7 @@ fn copy_times(moves: &[FullMoveView]) -> String {
     let mut heads = vec!["partition", "to", "bottleneck"];
     heads.extend(part_heads.iter().map(String::as_str));
     let mut rows = table_with_headers(&heads);
+
     for (move_view, bottleneck, times) in measured {
         let mut row = vec![
             format!("{}/{}", move_view.topic, move_view.partition),
@@ -380,6 +395,7 @@ fn copy_times(moves: &[FullMoveView]) -> String {
         }));
         rows.add_row(row);
     }
+
     let note = match has_old_source {
         true => {
             "\nsource or link: a source before 0.15.0 does not tell its throttle and its disk from the link"
@@ -497,6 +513,7 @@ mod tests {
                 text.split_whitespace().collect::<Vec<_>>().join(" ")
             })
         };
+
         let mut times = CopyTimes {
             throttle_us: 1_000,
             target_disk_us: 2_500_000,
@@ -508,10 +525,12 @@ mod tests {
             assert!(text.ends_with(row), "{text}");
         }
         assert!(ended.ends_with("target disk"), "{ended}");
+
         times.source_or_link_us = 9_000_000;
         let [running, ..] = shown(Some(times));
         let row = "n4 source or link 1 ms - - 2.5 s - 9.0 s source or link: a source before";
         assert!(running.contains(row), "{running}");
+
         for text in shown(None) {
             assert!(!text.contains("throttle"), "{text}");
         }

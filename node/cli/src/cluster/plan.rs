@@ -54,6 +54,7 @@ pub(super) fn format_move_plan(view: &PlanView) -> String {
         }
         format!("{}\n{}", render_table(&rows), format_totals(view))
     };
+
     for note in &view.notes {
         text.push_str("\nnote: ");
         text.push_str(note);
@@ -69,6 +70,7 @@ mod tests {
     #[test]
     fn a_plan_shows_steps_and_notes() {
         assert_eq!(format_move_plan(&PlanView::default()), "nothing to move");
+
         let view = PlanView {
             steps: vec![PlanStepView {
                 topic: "orders".into(),
@@ -88,6 +90,7 @@ mod tests {
             notes: vec!["n3 is dead: 2 partitions wait for it".into()],
             blocked: Vec::new(),
         };
+
         let text = format_move_plan(&view);
         let row = |part: &str| {
             let row = text.lines().find(|line| line.contains(part));

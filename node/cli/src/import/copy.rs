@@ -51,6 +51,7 @@ impl PartitionImport<'_> {
             self.target.resolve_unconfirmed_records().await?;
             self.target.save_checkpoint()?;
         }
+
         let oldest = self.partition.oldest_offset;
         let end = self.partition.high_watermark;
         let position = &mut self.target.position;
@@ -66,9 +67,11 @@ impl PartitionImport<'_> {
                 ..self.from.request_error(why)
             });
         }
+
         position.end_there = end;
         self.report.gone += oldest.saturating_sub(position.next);
         position.next = position.next.max(oldest);
+
         let again = position
             .missing
             .iter()
@@ -76,11 +79,13 @@ impl PartitionImport<'_> {
         let again: Vec<u64> = again.map(|(offset, _)| *offset).collect();
         let mut offsets = again.into_iter().chain(position.next..end).peekable();
         let mut owner = self.partition.owner_node.clone();
+
         while offsets.peek().is_some() {
             let step: Vec<u64> = offsets.by_ref().take(STEP_RECORDS).collect();
             let (reads, stop) = self.read(&step, &mut owner).await?;
             self.store(step.into_iter().zip(reads)).await?;
             stop?;
+
             let position = &self.target.position;
             if position.missing.len() > MISSING_MAX && offsets.peek() >= Some(&position.next) {
                 return Err(CliError::new(
@@ -89,6 +94,7 @@ impl PartitionImport<'_> {
                     "remove their cause, and run the same command again",
                 ));
             }
+
             self.progress.set_message(format!(
                 "{}/{}: {} of {end}; {} in all",
                 self.target.topic.name,
@@ -119,6 +125,7 @@ impl PartitionImport<'_> {
                 ImportReadRoute::Alone | ImportReadRoute::Forwarded(_) => self.from,
             };
             let (mut reads, mut stop) = self.read_at(source, step).await;
+
             match route {
                 ImportReadRoute::Alone => {}
                 // A former owner forwards requests silently, so check that the owner is unchanged.
@@ -209,6 +216,7 @@ impl PartitionImport<'_> {
                 return None;
             }
         };
+
         // The source server has the same record size limit, but does not count the key.
         let most = RECORD_MAX_BYTES as usize;
         let lost_key =
@@ -221,12 +229,14 @@ impl PartitionImport<'_> {
             missing.insert(offset, ImportSkipReason::TooLarge);
             return None;
         }
+
         // A node refuses a timestamp far in the future. It would replace a timestamp of 0, which
         // would change the record's digest.
         let now = narad_text::wall_clock::wall_ms();
         if record.time == WallMs(0) || record.time > now {
             record.time = now;
         }
+
         self.report.ambiguous += usize::from(form == ImportedPayloadFidelity::Ambiguous);
         Some(RecordToImport {
             offset,

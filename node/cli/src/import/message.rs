@@ -49,12 +49,14 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
         Some(quoted) => unquote(quoted).map(|(key, rest)| (Some(key), rest))?,
         None => (None, rest),
     };
+
     let rest = rest.strip_prefix(br#","payload":"#)?;
     let (payload, last) = rest.split_at(rest.iter().rposition(|&byte| byte == b',')?);
     let (seconds, end) = number(last.strip_prefix(br#","timestamp":"#)?)?;
     if end.trim_ascii_end() != b"}" {
         return None;
     }
+
     let (value, form) = match payload.strip_suffix(br#"","payload_encoding":"base64""#) {
         Some(quoted) => {
             let bytes = BASE64_STANDARD.decode(quoted.strip_prefix(b"\"")?);
@@ -66,6 +68,7 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
             None => (payload.to_vec(), ImportedPayloadFidelity::Json),
         },
     };
+
     let time = WallMs(seconds.saturating_mul(1_000));
     let record = Record { time, key, value };
     Some(DecodedSourceRecord { record, form })
@@ -110,6 +113,7 @@ fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
             Some(sum << 4 | char::from(*bytes.next()?).to_digit(16)?)
         })
     };
+
     loop {
         match *bytes.next()? {
             b'"' => return Some((text, bytes.as_slice())),

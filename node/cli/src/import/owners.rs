@@ -61,6 +61,7 @@ impl ImportSourceOwners {
                 .await
                 .map(ImportReadRoute::Owner);
         }
+
         let members = self.from.fetch_cluster_members().await?;
         let Some(ImportSourceNode { addr, .. }) = members.iter().find(|member| member.id == owner)
         else {
@@ -71,6 +72,7 @@ impl ImportSourceOwners {
         if members.len() == 1 {
             return Ok(ImportReadRoute::Alone);
         }
+
         match member_url(&self.from.url, addr, self.from.has_login()) {
             Ok(url) => self
                 .from

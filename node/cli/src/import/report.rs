@@ -133,6 +133,7 @@ impl ImportReport {
                 ..Skipped::new(topic, reason, hint)
             });
         }
+
         self.skipped.extend(stop.map(|error| Skipped {
             partition: Some(index),
             from_offset: Some(rest),
@@ -205,12 +206,14 @@ impl ImportReport {
             out.write_json_line(self)?;
             return out.flush();
         }
+
         out.write_line(format_args!(
             "{} of {} imported; {} aged out or unreadable there",
             count_with_noun(self.records, "record", "records"),
             count_with_noun(self.topics, "topic", "topics"),
             self.gone
         ))?;
+
         for alike in self
             .skipped
             .chunk_by(|previous, next| previous.hint == next.hint)

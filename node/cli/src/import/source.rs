@@ -114,11 +114,13 @@ impl ImportSourceClient {
                 "log in with --from-user and NARAD_FROM_PASSWORD",
             )
         })?;
+
         let password = std::env::var("NARAD_FROM_PASSWORD").unwrap_or_default();
         // ureq's default provider would add a second crypto library. An error only means that a
         // provider is installed already.
         #[allow(deprecated, reason = "the provider that nodes use")]
         let _ = rustls::crypto::ring::default_provider().install_default();
+
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .tls_config(TlsConfig::builder().root_certs(roots(authorities)).build())
@@ -128,6 +130,7 @@ impl ImportSourceClient {
             .timeout_global(Some(timeout))
             .max_idle_connections(2 * CONCURRENT_IMPORT_READS)
             .max_idle_connections_per_host(CONCURRENT_IMPORT_READS);
+
         Ok(Self {
             agent: config.build().into(),
             url: url.trim_end_matches('/').into(),
@@ -246,6 +249,7 @@ impl ImportSourceClient {
             #[serde(default)]
             next_page_token: String,
         }
+
         let mut names = Vec::new();
         let mut token = String::new();
         for _ in 0..narad_core::defaults::TOPICS_MAX {

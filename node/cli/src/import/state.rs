@@ -121,12 +121,14 @@ impl ImportCheckpointFile {
                 "correct it, or name another --state",
             )
         };
+
         let (directory, lock) = beside(path).map_err(|error| cannot_write_error(path, &error))?;
         // If the file system does not support locks, the import continues without one.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             let message = format!("another import uses {}", path.display());
             return Err(CliError::new("file", message, "wait until it ends"));
         }
+
         let saved: Saved = match std::fs::read_to_string(path) {
             Ok(text) => serde_json::from_str(text.trim_start_matches('\u{feff}'))
                 .map_err(|why| wrong(why.to_string()))?,
@@ -140,6 +142,7 @@ impl ImportCheckpointFile {
             let why = format!("it belongs to an import from {:?}", saved.from);
             return Err(wrong(why));
         }
+
         Ok(Self {
             path: path.to_owned(),
             directory,

@@ -76,6 +76,8 @@ impl ImportPartitionWriter<'_> {
                         .insert(item.offset, ImportSkipReason::Key);
                 }
             }
+
+            // Save before sending, so that a run that ends here knows which records to look for.
             self.save_checkpoint()?;
             let Some(error) = self.send(&batch).await? else {
                 break;
@@ -84,6 +86,7 @@ impl ImportPartitionWriter<'_> {
             if !error.is_transient() || Instant::now() >= until {
                 return Err(error.into());
             }
+
             tokio::time::sleep(PAUSE).await;
             self.stored += self.resolve_unconfirmed_records().await?;
             let missing = &self.position.missing;
@@ -105,12 +108,14 @@ impl ImportPartitionWriter<'_> {
             ..ProducerOptions::default()
         };
         let producer = self.session.producer(&self.topic.name, options);
+
         let mut receipts = Vec::new();
         let partition = Some(PartitionIndex(self.index));
         for item in batch {
             receipts.push(producer.send(item.record.clone(), partition).await?);
         }
         producer.flush().await;
+
         let position = &mut self.position;
         let mut failure = None;
         for (item, receipt) in batch.iter().zip(receipts) {
@@ -159,6 +164,7 @@ impl ImportPartitionWriter<'_> {
             }
             tokio::time::sleep(PAUSE).await;
         }
+
         let lost = std::mem::take(&mut self.position.sent);
         let arrived = count - lost.len();
         let lost = lost
@@ -182,6 +188,7 @@ impl ImportPartitionWriter<'_> {
         if end <= position.end_here {
             return Ok(());
         }
+
         let index = PartitionIndex(self.index);
         let from = Offset(position.end_here);
         let mut replay = self.session.replay(name, index, from, Some(Offset(end)));

@@ -145,6 +145,7 @@ impl ProduceArgs {
         if self.from_json {
             return None;
         }
+
         let marked = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
         let (what, advice) = if let Some(name) = fields::detect_compression(first_line) {
             (format!("begins like {name}"), "decompress it".into())
@@ -165,6 +166,7 @@ impl ProduceArgs {
             };
             (what.into(), "convert it with dos2unix".into())
         };
+
         Some(format!(
             "the input {what}; lines are stored byte for byte, so {advice} if that is not meant"
         ))
@@ -193,6 +195,7 @@ impl ProduceArgs {
                 ));
                 continue;
             }
+
             let line = line
                 .strip_prefix(BYTE_ORDER_MARK)
                 .filter(|_| number == 1 || self.from_json)
@@ -200,6 +203,7 @@ impl ProduceArgs {
             if line.trim_ascii().is_empty() {
                 continue;
             }
+
             let record = match &self.key_separator {
                 Some(separator) => split(line, separator),
                 None => self.parse(line, &mut reader),
@@ -211,9 +215,11 @@ impl ProduceArgs {
                     format!("{hint}; the lines before it are stored, so go on from there"),
                 )
             })?;
+
             let extras = merge_request_wide_options(record.extras.as_ref(), extras.as_ref());
             into.push((number, Record { extras, ..record }));
         }
+
         for name in reader.ignored.not_yet_reported("--from-json") {
             stderr_line!("narad: the field {name} of the input is ignored");
         }

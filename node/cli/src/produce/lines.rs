@@ -150,6 +150,7 @@ fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
     {
         return Ok(());
     }
+
     let sample = line.iter().chain(ahead).take(text::SAMPLE_BYTES);
     match WideEncoding::of(&sample.copied().collect::<Vec<u8>>()) {
         Some(wide) if wide.certain => Err(CliError::new(
@@ -178,6 +179,7 @@ fn read<R: Read>(
     };
     let mut line = 0_u64;
     let mut bytes = 0;
+
     loop {
         let mut value = Vec::new();
         let bound = bounds.record_max as u64 + 2;
@@ -193,6 +195,7 @@ fn read<R: Read>(
                 return;
             }
         }
+
         line += 1;
         let mut checked = check_encoding(line, &value, input.buffer());
         if value.last() == Some(&b'\n') {
@@ -201,6 +204,7 @@ fn read<R: Read>(
         if value.len() > bounds.record_max {
             checked = checked.and(Err(too_long(line, bounds)));
         }
+
         if let Err(error) = checked {
             if !batch.values.is_empty() {
                 send(Ok(batch));
@@ -208,6 +212,7 @@ fn read<R: Read>(
             send(Err(error));
             return;
         }
+
         bytes += value.len() + bounds.key_bytes + bounds.extras_bytes;
         batch.values.push(value);
         // Send slow input line by line. Keep filling the batch only while another line is already
@@ -224,6 +229,7 @@ fn read<R: Read>(
             }
         }
     }
+
     if !batch.values.is_empty() {
         send(Ok(batch));
     }
@@ -245,6 +251,7 @@ fn generate(
         )));
         return;
     }
+
     let record = (size + bounds.key_bytes + bounds.extras_bytes).max(1);
     let most = BATCH_RECORDS_MAX.min((bounds.batch_bytes / record).max(1)) as u64;
     let mut at = 0;

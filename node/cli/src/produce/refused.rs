@@ -27,6 +27,7 @@ impl RefusedRecords {
                 None => unnamed += 1,
             }
         }
+
         let told = reasons.iter().map(|(error, numbers)| {
             let verb = if error.outcome_unknown() {
                 "may not be stored"
@@ -39,12 +40,14 @@ impl RefusedRecords {
                 CliError::from((*error).clone()).message
             )
         });
+
         let more = (unnamed > 0).then(|| format!("{unnamed} more for other reasons"));
         let mut message = told.chain(more).collect::<Vec<_>>().join("; ");
         if last > self.0.len() as u64 {
             message +=
                 &format!("; the others up to record {last} are stored, and no later one was sent");
         }
+
         let first = CliError::from(reasons.first()?.0.clone());
         Some(CliError { message, ..first })
     }

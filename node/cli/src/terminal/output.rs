@@ -348,6 +348,7 @@ impl TerminalSize {
                 std::ptr::from_mut(&mut told),
             )
         };
+
         let known = |count: u16| (done == 0 && count > 0).then_some(usize::from(count));
         let columns = || std::env::var("COLUMNS").ok()?.parse().ok();
         Self {

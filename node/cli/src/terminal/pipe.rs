@@ -59,6 +59,7 @@ impl LineByLinePipe {
             self.line.push(b'\n');
             self.unread_since.get_or_insert_with(Instant::now);
         }
+
         while emptied(until)? {
             self.was_read |= self.written > 0;
             let rest = &self.line[self.written..];
@@ -67,6 +68,7 @@ impl LineByLinePipe {
                 self.written = 0;
                 return Ok(true);
             }
+
             match nix::unistd::write(stdout(), &rest[..rest.len().min(libc::PIPE_BUF)]) {
                 Ok(bytes) => self.written += bytes,
                 Err(Errno::EAGAIN | Errno::EINTR) => {}

@@ -79,6 +79,7 @@ pub(crate) async fn poll_and_redraw(
     let live = !json && std::io::stdout().is_terminal();
     let mut screen = TerminalScreen::default();
     let mut seen: Option<Seen> = None;
+
     while let Some(looked) = interrupt.unless_interrupted(look()).await {
         let (fresh, text) = match (looked, &seen) {
             (Ok(text), _) => (true, text),
@@ -89,6 +90,7 @@ pub(crate) async fn poll_and_redraw(
             }
             (Err(error), _) => return Err(error),
         };
+
         if live {
             let sent = screen.redraw_sequence(&text, TerminalSize::of_stdout());
             out.write_unescaped(sent.as_bytes())?;
@@ -99,11 +101,13 @@ pub(crate) async fn poll_and_redraw(
             let at = Instant::now();
             seen = Some(Seen { text, at });
         }
+
         out.flush()?;
         if interrupt.interruptible_sleep(REFRESH_INTERVAL).await {
             break;
         }
     }
+
     if !json {
         out.write_line("watching ends here; the cluster goes on by itself")?;
     }

@@ -54,6 +54,7 @@ pub(super) fn print_attach_result(
     if session.json {
         return out.write_json_line(view);
     }
+
     let offset = |(index, begin): (u64, &u64)| {
         if view.unanswered.contains(&index) {
             "?".to_owned()
@@ -67,6 +68,7 @@ pub(super) fn print_attach_result(
     } else {
         format!("at offsets {}", offsets.join(", "))
     };
+
     out.write_line(wrap_text(&format!(
         "topic {} is attached to {} (epoch {}) and begins {begins}",
         view.topic.name, view.topic.parent, view.epoch
@@ -115,6 +117,7 @@ pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
         ">dropped",
         ">delayed",
     ]);
+
     for child in children {
         let more = if child.lag_complete { "" } else { "+" };
         let time = |ms| {
@@ -135,6 +138,7 @@ pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
             units::format_count(child.not_due_records) + more,
         ]);
     }
+
     let complete = children.iter().all(|child| child.lag_complete);
     render_table(&rows)
         + if complete {

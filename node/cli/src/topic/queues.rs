@@ -104,11 +104,13 @@ async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) ->
         .run_abortable_query(session.purge_topic(name, true))
         .await?;
     unreached_node_messages(&view.unreached).for_each(|line| stderr_line!("narad: {line}"));
+
     let _ = write!(
         std::io::stderr(),
         "narad: end {} of {name}, also those in flight or delayed? [y/N] ",
         purged_records(&view)
     );
+
     let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
     let said = interrupt
         .unless_interrupted(read)
@@ -136,16 +138,19 @@ pub(super) async fn run_purge_command(
         yes,
         forget_ids,
     } = args;
+
     interrupt
         .run_abortable_query(note_relatives(session, name, *forget_ids))
         .await?;
     if !dry_run && !yes && std::io::stdin().is_terminal() {
         confirm(session, name, interrupt).await?;
     }
+
     let view = match forget_ids {
         true => session.purge_topic_and_ids(name, *dry_run).await?,
         false => session.purge_topic(name, *dry_run).await?,
     };
+
     let result = json!({ "topic": name, "dry_run": dry_run, "records": view.records, "unreached": view.unreached });
     if view.unreached.is_empty() || session.json || *dry_run {
         let ends = if *dry_run { "would end" } else { "has ended" };
@@ -160,6 +165,7 @@ pub(super) async fn run_purge_command(
             format_args!("the purge of {name} {ends} {}{ids}", purged_records(&view)),
         )?;
     }
+
     if view.unreached.is_empty() {
         return Ok(());
     }
@@ -177,6 +183,7 @@ pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) 
     let outcome = session
         .cancel_in(name, args.partition, id.as_bytes(), key)
         .await?;
+
     let when = match outcome {
         CancelOutcome::Waiting => "while no worker ran it",
         CancelOutcome::Running => {
@@ -191,6 +198,7 @@ pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) 
             ));
         }
     };
+
     print_result(
         session.json,
         &json!({ "topic": name, "dedup_id": id, "outcome": outcome }),
@@ -231,6 +239,7 @@ pub(super) async fn run_settle_record_command(
     session
         .settle_job(name, *partition, *offset, action)
         .await?;
+
     let is = match action {
         JobAction::GiveBack => "is ready again",
         JobAction::DeadLetter => "is in the dead-letter topic",
@@ -283,6 +292,7 @@ fn consumers_table(view: &ConsumersView) -> String {
         ">last call",
     ];
     let mut rows = table_with_headers(&heads);
+
     for consumer in &view.consumers {
         let oldest = [
             units::format_millis(consumer.oldest_lease_ms),
@@ -296,6 +306,7 @@ fn consumers_table(view: &ConsumersView) -> String {
         ]));
         row.push(units::format_count(consumer.held));
         row.extend(oldest.map(|cell| if consumer.held > 0 { cell } else { "-".into() }));
+
         // No node has seen a call of a consumer without an address.
         let calls = [
             format!("{:.1}", consumer.acks_per_s),
@@ -310,6 +321,7 @@ fn consumers_table(view: &ConsumersView) -> String {
         }));
         rows.add_row(row);
     }
+
     let listed = match view.consumers.is_empty() {
         true => "no consumer holds a record, or has called in the last minute".into(),
         false => render_table(&rows),

@@ -107,6 +107,7 @@ async fn destinations(
             hint,
         ));
     }
+
     let names = match &args.to {
         Some(to) if *to == args.name => {
             return Err(CliError::usage(
@@ -120,6 +121,7 @@ async fn destinations(
         }
         None => &from.dead_letter_sources,
     };
+
     let mut topics = Vec::with_capacity(names.len());
     for name in names.iter().filter(|name| *name != HIDDEN_TOPIC) {
         topics.push(session.locate(name).await?.topic);
@@ -162,6 +164,7 @@ async fn store(
                 is_plain,
             )
         };
+
         if is_plain {
             let producer = producers
                 .entry(&topic.name)
@@ -174,6 +177,7 @@ async fn store(
                 .push(record);
         }
     }
+
     for ((topic, partition), records) in passed_on {
         let stored = session
             .produce_salvaged_full(topic, &records, partition)
@@ -198,6 +202,7 @@ async fn drive(
     let from = &plan.from.name;
     let mut moved = vec![0; plan.to.len()];
     let mut renewed = Instant::now();
+
     while moved.iter().sum::<u64>() < plan.wanted {
         if renewed.elapsed() >= RENEW_EVERY {
             renewed = Instant::now();
@@ -207,6 +212,7 @@ async fn drive(
                 session.settle_once(from, leases, extend).await?;
             }
         }
+
         let fate = |delivery: &Delivery<Record>| {
             plan.action_for_record(
                 delivery.lease.partition,
@@ -223,6 +229,8 @@ async fn drive(
         if stay.is_empty() && go.is_empty() {
             break;
         }
+
+        // The copies are stored before their originals are acked, so a failure loses no record.
         held.extend(stay.iter().chain(&go).map(|(_, delivery)| delivery.lease));
         let first = held.len() - go.len();
         store(session, plan, go, &mut moved).await?;
@@ -257,6 +265,7 @@ fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
     {
         return Err(refusal.clone());
     }
+
     if plan.too_large > 0 {
         return Err(CliError::new(
             "tooLarge",
@@ -268,10 +277,12 @@ fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
             "narad topic alter --max-record-bytes raises its limit; then run it again",
         ));
     }
+
     if plan.without_destination > 0 {
         let error = plan::no_destination_error(&plan.from, plan.without_destination);
         return Err(CliError::new("incomplete", error.message, error.hint));
     }
+
     if plan.behind_key > 0 {
         return Err(CliError::new(
             "incomplete",
@@ -286,6 +297,7 @@ fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
             "--key redrives all records of a key, in order",
         ));
     }
+
     if moved < plan.wanted {
         return Err(CliError::new(
             "incomplete",
@@ -305,6 +317,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
     if from.dead_letter_sources.is_empty() {
         from.dead_letter_sources = sources(session, &args.name).await?;
     }
+
     let to = destinations(session, &args, &from).await?;
     let plan = RedrivePlan::build(session, &args, from, to).await?;
     if plan.wanted == 0 && plan.without_destination > 0 {
@@ -313,6 +326,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
             plan.without_destination,
         ));
     }
+
     let touches = plan.describe_side_effects();
     super::removal::print_side_effects(session, &touches);
     let (moved, counts, verb) = if args.dry_run {
@@ -322,6 +336,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
         let counts = carry_out(session, &plan).await?;
         (Count::Exactly(counts.iter().sum()), counts, "went")
     };
+
     let names = plan.to.iter().map(|topic| &topic.name);
     let by_topic: BTreeMap<_, _> = names
         .zip(counts)
@@ -337,6 +352,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
         }),
         format_args!("{moved} of {waiting} records {verb} to {to}"),
     )?;
+
     if args.dry_run {
         return Ok(());
     }

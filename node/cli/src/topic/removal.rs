@@ -73,6 +73,7 @@ async fn announce(
         let asked = tokio::time::timeout(PREVIEW_PATIENCE, preview).await;
         asked.unwrap_or_else(|_| Err(WireError::timeout(PREVIEW_PATIENCE)))
     };
+
     match asked {
         Ok(touches) => {
             print_side_effects(session, &touches);

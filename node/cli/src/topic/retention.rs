@@ -41,6 +41,7 @@ pub(super) async fn refuse_unaccepted_data_loss(
     if wanted.feed_only && !accepted {
         refuse_to_end_backlog(session, name).await?;
     }
+
     let retention = Retention {
         ms: wanted.retention_ms,
         bytes: wanted.retention_bytes,
@@ -48,6 +49,7 @@ pub(super) async fn refuse_unaccepted_data_loss(
     if retention == Retention::default() {
         return Ok(());
     }
+
     let topic = session.preview_retention(name, retention).await?;
     let lowers = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
     if !lowers(retention.ms, topic.settings.retention_ms)
@@ -55,6 +57,7 @@ pub(super) async fn refuse_unaccepted_data_loss(
     {
         return Ok(());
     }
+
     let sum = |of: fn(Expiring) -> u64| {
         topic
             .partitions
@@ -73,6 +76,7 @@ pub(super) async fn refuse_unaccepted_data_loss(
     if sum(|of| of.records) == 0 && silent == 0 {
         return Ok(());
     }
+
     let mut loss = format!(
         "this retention deletes {} ({}) now, {} of them unread",
         count_with_noun(
@@ -99,6 +103,7 @@ pub(super) async fn refuse_unaccepted_data_loss(
             )
         ));
     }
+
     if !accepted {
         return Err(CliError::new(
             "wouldDelete",

@@ -48,6 +48,7 @@ fn topic_row(topic: &FullTopicView) -> Vec<String> {
     let sum = |figure: &dyn Fn(&PartitionView) -> u64| {
         units::format_count(partitions().map(figure).fold(0, u64::saturating_add)) + more
     };
+
     let mut row = vec![
         topic.name.clone(),
         topic.partitions.len().to_string(),

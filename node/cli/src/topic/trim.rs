@@ -20,6 +20,7 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
             topic.partitions.iter().map(|partition| partition.epoch),
         ))
     };
+
     let mut before = epochs().await?;
     let mut trimmed = Vec::new();
     for _ in 0..TRIM_ROUNDS_MAX {
@@ -34,6 +35,7 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
                 .await
                 .map_err(|error| prefix_error_with_node(&node.id, error))
         });
+
         trimmed.retain(Result::is_ok);
         trimmed.extend(join_all(calls).await);
         match epochs().await {
@@ -41,6 +43,7 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
             _ => break,
         }
     }
+
     let (records, bytes) = trimmed.iter().flatten().fold((0, 0), |sum, deleted| {
         (sum.0 + deleted.0, sum.1 + deleted.1)
     });
@@ -53,6 +56,7 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
         ),
         units::format_size(bytes)
     );
+
     if trimmed.iter().any(Result::is_ok) {
         print_result(
             session.json,

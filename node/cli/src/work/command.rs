@@ -55,6 +55,7 @@ impl WorkerProgram {
     ) -> Result<RunningChildProcess, SpawnError> {
         let path = self.locate_executable().map_err(SpawnError::Program)?;
         let (variables, record_bytes) = environment::variables_for_job(task);
+
         let spawn = |by_shell| {
             let call = self.prepare_execve(&path, by_shell, &variables)?;
             RunningChildProcess::spawn(&call, task, supervisors)
@@ -64,6 +65,7 @@ impl WorkerProgram {
             Some(Errno::ENOEXEC) if is_text_file(&path) => spawn(true),
             _ => Err(error),
         });
+
         started.map_err(|error| {
             let hint = match errno(&error) {
                 // The worker itself started with the same arguments and limits, so the record's
@@ -211,6 +213,7 @@ impl RunningChildProcess {
             end_processes(&self.line);
         }
         let (last_line, end) = (&mut self.ended).await?;
+
         match end {
             Some(supervisor::ENDED_BY_SIGNALS) if cut.is_none() => {
                 warn(
@@ -222,6 +225,7 @@ impl RunningChildProcess {
                 "may have left processes running: they cannot be killed, or their supervisor was",
             ),
         }
+
         let Some(status) = status else {
             return Err(cut.expect("the end has come"));
         };
@@ -248,6 +252,7 @@ fn watch(
     let mut exit_time = None::<Instant>;
     let mut is_over = false;
     let mut last_reads = LAST_READS_MAX;
+
     while last_reads > 0 {
         let timeout = exit_time.map_or(PollTimeout::NONE, |_| LOOK_MS.into());
         let sources = [Some(line.as_fd()), errors.as_ref().map(AsFd::as_fd)];
@@ -260,6 +265,7 @@ fn watch(
         let _ = poll(&mut fds, timeout);
         let [has_news, has_errors] =
             [0, 1].map(|at| fds.get(at).and_then(PollFd::any) == Some(true));
+
         if has_news {
             match (read_report(line), exited.take()) {
                 (Some(status), Some(exited)) => {
@@ -270,6 +276,7 @@ fn watch(
                 (None, _) => is_over = true,
             }
         }
+
         if let Some(pipe) = errors.as_mut().filter(|_| has_errors) {
             match pipe.read(&mut buffer) {
                 Ok(count @ 1..) => {
@@ -280,6 +287,7 @@ fn watch(
                 _ => errors = None,
             }
         }
+
         if exit_time
             .take_if(|time| errors.is_none() || time.elapsed() >= LINGER)
             .is_some()
@@ -291,6 +299,7 @@ fn watch(
             last_reads = if has_errors { last_reads - 1 } else { 0 };
         }
     }
+
     if last.is_mid_line {
         let _ = io::stderr().write_all(b"\n");
     }

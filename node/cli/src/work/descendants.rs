@@ -117,6 +117,7 @@ pub(super) fn for_each_number(directory: &CStr, mut visit: impl FnMut(i32, RawFd
     ) else {
         return;
     };
+
     let fd = listing.as_raw_fd();
     let mut buffer = [0_u8; 4_096];
     loop {
@@ -127,6 +128,7 @@ pub(super) fn for_each_number(directory: &CStr, mut visit: impl FnMut(i32, RawFd
         let Ok(count @ 1..) = usize::try_from(count) else {
             return;
         };
+
         let mut entries = &buffer[..count];
         while !entries.is_empty() {
             let at = offset_of!(libc::dirent64, d_reclen);

@@ -47,6 +47,7 @@ fn of_record(record: &Record) -> BTreeMap<String, OsString> {
         (format!("HEADER_{}", name.to_ascii_uppercase()), value)
     });
     let key = record.key.as_deref().map(|key| ("KEY".to_owned(), key));
+
     let mut variables = BTreeMap::new();
     let mut taken = BTreeSet::new();
     let mut omitted = Vec::new();
@@ -63,6 +64,7 @@ fn of_record(record: &Record) -> BTreeMap<String, OsString> {
             omitted.push(format!("NARAD_{name}"));
         }
     }
+
     if !omitted.is_empty() {
         variables.insert(OMITTED.into(), omitted.join(" ").into());
     }

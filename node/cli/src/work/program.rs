@@ -87,6 +87,7 @@ impl WorkerProgram {
             let dirs = std::env::split_paths(&path);
             dirs.map(|dir| dir.join(&self.name)).collect()
         };
+
         let runs = |path: &&PathBuf| path.is_file() && access(*path, AccessFlags::X_OK).is_ok();
         let (why, hint) = match places.iter().find(runs) {
             Some(path) if is_empty(path) => ("it is an empty file", "deploy it again"),

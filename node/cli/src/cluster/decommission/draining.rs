@@ -202,18 +202,21 @@ impl<'a> Drain<'a> {
             }
             Look::Going => self.stuck = None,
         }
+
         let news = member.holds != self.holds;
         if news {
             // The other blockers (deliveries, reclaim, leadership) are still changing.
             self.stuck = None;
             self.holds.clone_from(&member.holds);
         }
+
         if let Some((why, looks)) = self.stuck
             && looks >= why.looks()
         {
             let hint = why.hint(self.node);
             return Err(held(self.node, &member.held, why.state(), hint));
         }
+
         let used = member.disk_used_bytes.unwrap_or(u64::MAX);
         self.least_used = self.least_used.min(used);
         let seen = trace(member, moves, self.least_used);
@@ -291,6 +294,7 @@ pub(super) async fn wait_until_node_removed(
     let mut drain = Drain::of(node);
     let mut forecaster = Forecaster::default();
     let mut told = Instant::now();
+
     loop {
         let view = session.members().await?;
         let member = view.members.iter().find(|member| member.id == node);
@@ -315,6 +319,7 @@ pub(super) async fn wait_until_node_removed(
         } else if confirm_node_removed(session, node).await? {
             return Ok(damaged.with_latest_moves(session, node).await);
         }
+
         if interrupt.interruptible_sleep(LOOK_EVERY).await {
             return Err(wait_interrupted_error());
         }
@@ -469,18 +474,21 @@ mod tests {
             ..member()
         };
         assert_eq!(judge(&dead), Look::Stuck(Stuck::Dead));
+
         // A complete copy may take the dead owner's place.
         let copied = MemberView {
             outbound: 1,
             ..dead
         };
         assert_eq!(judge(&copied), Look::Going);
+
         let alone = MemberView {
             owned: 1,
             holds: vec![(&NodeRemovalObstacle::NoReceiver).into()],
             ..member()
         };
         assert_eq!(judge(&alone), Look::Stuck(Stuck::NoReceiver));
+
         for hold in [
             NodeRemovalObstacle::EndedCopies(3),
             NodeRemovalObstacle::Owned(2),

@@ -40,6 +40,7 @@ pub(super) async fn confirm_drain_if_blocked(
     for why in blocked {
         progress.print_notice(&format!("will not end as things are: {why}"));
     }
+
     let person = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match step(!blocked.is_empty(), args.if_possible, args.yes, person) {
         Step::Start => Ok(()),

@@ -110,6 +110,7 @@ impl DrainPace {
             self.samples.clear();
             self.limit = limit;
         }
+
         let mut own = moves.moves.iter().filter(|view| view.source == member.id);
         let steps = own
             .clone()
@@ -117,6 +118,7 @@ impl DrainPace {
         let step = Duration::from_millis(self.throttled_ms(steps.sum())).min(PROGRESS_STEP_MAX);
         let are_all_failing =
             own.clone().count() > 0 && own.all(|view| !view.last_error.is_empty());
+
         let eta_ms = going.and_then(|bytes| {
             let work = bytes.saturating_add(u64::from(member.owned) * self.partition_weight());
             let has_shrunk = self.samples.back().is_none_or(|&(_, last)| work < last);
@@ -152,6 +154,7 @@ impl DrainPace {
         {
             self.samples.pop_front();
         }
+
         let earlier = self
             .samples
             .iter()
@@ -159,6 +162,7 @@ impl DrainPace {
         if earlier.is_some_and(|&(_, before)| before <= work) {
             return None;
         }
+
         let least_ms = self.throttled_ms(bytes);
         let oldest = self
             .samples

@@ -160,6 +160,7 @@ impl<'a> RedrivePlan<'a> {
             refused: None,
             stuck: None,
         };
+
         let mut scans = plan.scan_all(session).await?;
         let mut closed = plan.closed.clone();
         let mut is_any_open = false;
@@ -182,6 +183,7 @@ impl<'a> RedrivePlan<'a> {
             plan.closed = closed;
             scans = plan.scan_all(session).await?;
         }
+
         let mut no_requeue = None;
         if plan.from.all_settings.ordered {
             let why =
@@ -196,6 +198,7 @@ impl<'a> RedrivePlan<'a> {
         {
             no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
         }
+
         plan.decide(&scans, no_requeue);
         Ok(plan)
     }
@@ -284,6 +287,7 @@ impl<'a> RedrivePlan<'a> {
                 "see narad cluster members",
             ));
         }
+
         let room = u64::from(settings.max_leases).saturating_sub(partition.backlog.in_flight);
         let mut ask = ReplayRequest {
             partition: PartitionIndex(partition.index),
@@ -298,6 +302,7 @@ impl<'a> RedrivePlan<'a> {
         // they block.
         let mut held_keys = HashSet::new();
         let mut behind = 0;
+
         while ask.from < ask.to {
             let batch = session.peek_once_full(name, ask).await?;
             for replayed in &batch.records {
@@ -314,6 +319,7 @@ impl<'a> RedrivePlan<'a> {
                     self.behind_key += u64::from(self.args.wants(&replayed.record));
                     continue;
                 }
+
                 if !self.args.wants(&replayed.record) {
                     continue;
                 }
@@ -329,6 +335,7 @@ impl<'a> RedrivePlan<'a> {
                     self.too_large += 1;
                     continue;
                 }
+
                 key.inspect(|key| _ = held_keys.remove(key));
                 self.shares[to].moves += 1;
                 scan.all = Reach {
@@ -340,6 +347,7 @@ impl<'a> RedrivePlan<'a> {
                     scan.held = scan.all;
                 }
             }
+
             ask.from = if batch.next > ask.from {
                 batch.next
             } else {
@@ -369,10 +377,12 @@ impl<'a> RedrivePlan<'a> {
                 self.stuck.clone_from(&no_requeue);
                 Offset(0)
             };
+
             self.bounds.push(Bounds {
                 move_below,
                 requeue_below,
             });
+
             let withheld = count_blocked_records(partition)
                 + partition.backlog.delayed
                 + partition.backlog.spent;
@@ -383,6 +393,7 @@ impl<'a> RedrivePlan<'a> {
             self.waiting += scan.waiting;
             self.wanted += scan.all.moves;
         }
+
         self.expected = match self.refused {
             Some(_) => Count::Exactly(0),
             None if exact => Count::Exactly(expected),
@@ -430,6 +441,7 @@ impl<'a> RedrivePlan<'a> {
             );
             touches.push(TouchView::new(&child.name, Relation::Child, count, note));
         }
+
         let some = Count::AtMost(count.records());
         let is_one_topics = self
             .args
@@ -450,6 +462,7 @@ impl<'a> RedrivePlan<'a> {
                     TouchView::new(source, Relation::DeadLetterSource, some, note)
                 }),
         );
+
         if topic.dead_letter_missing {
             let missing = &topic.settings.dead_letter;
             let note = format!(
@@ -492,6 +505,7 @@ impl<'a> RedrivePlan<'a> {
                 "they need --to, since none of its sources is noted as their origin".to_owned(),
             ),
         ];
+
         let refusal = self.refused.as_ref().or(self.stuck.as_ref());
         reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
         reasons.extend(
@@ -499,12 +513,14 @@ impl<'a> RedrivePlan<'a> {
                 .map(|(error, records)| (records, error.message.clone())),
         );
         reasons.retain(|(records, _)| *records > 0);
+
         let stay = |(records, why): (u64, String)| {
             let count = Count::Exactly(records);
             let note = format!("{from} keeps {}: {why}", count.of("record"));
             TouchView::new(from, Relation::Itself, count, note)
         };
         let mut touches: Vec<TouchView> = reasons.into_iter().map(stay).collect();
+
         if let spent @ 1.. = sum(|partition| partition.backlog.spent) {
             let count = Count::Exactly(spent);
             let next = &self.from.settings.dead_letter;

@@ -25,6 +25,7 @@ fn draining(partitions: u32, size: u64, done: u64) -> Draining {
         bytes_left: size - done,
         ..MoveView::default()
     };
+
     Draining {
         member: MemberView {
             id: "n1".into(),
@@ -140,6 +141,7 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
         let outrun = forecasts(60, |second| (draining(1, (1_000 + second) * MIB, 0), limit));
         assert!(outrun[6..].iter().all(Option::is_none), "{outrun:?}");
     }
+
     let after = |fault: fn(&mut Draining)| {
         forecasts(6, |second| {
             let mut drain = large(second.min(4) * 100);
@@ -149,6 +151,7 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
             (drain, 0)
         })[3]
     };
+
     assert!(after(|_| ()).is_some());
     assert_eq!(
         after(|drain| drain.plan.blocked.push("paused".into())),
