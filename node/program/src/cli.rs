@@ -28,6 +28,7 @@ pub fn run() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return not_understood(&error),
     };
+
     match cli.command {
         Command::Serve { args, check: true } if dev::is_dev_mode(&args) => {
             check(dev::with_dev_defaults(*args), cli.global.json)
@@ -125,12 +126,14 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
             "correct that and check again; nothing was changed",
         )
     });
+
     let told = checked.and_then(|config| {
         let node = &config.node_id;
         let dir = config.data_dir.display().to_string();
         let addr = &config.addr;
         let bulk = &config.bulk_addr;
         let shards = config.shards;
+
         let mut out = BufferedStdout::new();
         if as_json {
             out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;

@@ -112,6 +112,7 @@ pub fn resend_removed_node_records(
     let node = dir.node_id().clone();
     let cluster = dir.cluster_id();
     let renamed = dir.is_restored_as_new_cluster();
+
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .name("salvage")
         .make()
@@ -119,6 +120,7 @@ pub fn resend_removed_node_records(
     executor.run(async move {
         narad_storage::prepare_executor(&root).await?;
         let wals = wals(&root)?;
+
         let client = Client::secure(Glommio, ClientOptions::new(servers), credentials);
         let mut salvage = Salvage {
             client,
@@ -128,6 +130,7 @@ pub fn resend_removed_node_records(
             root: root.clone(),
             topics: None,
         };
+
         let mut handed = SalvagedRecordCounts::default();
         let mut refused = None;
         // If one topic refuses a salvaged record, the salvage continues with the other logs.
@@ -139,6 +142,7 @@ pub fn resend_removed_node_records(
             }
             Ok(())
         };
+
         for wal in wals {
             count(salvage.wal(&wal).await)?;
         }
@@ -209,6 +213,7 @@ impl Salvage {
                 return Ok(());
             };
             from = WalSeq(last.0 + 1);
+
             let mut groups: BTreeMap<(TopicId, PartitionIndex, bool), Vec<(WalSeq, Record)>> =
                 BTreeMap::new();
             for (seq, entry) in batch {
@@ -221,6 +226,7 @@ impl Salvage {
                 let group = groups.entry((topic, partition, pinned)).or_default();
                 group.push((seq, record));
             }
+
             for ((topic, partition, pinned), group) in groups {
                 let (seqs, records): (Vec<WalSeq>, Vec<Record>) = group.into_iter().unzip();
                 // Unless the WAL entry is pinned to its partition, the cluster may choose another
@@ -256,6 +262,7 @@ impl Salvage {
         handed: &mut SalvagedRecordCounts,
     ) -> Result<(), SalvageError> {
         log.restore_acked().await;
+
         let key = log.copy().key;
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
         if log.start() < log.hwm()
@@ -270,12 +277,14 @@ impl Salvage {
             });
             log.unack_for_children(children).await?;
         }
+
         let mut at: Offset = log.frontier().max(log.start());
         while at < log.hwm() {
             let batch = log
                 .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                 .await?;
             handed.damaged += batch.skipped;
+
             let records: Vec<Record> = batch
                 .records
                 .iter()
@@ -285,6 +294,7 @@ impl Salvage {
             *handed += self
                 .hand_over(key.topic, Some(key.partition), records)
                 .await?;
+
             if batch.next <= at {
                 return Err(SalvageError::System(format!(
                     "reading {} does not get past {at}",
@@ -314,16 +324,19 @@ impl Salvage {
             unwanted: count,
             ..SalvagedRecordCounts::default()
         };
+
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
         let Some(view) = self.topic(topic, until).await? else {
             return Ok(unwanted);
         };
+
         let name = view.name.clone();
         let is_ordered = view.all_settings.ordered;
         records = records
             .into_iter()
             .map(|record| record.salvaged(is_ordered))
             .collect();
+
         while !records.is_empty() {
             let produced = self
                 .client
@@ -336,6 +349,7 @@ impl Salvage {
                 },
                 Err(error) => error,
             };
+
             if let Some(fault) = error.fault() {
                 match fault.code {
                     // The responding node may have stale metadata, so ask a leader whether the
@@ -356,6 +370,7 @@ impl Salvage {
             }
             pause(until, error).await?;
         }
+
         Ok(SalvagedRecordCounts {
             records: count,
             ..SalvagedRecordCounts::default()
@@ -458,6 +473,7 @@ fn keep_untaken<T>(
         }
         None => true,
     });
+
     if records.is_empty() {
         return None;
     }

@@ -127,17 +127,20 @@ pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
 pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     let metadata = watch::Sender::new(Arc::default());
     log::start(metadata.subscribe());
+
     let (config, security, memory) = prepare(args)?;
     let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
     data_dir::private::set_restrictive_umask();
     let dir = data_dir::open_and_lock(&config)?;
+
     files::raise_open_file_limit();
     panics::abort_on_panic();
     let set = signals::block_stop_signals().map_err(|error| ServeError::System {
         action: "block signals",
         message: error.to_string(),
     })?;
+
     let (events, received) = mpsc::channel();
     let on_signal = events.clone();
     signals::spawn_stop_signal_thread(set, move |signal| {
@@ -147,6 +150,7 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         action: "start the signal thread",
         message: error.to_string(),
     })?;
+
     let timeout = Duration::from_millis(config.timings.stop_timeout_ms);
     tracing::info!(
         node = %config.node_id,
@@ -158,10 +162,12 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         shards = config.shards,
         "starting"
     );
+
     let mut parts =
         NodeExecutors::start(config, security, &dir, listeners, memory, metadata, &events)?;
     drop(events);
     parts.announce_ready(when_ready);
+
     let ended = match received.recv() {
         Ok(MainThreadEvent::Signal(signal)) => {
             tracing::info!(%signal, "stopping; a second signal ends the process at once");
@@ -182,6 +188,7 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
     if let Some(error) = &ended {
         tracing::error!("{error}");
     }
+
     let stopped = parts.stop(&received, Instant::now() + timeout, timeout);
     let farewell = parts.salvage_after_removal().filter(|_| stopped.is_ok());
     if let Some(farewell) = farewell
@@ -195,6 +202,7 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         tracing::info!("stopped");
         return Ok(());
     }
+
     // Release the data directory's lock only after everything that writes to it.
     drop(dir);
     match ended {
@@ -215,6 +223,7 @@ fn take_leave(
     let handed =
         notify::with_extended_systemd_timeout("handing over what only this disk holds", handing)
             .map_err(ServeError::Salvage)?;
+
     if handed.records > 0 || handed.damaged > 0 {
         tracing::warn!(
             records = handed.records,
@@ -223,6 +232,7 @@ fn take_leave(
             "records that only this disk held were handed to the cluster"
         );
     }
+
     if scope != SalvageScope::Everything {
         return Ok(false);
     }

@@ -63,6 +63,7 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
         .ignore_errors(true)
         .try_get_matches_from(words.into_iter().chain([CURSOR.into()]))
         .ok()?;
+
     let (command, matches) = all.subcommand()?;
     let (action, matches) = matches.subcommand().unwrap_or(("", matches));
     let at = |id: &&str| {
@@ -72,6 +73,7 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
             .flatten()
             .is_some_and(|mut values| values.any(|value| value == CURSOR))
     };
+
     let nodes = match (
         command,
         action,

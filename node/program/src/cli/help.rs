@@ -43,6 +43,7 @@ fn subcommand(command: Command, globals: &[Arg]) -> Command {
             command = with_paragraph(command, &note);
         }
     }
+
     // clap hands a global option down only to a command that has no option with its id.
     for global in globals {
         if command

@@ -26,6 +26,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
             "name a node's data directory (--data-dir), or one below it",
         ));
     }
+
     let report = offline::verify(&args.dir).map_err(storage_to_cli_error)?;
     let known = ["node.json", "partitions", "shards", "raft"];
     if report.logs.is_empty() && !known.iter().any(|name| args.dir.join(name).exists()) {
@@ -35,6 +36,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
             "name the --data-dir of a node, the directory of one partition below it, or DIR/ID of narad backup DIR",
         ));
     }
+
     let mut out = BufferedStdout::new();
     if as_json {
         out.write_json_line(&report)?;
@@ -42,6 +44,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
         out.write_line(text(&report, &args.dir))?;
     }
     out.flush()?;
+
     check_backup_complete(&args.dir)?;
     if report.is_clean() {
         if !as_json {
@@ -49,6 +52,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
         }
         return Ok(());
     }
+
     let damaged = report
         .logs
         .iter()
@@ -136,6 +140,7 @@ fn text(report: &Report, dir: &Path) -> String {
     if report.logs.is_empty() {
         return "no logs: this node holds no partition and has nothing to deliver".to_owned();
     }
+
     let heads = [
         "log",
         ">segments",
@@ -152,6 +157,7 @@ fn text(report: &Report, dir: &Path) -> String {
         let path = log.path.strip_prefix(dir).unwrap_or(&log.path);
         path.display().to_string()
     };
+
     for log in &report.logs {
         rows.add_row(vec![
             name(log),
@@ -165,6 +171,7 @@ fn text(report: &Report, dir: &Path) -> String {
             units::format_size(log.torn_bytes),
         ]);
     }
+
     let mut text = render_table(&rows);
     for log in &report.logs {
         for problem in &log.problems {

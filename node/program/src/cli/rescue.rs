@@ -63,6 +63,7 @@ async fn refuse_beside_leader(
     if restored::is_restored(dir.path()).map_err(unusable)? {
         return Ok(());
     }
+
     // The command needs no login, so invalid credentials must not stop it.
     let tls = narad_cli::resolve_servers_and_credentials(global)
         .ok()
@@ -71,6 +72,7 @@ async fn refuse_beside_leader(
     let peers = PeerPool::new(dir.node_id().clone(), NodeIncarnation(rand::random()))
         .in_cluster(move || cluster)
         .with_tls(tls);
+
     let members = standing
         .members
         .voters
@@ -117,12 +119,14 @@ pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs)
     let id = dir.node_id().as_str();
     let accept = args.accept_loss;
     let as_json = global.json;
+
     let standing = super::executor("recover")?.run(async {
         narad_storage::prepare_executor(dir.path())
             .await
             .map_err(|error| CliError::new("storage", error.to_string(), "look at the disk"))?;
         let standing = rescue::look(&dir.path().join("raft"), id).await;
         let standing = standing.map_err(quorum_recovery_cli_error)?;
+
         if accept {
             if standing.members.voters.keys().eq([id]) {
                 return Err(quorum_recovery_cli_error(RescueError::Alone));
@@ -132,6 +136,7 @@ pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs)
         }
         CliResult::Ok(standing)
     })?;
+
     let mut out = BufferedStdout::new();
     if as_json {
         out.write_json_line(&json!({
@@ -169,6 +174,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
         standing.last_index,
         voters.join(", ")
     );
+
     let needed = voters.len() / 2 + 1;
     if done {
         return format!(
@@ -195,6 +201,7 @@ pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult
     let (servers, credentials) = narad_cli::resolve_servers_and_credentials(global)?;
     super::uring()?;
     let dir = hold(&args.dir)?;
+
     let handed = salvage::resend_removed_node_records(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {
         let hint = match &error {
             SalvageError::Storage(_) => "narad verify shows what is damaged",
@@ -208,6 +215,7 @@ pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult
         };
         CliError::new("salvage", error.to_string(), hint)
     })?;
+
     let mut out = BufferedStdout::new();
     if as_json {
         out.write_json_line(&json!({

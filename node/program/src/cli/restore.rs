@@ -137,15 +137,18 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
             "copy a running node with narad backup",
         ));
     }
+
     if let Some(danger) =
         VolatileStorageKind::detect(to).filter(|danger| danger.is_unfit_for_backup())
     {
         narad_cli::stderr_line!("narad: warning: {} is {danger}", to.display());
     }
+
     private::set_restrictive_umask();
     let owner = to.metadata().or_else(|_| from.metadata());
     let owner = owner.map_err(not_restored)?;
     let lock = claim::vacate_for_restore(to).map_err(not_vacant)?;
+
     let copying = copy(from, to).map_err(not_restored)?;
     mark_as_copy(&copying.partial, args).map_err(not_restored)?;
     if args.first {
@@ -153,11 +156,13 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
     }
     install(&copying, to, &owner).map_err(not_restored)?;
     drop(lock);
+
     let complete = super::offline::check_backup_complete(from);
     let clean = complete.is_ok()
         && narad_storage::offline::verify(to)
             .map_err(super::offline::storage_to_cli_error)?
             .is_clean();
+
     let dir = to.display().to_string();
     let text = match &args.new_cluster {
         Some(name) => format!(
@@ -169,6 +174,7 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
     };
     let fields = json!({ "data_dir": dir, "first": args.first, "new_cluster": args.new_cluster, "clean": clean });
     print_result(as_json, &fields, text)?;
+
     complete?;
     if clean {
         Ok(())

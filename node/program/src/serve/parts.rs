@@ -93,8 +93,10 @@ impl NodeExecutors {
         if let Err(error) = narad_storage::share_disk(dir.path()) {
             tracing::info!(%error, "copies let only this node's own durable writes go first, not those of others on its disk");
         }
+
         let placements =
             CpuAssignments::choose_and_claim(&config.cpus, config.node_id.as_str(), config.shards);
+
         let (stop, stopping) = watch::channel(false);
         let (stop_control, control_stopping) = watch::channel(false);
         let (confirmed, confirmed_seen) = watch::channel(false);
@@ -105,6 +107,7 @@ impl NodeExecutors {
             .unzip();
         let (mover, mover_receiver) =
             ExecutorRequestSender::<MoverStatusRequest>::channel(limits::MOVER_CHANNEL_CAPACITY);
+
         let sessions = Arc::new(SessionTable::new());
         let pace = Arc::<SharedCopyThrottleState>::default();
         let metrics = Metrics::new();
@@ -118,6 +121,7 @@ impl NodeExecutors {
             action: "watch the disk",
             message: error.to_string(),
         })?;
+
         let ctx = Arc::new(NodeContext {
             unkeyed_rotations: Default::default(),
             boards: Default::default(),
@@ -148,6 +152,7 @@ impl NodeExecutors {
             close_connections: watch::Sender::new(false),
             pending_salvage: std::sync::OnceLock::new(),
         });
+
         let bulk = Arc::new(start_bulk(&ctx, listeners.bulk)?);
         let setup = ControlCoreChannels {
             meta,
@@ -166,6 +171,7 @@ impl NodeExecutors {
                 move || control::run_control_core(ctx, setup)
             },
         )?;
+
         let data = start_data(
             &ctx,
             &placements,
@@ -175,6 +181,7 @@ impl NodeExecutors {
             listeners.http,
             events,
         )?;
+
         Ok(Self {
             stop,
             stop_control,
@@ -213,6 +220,7 @@ impl NodeExecutors {
         self.finish_produce(timeout);
         self.hand_over(until);
         self.say_goodbye(timeout);
+
         self.stop.send_replace(true);
         while !self.data.is_empty() || self.control_runs {
             if self.data.is_empty() {
@@ -243,6 +251,7 @@ impl NodeExecutors {
                 }
             }
         }
+
         // The control core has ended, so this drops the bulk server's last handle and stops its
         // threads.
         self.bulk = None;
@@ -327,10 +336,12 @@ fn start_bulk(
         block_bytes: narad_storage::block_bytes,
         ..BulkOptions::new(&ctx.config.data_dir)
     };
+
     let metrics = ctx.metrics.access.clone();
     let unproven: narad_wire::bulk::OnUnauthenticated = Arc::new(move |from, why| {
         narad_base::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
     });
+
     let bulk = BulkServer::start_secure(
         listener,
         ctx.sessions.clone(),
@@ -369,6 +380,7 @@ fn start_data(
         )?;
         parts.push(part);
     }
+
     for (index, mover) in narad_mover::create_movers(ctx, mover)
         .into_iter()
         .enumerate()
@@ -402,6 +414,7 @@ where
         action: "start an executor",
         message: format!("{name}: {message}"),
     };
+
     let work = match part {
         ExecutorRole::Mover(_) => ExecutorWorkload::Copies,
         ExecutorRole::Control | ExecutorRole::Shard(_) => ExecutorWorkload::Calls,
@@ -410,6 +423,7 @@ where
         Box::new(move || Box::pin(async move { run().await.err().map(|error| error.to_string()) }));
     let handle = executors::spawn_executor_thread(name, cpu, work, memory, main)
         .map_err(|error| system(error.to_string()))?;
+
     let events = events.clone();
     // Only joining the thread reveals whether the executor could be created.
     std::thread::Builder::new()
@@ -458,6 +472,7 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
                 std::thread::sleep(Duration::from_millis(limits::READINESS_POLL_INTERVAL_MS));
             }
         });
+
     if let Err(error) = spawned {
         tracing::warn!(%error, "cannot announce readiness; /readyz shows it");
     }
