@@ -179,7 +179,7 @@ pub fn render_table(table: &Table) -> String {
         .join("\n")
 }
 
-/// Wraps text to [`usable_terminal_width`] columns and indents continuation lines. Longer words are
+/// Wraps text to `usable_terminal_width` columns and indents continuation lines. Longer words are
 /// not split.
 pub fn wrap_text(text: &str) -> String {
     const INDENT: &str = "  ";
@@ -354,7 +354,7 @@ impl TerminalSize {
         Self {
             columns: known(told.ws_col)
                 .or_else(columns)
-                .unwrap_or(usize::from(super::output::TABLE_WIDTH_MAX)),
+                .unwrap_or(usize::from(TABLE_WIDTH_MAX)),
             rows: known(told.ws_row).unwrap_or(usize::MAX),
         }
     }
