@@ -77,7 +77,8 @@ pub(crate) async fn open_staging(root: &Path) -> Staging {
 fn a_live_log_is_copied_finished_installed_and_opened_as_it_was() {
     for chunk in [1 << 20, 4096, 700] {
         run("stage-live", move |root| async move {
-            let (a, b) = (root.join("a"), root.join("b"));
+            let a = root.join("a");
+            let b = root.join("b");
             let log = source(&a, 500).await;
             log.set_frontier(Offset(77));
             let mut staging = open_staging(&b).await;
@@ -145,7 +146,8 @@ fn a_live_log_is_copied_finished_installed_and_opened_as_it_was() {
 #[test]
 fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
     run("stage-resume", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 400).await;
         let manifest = log.manifest();
         let mut staging = open_staging(&b).await;
@@ -153,6 +155,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
             segments: manifest.segments[..2].to_vec(),
             ..manifest.clone()
         };
+
         pass(&log, &mut staging, &half, 10_000).await;
         staging.sync().await.unwrap();
         let saved = staging.progress();
@@ -160,8 +163,10 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
         // Waiting for the writes in flight makes nothing durable.
         staging.wait_idle().await;
         drop(staging);
+
         let mut staging = open_staging(&b).await;
         assert_eq!(staging.progress(), saved);
+
         // A position inside a frame is no resume point.
         let next = manifest.segments[2];
         let bytes = bytes_of(&log, next.id, 0, 5000);
@@ -171,6 +176,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
             .unwrap();
         staging.sync().await.unwrap();
         drop(staging);
+
         let mut staging = open_staging(&b).await;
         let resumed = staging.progress()[2];
         assert!(
@@ -182,6 +188,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
             .await
             .unwrap();
         assert_eq!(digest, Some(resumed.digest));
+
         pass(&log, &mut staging, &manifest, 10_000).await;
         install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
@@ -193,11 +200,13 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
 #[test]
 fn a_copy_that_differs_is_never_finished() {
     run("stage-differs", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 200).await;
         let manifest = log.manifest();
         let mut staging = open_staging(&b).await;
         pass(&log, &mut staging, &manifest, 1 << 20).await;
+
         let mut wrong = manifest.clone();
         wrong.segments[1].digest ^= 1;
         let refused = staging.finish(&wrong, mark(), copy(2)).await;
@@ -205,6 +214,7 @@ fn a_copy_that_differs_is_never_finished() {
             matches!(refused, Err(StageError::Mismatch { .. })),
             "{refused:?}"
         );
+
         let mut longer = manifest.clone();
         longer.segments.last_mut().unwrap().durable_len += 512;
         let refused = staging.finish(&longer, mark(), copy(2)).await;
@@ -212,6 +222,7 @@ fn a_copy_that_differs_is_never_finished() {
             matches!(refused, Err(StageError::Mismatch { .. })),
             "{refused:?}"
         );
+
         let mut higher = manifest.clone();
         higher.hwm = Offset(201);
         let refused = staging.finish(&higher, mark(), copy(2)).await;
@@ -219,6 +230,7 @@ fn a_copy_that_differs_is_never_finished() {
             matches!(refused, Err(StageError::Short { .. })),
             "{refused:?}"
         );
+
         let refused = staging.install(&b, copy(2)).await;
         assert!(
             matches!(refused, Err(StageError::OutOfOrder { .. })),
@@ -231,16 +243,19 @@ fn a_copy_that_differs_is_never_finished() {
 #[test]
 fn bytes_changed_on_the_wire_are_refused_and_the_segment_goes_on() {
     run("stage-wire", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 100).await;
         let manifest = log.manifest();
         let s = manifest.segments[0];
         let mut staging = open_staging(&b).await;
+
         let good = bytes_of(&log, s.id, 0, 8192);
         staging
             .write(s.id, 0, StageBuf::copy_of(&good))
             .await
             .unwrap();
+
         let mut bad = bytes_of(&log, s.id, 8192, 16384);
         bad[3000] ^= 4;
         let refused = staging.write(s.id, 8192, StageBuf::copy_of(&bad)).await;
@@ -250,10 +265,12 @@ fn bytes_changed_on_the_wire_are_refused_and_the_segment_goes_on() {
         );
         let at = staged_len(&staging, s.id);
         assert!(at <= 8192 && at > 0);
+
         let refused = staging
             .write(s.id, at + 512, StageBuf::copy_of(&good))
             .await;
         assert!(matches!(refused, Err(StageError::NotContiguous { .. })));
+
         pass(&log, &mut staging, &manifest, 8192).await;
         install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
@@ -265,21 +282,25 @@ fn bytes_changed_on_the_wire_are_refused_and_the_segment_goes_on() {
 #[test]
 fn damage_that_the_source_has_moves_as_it_is() {
     run("stage-damage", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 120).await;
         let first = log.manifest().segments[0];
         let path = log.segment_path(first.id).unwrap();
         log.close().await.unwrap();
         patch(&path, 9000, &[0xee; 40]);
+
         // Without the list the segment is read again, as a scrub would, and has a new digest.
         std::fs::remove_file(path.with_file_name("segments.list")).unwrap();
         let (log, report) = Log::open(&a, copy(1), &options()).await.unwrap();
         assert_eq!(report.damage.len(), 1, "{report:?}");
         let (want, skipped) = read_all(&log).await;
         assert_eq!(skipped, 1);
+
         let manifest = log.manifest();
         let mut staging = open_staging(&b).await;
         let s = manifest.segments[0];
+
         // Undeclared damage is refused every time, because the network may repeat a corruption.
         for _ in 0..3 {
             let at = staging
@@ -293,6 +314,7 @@ fn damage_that_the_source_has_moves_as_it_is() {
                 "{refused:?}"
             );
         }
+
         declare(&log, &mut staging, s.id).await;
         pass(&log, &mut staging, &manifest, 1 << 20).await;
         assert_eq!(staging.damaged_records(), 1);
@@ -306,7 +328,8 @@ fn damage_that_the_source_has_moves_as_it_is() {
 #[test]
 fn no_staging_or_install_beside_a_real_copy() {
     run("stage-r1", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 10).await;
         let refused = Staging::open_or_create(&a, key(), MOVE, &options()).await;
         assert!(matches!(refused, Err(StageError::RealCopyExists { copy: c }) if c == copy(1)));
@@ -329,7 +352,8 @@ fn no_staging_or_install_beside_a_real_copy() {
 #[test]
 fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
     run("stage-rollback", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 150).await;
         let mut staging = open_staging(&b).await;
         let manifest = log.manifest();
@@ -337,6 +361,7 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
         let staged = staging.progress();
         install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
+
         // The copy holds the source's report, for a target that has restarted.
         let source_report = installed_manifest(&b, copy(2), MOVE).await.unwrap();
         let segments = vec![];
@@ -349,6 +374,7 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
         );
         let other = installed_manifest(&b, copy(2), MoveId(39)).await.unwrap();
         assert_eq!(other, None);
+
         let refused = roll_back_install(&b, copy(2), MoveId(39)).await;
         assert!(matches!(refused, Err(StorageError::Damaged { .. })));
         roll_back_install(&b, copy(2), MOVE).await.unwrap();
@@ -356,6 +382,7 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
         assert_eq!(layout::scan(&b).await.unwrap().copies, []);
         let mut staging = open_staging(&b).await;
         assert_eq!(staging.progress(), staged);
+
         // The source went on meanwhile; another move takes the bytes over.
         drop(staging);
         log.append(records(150, 10, 400), None).await.unwrap();
@@ -363,6 +390,7 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
             .await
             .unwrap();
         assert_eq!(staging.progress(), staged);
+
         let manifest = log.manifest();
         pass(&log, &mut staging, &manifest, 4096).await;
         install(&mut staging, &b, 2, &manifest).await;
@@ -375,11 +403,14 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
 #[test]
 fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_move() {
     run("stage-hidden", |root| async move {
-        let (a, b, c) = (root.join("a"), root.join("b"), root.join("c"));
+        let a = root.join("a");
+        let b = root.join("b");
+        let c = root.join("c");
         let log = source(&a, 60).await;
         let mut staging = open_staging(&b).await;
         let manifest = log.manifest();
         pass(&log, &mut staging, &manifest, 4096).await;
+
         // A promotion: the source's last reported high-watermark was 50.
         let origin = |seq| Origin {
             wal: WalId(9),
@@ -398,6 +429,7 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
         };
         install(&mut staging, &b, 2, &capture).await;
         staging.finish(&capture, promoted, copy(2)).await.unwrap();
+
         for _ in 0..2 {
             let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
             assert_eq!(
@@ -409,6 +441,7 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
             assert_eq!(new.mark(WalId(9)), WalSeq(46));
             new.close().await.unwrap();
         }
+
         // A second move while the records are still hidden.
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         let manifest = new.manifest();
@@ -417,11 +450,13 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
         pass(&new, &mut staging, &manifest, 4096).await;
         install(&mut staging, &c, 3, &manifest).await;
         staging.finish(&manifest, mark(), copy(3)).await.unwrap();
+
         let (third, _) = Log::open(&c, copy(3), &options()).await.unwrap();
         assert_eq!((third.hwm(), third.end()), (Offset(50), Offset(60)));
         third.append(records(60, 1, 400), None).await.unwrap();
         assert_eq!((third.hwm(), third.fence()), (Offset(61), None));
         expect_numbers(&third, 0..61, 400).await;
+
         let crash = root.join("crash");
         copy_tree(&c.join("partitions"), &crash.join("partitions"));
         let (third, _) = Log::open(&crash, copy(3), &options()).await.unwrap();
@@ -447,6 +482,7 @@ fn a_promotion_drops_the_frame_inside_which_the_followed_bytes_stop() {
         }
         let whole = log.manifest();
         assert!(whole.segments.len() > 1);
+
         for bytes in (report.total_bytes()..whole.total_bytes()).step_by(2_560) {
             let at = root.join(bytes.to_string());
             let mut staging = open_staging(&at).await;
@@ -455,15 +491,15 @@ fn a_promotion_drops_the_frame_inside_which_the_followed_bytes_stop() {
                 segments: staging.progress(),
                 ..report.clone()
             };
-            let (end, promoted) = (
-                capture.end(),
-                InstallMark {
-                    handoff_id: None,
-                    ..mark()
-                },
-            );
+
+            let end = capture.end();
+            let promoted = InstallMark {
+                handoff_id: None,
+                ..mark()
+            };
             install(&mut staging, &at, 2, &report).await;
             staging.finish(&capture, promoted, copy(2)).await.unwrap();
+
             let verified = narad_storage::offline::verify(&at).unwrap();
             assert!(verified.is_clean(), "{bytes}: {verified:?}");
             let (new, found) = Log::open(&at, copy(2), &small).await.unwrap();
@@ -472,13 +508,16 @@ fn a_promotion_drops_the_frame_inside_which_the_followed_bytes_stop() {
                 (Offset(1), end, &[][..]),
                 "{bytes}"
             );
+
             new.append(records(end.0, 2, LEN), None).await.unwrap();
             new.close().await.unwrap();
             let (new, found) = Log::open(&at, copy(2), &small).await.unwrap();
             assert!(found.damage.is_empty(), "{bytes}: {found:?}");
             expect_numbers(&new, 0..end.0 + 2, LEN).await;
+
             // The promoted log moves on as it is.
-            let (next, manifest) = (at.join("next"), new.manifest());
+            let next = at.join("next");
+            let manifest = new.manifest();
             let mut staging = open_staging(&next).await;
             pass(&new, &mut staging, &manifest, 4096).await;
             install(&mut staging, &next, 3, &manifest).await;
@@ -490,7 +529,9 @@ fn a_promotion_drops_the_frame_inside_which_the_followed_bytes_stop() {
 #[test]
 fn an_empty_partition_and_a_trimmed_one_move_too() {
     run("stage-empty", |root| async move {
-        let (a, b, c) = (root.join("a"), root.join("b"), root.join("c"));
+        let a = root.join("a");
+        let b = root.join("b");
+        let c = root.join("c");
         let log = Log::create(&a, copy(1), &options()).await.unwrap();
         let mut staging = open_staging(&b).await;
         install(&mut staging, &b, 2, &log.manifest()).await;
@@ -500,15 +541,18 @@ fn an_empty_partition_and_a_trimmed_one_move_too() {
             .unwrap();
         let (log, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         assert_eq!((log.hwm(), log.start()), (Offset(0), Offset(0)));
+
         for n in 0..400 {
             log.append(records(n, 1, 400), None).await.unwrap();
         }
         let mut staging = open_staging(&c).await;
         pass(&log, &mut staging, &log.manifest(), 4096).await;
+
         assert!(log.retain(None, Some(100 << 10)).await.unwrap() > 0);
         let capture = log.manifest();
         let refused = staging.finish(&capture, mark(), copy(3)).await;
         assert!(matches!(refused, Err(StageError::Mismatch { .. })));
+
         let ids: Vec<_> = capture.segments.iter().map(|s| s.id).collect();
         staging.keep(&ids).await.unwrap();
         install(&mut staging, &c, 3, &capture).await;
@@ -522,11 +566,13 @@ fn an_empty_partition_and_a_trimmed_one_move_too() {
 #[test]
 fn staging_is_cut_reset_and_set_aside() {
     run("stage-cut", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = source(&a, 200).await;
         let manifest = log.manifest();
         let mut staging = open_staging(&b).await;
         pass(&log, &mut staging, &manifest, 4096).await;
+
         let cut = SegmentState {
             durable_len: 20 * 1024,
             ..manifest.segments[0]
@@ -539,16 +585,20 @@ fn staging_is_cut_reset_and_set_aside() {
             log.digest_prefix(cut.id, len).await.unwrap(),
             Some(left[0].digest)
         );
+
         pass(&log, &mut staging, &manifest, 4096).await;
         assert_eq!(staging.progress().len(), manifest.segments.len());
+
         staging.reset().await.unwrap();
         assert_eq!(staging.progress(), []);
         pass(&log, &mut staging, &manifest, 4096).await;
         staging.sync().await.unwrap();
+
         let aside = staging.set_aside(&b).await.unwrap();
         assert_eq!(segment_files(&aside).len(), manifest.segments.len());
         assert_eq!(open_staging(&b).await.progress(), []);
         assert_eq!(layout::scan(&b).await.unwrap().asides, [aside]);
+
         layout::delete_asides(&b, key()).await.unwrap();
         assert_eq!(layout::scan(&b).await.unwrap().asides.len(), 0);
     });
@@ -566,7 +616,9 @@ impl Probe for Flushes {
 
 /// Holds the copy lock, as another copy would, until the returned closure is called.
 fn hold_lock(copy_lock: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
-    let (copy_lock, (taken, is_taken), (end, ends)) = (copy_lock.clone(), channel(), channel());
+    let copy_lock = copy_lock.clone();
+    let (taken, is_taken) = channel();
+    let (end, ends) = channel();
     let other = std::thread::spawn(move || {
         let _guard = copy_lock.lock();
         taken.send(()).unwrap();
@@ -584,7 +636,8 @@ fn hold_lock(copy_lock: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
 #[test]
 fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
     run("low-priority", |root| async move {
-        let (a, b) = (root.join("a"), root.join("b"));
+        let a = root.join("a");
+        let b = root.join("b");
         let log = Log::create(&a, copy(1), &options()).await.unwrap();
         for batch in 0..40 {
             let records = records(batch * 100, 100, 2_000);
@@ -592,9 +645,11 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
         }
         let manifest = log.manifest();
         let bytes: u64 = manifest.segments.iter().map(|s| s.durable_len).sum();
+
         let piece = 128 << 10;
         let copy_lock = Arc::default();
         let gate = WriteGate::new(piece, Arc::clone(&copy_lock));
+
         for (low_priority, number) in [(false, 41), (true, 42)] {
             let options = options();
             let staging = Staging::open_or_create(&b, key(), MoveId(number), &options);
@@ -604,6 +659,7 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
             staging.set_gate(Some(gate.clone()));
             let flushes = Rc::new(Cell::new(0));
             fault::set(Box::new(Flushes(staged.clone(), flushes.clone())));
+
             let end = hold_lock(&copy_lock);
             let mut copied = Box::pin(async {
                 pass(&log, &mut staging, &manifest, 1 << 20).await;
@@ -621,12 +677,14 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
                 end();
             }
             fault::clear();
+
             let least = if low_priority { bytes / piece } else { 0 };
             let most = if low_priority { 2 * least + 8 } else { 0 };
             assert!(
                 (least..=most).contains(&flushes.get()),
                 "{flushes:?} of {bytes}"
             );
+
             for segment in &manifest.segments {
                 let path = log.segment_path(segment.id).unwrap();
                 let copy = std::fs::read(staged.join(path.file_name().unwrap())).unwrap();
@@ -647,10 +705,12 @@ fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
         let manifest = log.manifest();
         let mut staging = open_staging(&root.join("b")).await;
         let staged = staging.dir().to_path_buf();
+
         let copy_lock = Arc::default();
         let gate = WriteGate::new(64 << 10, Arc::clone(&copy_lock));
         gate.set_low_priority(true);
         staging.set_gate(Some(gate));
+
         let end = hold_lock(&copy_lock);
         {
             let copied = std::pin::pin!(pass(&log, &mut staging, &manifest, 1 << 20));
@@ -658,10 +718,12 @@ fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
             select(copied, some_time).await;
         }
         drop(staging);
+
         // The copy's tasks end when the executor next runs them.
         glommio::timer::sleep(Duration::from_millis(20)).await;
         end();
         glommio::timer::sleep(Duration::from_millis(20)).await;
+
         let path = log.segment_path(manifest.segments[0].id).unwrap();
         let copy = std::fs::read(staged.join(path.file_name().unwrap())).unwrap();
         assert!(copy.iter().all(|byte| *byte == 0), "{} bytes", copy.len());
