@@ -12,8 +12,11 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 pub(super) async fn file(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
     let (content_type, text) = match call.head.uri.path().rsplit('/').next() {
         Some("page.js") => (SCRIPT, include_str!("page/page.js")),
+        Some("cards.js") => (SCRIPT, include_str!("page/cards.js")),
         Some("figures.js") => (SCRIPT, include_str!("page/figures.js")),
+        Some("jobs.js") => (SCRIPT, include_str!("page/jobs.js")),
         Some("orders.js") => (SCRIPT, include_str!("page/orders.js")),
+        Some("overview.js") => (SCRIPT, include_str!("page/overview.js")),
         Some("parts.js") => (SCRIPT, include_str!("page/parts.js")),
         Some("redrive.js") => (SCRIPT, include_str!("page/redrive.js")),
         Some("topic.js") => (SCRIPT, include_str!("page/topic.js")),

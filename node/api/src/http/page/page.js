@@ -2,10 +2,11 @@
 
 import { ALL_TOPICS, STATE_HEADS, charts, pinnedText, pinning, sample, sampleNothing, stateCells, states, statesText } from "./figures.js";
 import { askRebalancing, askThrottle } from "./orders.js";
+import { marks } from "./overview.js";
 import {
   $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, show, size, small, sum, table, topicPath,
 } from "./parts.js";
-import { followAddress, marks, showTopic } from "./topic.js";
+import { followAddress, showTopic } from "./topic.js";
 
 const REFRESH_MS = 2_000;
 // After a slow refresh the page rests this many times as long, so that it never keeps a node busy.

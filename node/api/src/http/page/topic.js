@@ -1,32 +1,22 @@
 // The dialog of one topic. Its figures and consumers follow each refresh. Its records are read on request, since records
 // that scroll away cannot be read.
 
-import { STATE_HEADS, charts, pinnedText, pinning, stateCells, states } from "./figures.js";
+import { recordCard } from "./cards.js";
+import { STATE_HEADS, charts, states } from "./figures.js";
+import { LISTS, RECORDS_MAX, isAt, jobs, oneJob, statesOf, tail } from "./jobs.js";
 import { RECORD_ORDERS, askAboutRecord, askPause, askPublish, askPurge } from "./orders.js";
+import { consumerRow, marks, notices, partitionRow, setting } from "./overview.js";
 import {
-  $, Failure, UNKNOWN, badge, code, count, counted, dismiss, duration, element, enable, gauge, getJson, lines, note, pairs,
-  present, show, size, small, sum, table, topicPath, unreachedNotes,
+  $, code, count, counted, dismiss, element, enable, gauge, getJson, note, pairs, show, sum, table, topicPath, unreachedNotes,
 } from "./parts.js";
 import { askRedrive, askRedriveMatches, destinationWarnings, redrivePath, redriveReport, sendable, stopRedrive } from "./redrive.js";
 
 // Partitions that the dialog shows and reads. Each read may bring 4 MiB.
 const PARTITIONS_MAX = 12;
-const RECORDS_MAX = 20;
 const CONSUMERS_MAX = 25;
-const PINNING_MAX = 3;
-// A record of 1 MiB would bury the others.
-const TEXT_MAX_CHARS = 2_000;
-const HEADER_MAX_CHARS = 600;
 // A search pauses once it holds so much, which bounds the tab's memory.
 const MATCHES_MAX = 1_000;
 const MATCHES_MAX_CHARS = 32 * 1024 ** 2;
-// The node's lists of jobs, with the states that each holds. It lists ready, blocked and spent records together.
-const LISTS = {
-  waiting: { ready: "ready", blocked: "blocked", spent: "spent" },
-  in_flight: { inFlight: "in flight" },
-  delayed: { delayed: "delayed" },
-};
-const statesOf = (list) => (list === "any" ? { unfinished: "unfinished" } : LISTS[list]);
 
 const anyOf = new Intl.ListFormat("en", { type: "disjunction" });
 
@@ -38,65 +28,12 @@ let topics = null;
 let view = null;
 const opened = () => topics?.find((topic) => topic.name === view?.name);
 
-export const marks = ({ settings, dead_letter_sources: sources, at_quota: isAtQuota }) => present([
-  settings.paused && badge("paused", "warn"),
-  settings.max_rate && badge(`max ${settings.max_rate}`, "muted"),
-  sources.length && badge("dead letters", "bad"),
-  isAtQuota && badge("at its quota", "bad"),
-]).map((mark) => [" ", mark]);
-
 // --- Figures
-
-const link = (name) => (/^[\w.-]+$/.test(name) ? element("a", { id: `to-${name}`, href: `#/${name}` }, name) : name);
-const links = (names) => names.map((name, index) => [index && ", ", link(name)]);
-const finder = (id, text, partition, offset) =>
-  element("button", { id, class: "link", "data-order": "find", "data-partition": partition, "data-offset": offset }, text);
-
-function notices(topic) {
-  const { settings, dead_letter_sources: sources, children } = topic;
-  return [
-    settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
-    topic.retry && note([`${counted(topic.retry, "record is", "records are")} delayed for a retry. `,
-      element("button", { id: "why-delayed", class: "link", "data-order": "why-delayed" }, "Show why")], "bad"),
-    topic.blocked && !settings.paused && note(`${counted(topic.blocked, "record is", "records are")} blocked${topic.blockedBy && ` ${topic.blockedBy}`}.`, "warn"),
-    (topic.warnings ?? []).map((warning) => note(`${warning}.`, "warn")),
-    pinning(topic).slice(0, PINNING_MAX).map((one) =>
-      note([`The ${pinnedText(one)}. `, finder(`pinning-${one.index}`, "Show it", one.index, one.frontier)], "warn")),
-    topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so spent records stay here.`, "bad"),
-    note([
-      settings.max_rate && `Its deliveries are limited to ${settings.max_rate}${
-        topic.partitions.length > 1 ? `, which is ${topic.max_rate_share} for each partition` : ""}. `,
-      topic.failures && `${counted(topic.failures, "delivery has", "deliveries have")} failed since its partitions last moved or restarted. `,
-      settings.dead_letter && !topic.dead_letter_missing && ["Its dead letters go to ", link(settings.dead_letter), ". "],
-      sources.length && ["It gets the dead letters of ", links(sources), ". "],
-      topic.attached && ["It is fed by ", link(topic.parent), ". "],
-      children.length && ["It feeds ", links(children.map((child) => child.name)), "."],
-    ]),
-  ];
-}
-
-// The names are those of the flags, and the unit is in the value. So a new setting needs no line here.
-function setting([name, value]) {
-  const flag = name.replaceAll("_", "-");
-  if (typeof value === "boolean") return [flag, value ? "yes" : "no"];
-  if (!value) return [flag, "none"];
-  if (typeof value === "string") return [flag, value];
-  return [flag, (name.endsWith("_ms") ? duration : name.endsWith("_bytes") ? size : count)(value)];
-}
 
 function chosen(partitions) {
   const wanted = $("partition").value;
   const all = partitions.filter((one) => !wanted || one.index === Number(wanted));
   return all.sort((a, b) => b.hwm - a.hwm).slice(0, PARTITIONS_MAX).sort((a, b) => a.index - b.index);
-}
-
-function partitionRow(one) {
-  return [
-    [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
-    one.target ? `${one.owner} → ${one.target}` : one.owner,
-    ...stateCells(states([one])),
-    ...[count(one.hwm), size(one.bytes)].map((figure) => (one.known ? figure : UNKNOWN)),
-  ];
 }
 
 const filledStates = (list, figures) => Object.keys(LISTS[list]).filter((state) => figures?.[state]);
@@ -127,21 +64,6 @@ function showFigures() {
 }
 
 // --- Consumers
-
-function consumerRow(one) {
-  const { name, user, address, held, oldest_partition: partition, oldest_offset: offset } = one;
-  // The id is the consumer's, so that the focus stays while its records change.
-  const id = `oldest-${encodeURIComponent(JSON.stringify([name, user, address]))}`;
-  return [
-    name ? element("bdi", {}, name) : element("span", { class: "muted" }, "no name"),
-    user || UNKNOWN,
-    address || UNKNOWN,
-    count(held),
-    held ? [duration(one.oldest_lease_ms), small(finder(id, `record ${offset} of partition ${partition}`, partition, offset))] : UNKNOWN,
-    address ? count(one.acks_per_s) : UNKNOWN,
-    address ? `${duration(one.idle_ms)} ago` : UNKNOWN,
-  ];
-}
 
 async function readConsumers() {
   const asked = view;
@@ -179,81 +101,6 @@ async function readRedrive() {
 
 // --- Records
 
-const cut = (text, most = TEXT_MAX_CHARS) => (text.length > most ? `${text.slice(0, most)}…` : text);
-const headerText = (value) => cut(value.base64 == null ? value : `${value.base64} (binary, in base64)`, HEADER_MAX_CHARS);
-
-function standing({ state, headers, deliveries, consumer, user, address, at_ms: atMs, held_ms: heldMs, due_in_ms: dueInMs }) {
-  const holder = [consumer ? element("bdi", {}, consumer) : "a consumer without a name", (user || address) && ` (${present([user, address]).join(" at ")})`];
-  return note([
-    state === "in_flight" && ["Held by ", holder, ` for ${duration(heldMs)}; its lease ends in ${duration(dueInMs)}. `],
-    state === "delayed" && `Delayed (${!deliveries && atMs ? "scheduled" : "retry"}), due in ${duration(dueInMs)}. `,
-    deliveries ? `${counted(deliveries, "delivery", "deliveries")} so far.` : !headers?.["narad.topic"] && "Not delivered yet.",
-  ], "");
-}
-
-function lastFailure({ reason, reason_kept: isKept, headers }) {
-  if (reason && headers?.["narad.topic"] && reason === headers["narad.reason"]) return null;
-  if (reason) return note(["Last failure: ", element("bdi", { class: "reason" }, reason)], "bad");
-  return isKept === false && note("The reason for its last failure was not kept.", "warn");
-}
-
-function deadLetterHeaders(headers) {
-  const [topic, reason, deliveries, atMs] = ["topic", "reason", "deliveries", "dead_at_ms"].map((name) => headers[`narad.${name}`]);
-  if (!topic) return null;
-  return note([
-    `Left ${headerText(topic)}`,
-    deliveries && ` after ${counted(Number(deliveries), "delivery", "deliveries")}`,
-    atMs && ` on ${new Date(Number(atMs)).toLocaleString()}`,
-    reason ? [": ", element("bdi", { class: "reason" }, headerText(reason))] : ". No reason was given.",
-  ], "bad");
-}
-
-// A dead letter has its detail as a header too. They differ only if it has failed here as well.
-function details({ partition, offset, detail, headers }) {
-  const header = headers?.["narad.detail"];
-  const texts = new Set(present([detail, header?.base64 ?? header]));
-  return [...texts].map((text, index) => {
-    const id = `detail-${partition}-${offset}-${index}`;
-    return element("details", view.openDetails.has(id) ? { open: "" } : {},
-      element("summary", { id }, index ? "Detail from before it was a dead letter" : "Detail"),
-      element("pre", { class: "detail" }, text));
-  });
-}
-
-function orderButtons({ state, partition, offset, deliveries }, { settings, dead_letter_sources: sources }) {
-  // A record that waits for its producer's time cannot be made due.
-  const mayGiveBack = state === "in_flight" || (state === "delayed" && deliveries);
-  const mayRedrive = sources.length && state !== "in_flight";
-  const orders = [mayGiveBack && "give-back", settings.dead_letter && "dead-letter", mayRedrive && "redrive-one", "discard"];
-  return present(orders).map((order) => element("button", {
-    id: `${order}-${partition}-${offset}`, "aria-label": `${RECORD_ORDERS[order][0]} record ${offset} of partition ${partition}`,
-    "data-order": order, "data-partition": partition, "data-offset": offset,
-  }, RECORD_ORDERS[order][0]));
-}
-
-function recordCard(record, topic) {
-  const { partition, offset, key, payload, state, headers = {} } = record;
-  const otherHeaders = Object.entries(headers).filter(([name]) => name !== "narad.detail");
-  return element("article", {},
-    element("div", { class: "bar" },
-      element("div", {},
-        small([
-          `${new Date(record.timestamp_ms).toLocaleString()} · partition ${partition} · offset ${offset}`,
-          record.payload_encoding && " · binary, in base64",
-          !payload && " · empty",
-          payload.length > TEXT_MAX_CHARS && ` · cut from ${count(payload.length)} characters`,
-          key && [record.key_encoding ? " · key in base64 " : " · key ", code(cut(key))],
-        ]),
-        deadLetterHeaders(headers),
-        lastFailure(record),
-        state && standing(record),
-        record.redriveFailure && note(`Its redrive is not confirmed. ${record.redriveFailure}`, "bad")),
-      state && element("div", { class: "buttons" }, orderButtons(record, topic))),
-    details(record),
-    payload && element("pre", {}, cut(payload)),
-    record.headers && pairs(otherHeaders.map(([name, value]) => [name, headerText(value)])));
-}
-
 function showRecords(notes, records = []) {
   for (const summary of $("records").querySelectorAll("summary")) {
     view.openDetails[summary.parentNode.open ? "add" : "delete"](summary.id);
@@ -261,7 +108,7 @@ function showRecords(notes, records = []) {
 
   view.shown = records;
   $("records").classList.remove("stale");
-  show("records", notes, records.map((record) => recordCard(record, view.read)));
+  show("records", notes, records.map((record) => recordCard(record, view.read, view.openDetails)));
 }
 
 function showPager(hasPrevious, hasNext) {
@@ -279,70 +126,6 @@ const failureNotes = (failure) => [
   note(failure.message, "warn"),
   failure.code === "unsupported" && (view.text || view.list === "any" || $("newest").checked) && action("plain", "Show the plain list"),
 ];
-
-async function jobs(name, list, query) {
-  const given = Object.entries({ state: list, ...query }).filter(([, value]) => value !== "");
-  const page = await getJson(`${topicPath(name)}/jobs?${new URLSearchParams(given)}`);
-
-  // Behind a load balancer, an older node may answer, and pass over what it does not know.
-  if ((query.search || query.newest) && page.scanned == null) {
-    throw new Failure(200, "The node that answered cannot do this yet. Upgrade it.", "unsupported");
-  }
-  const listOf = ({ state = list }) => (state === "ready" ? "waiting" : state);
-  const records = page.jobs.map((job) => ({ ...job, state: listOf(job) }));
-  return { records, unreached: page.unreached, next: page.next_page_token, scanned: page.scanned };
-}
-
-// The unfinished ones of at most RECORDS_MAX offsets. The plain lists serve in every cluster.
-async function jobsBetween(name, partition, first, last) {
-  const pages = [];
-  for (const list of Object.keys(LISTS)) {
-    let token = `${partition}:${first}`;
-    for (let calls = 0; token && calls < RECORDS_MAX; calls += 1) {
-      const page = await jobs(name, list, { partition, page_token: token, max: Math.min(RECORDS_MAX, last - first + 1) });
-      pages.push(page);
-      token = page.records.at(-1)?.offset < last && page.next;
-    }
-  }
-  return { records: pages.flatMap((page) => page.records).filter((job) => job.offset <= last), unreached: pages[0].unreached };
-}
-
-async function oneJob(name, { partition, offset }) {
-  const { records, unreached } = await jobsBetween(name, partition, Number(offset), Number(offset));
-  return { records: records.slice(-1), unreached, none: `Record ${offset} of partition ${partition} is not among the unfinished ones now.` };
-}
-
-const isAt = ({ partition, offset }) => (job) => job.partition === Number(partition) && job.offset === Number(offset);
-
-// An answer ends at 4 MiB, so large records take another try nearer the end.
-async function tailOf(name, { index, start, hwm }) {
-  let records = [];
-  for (const most of [RECORDS_MAX, 3]) {
-    records = await lines("GET", `${topicPath(name)}/records?partition=${index}&offset=${Math.max(start, hwm - most)}&max=${most}`);
-    if (records.at(-1)?.offset >= hwm - 1) break;
-  }
-  return records;
-}
-
-async function tail({ name, partitions }, isOutdated) {
-  let records = [];
-  for (const partition of chosen(partitions).filter((one) => one.hwm > one.start && !one.failure)) {
-    if (isOutdated()) break;
-    records.push(...await tailOf(name, partition));
-    records = records.sort((a, b) => b.timestamp_ms - a.timestamp_ms || b.offset - a.offset).slice(0, RECORDS_MAX);
-  }
-
-  // The log does not say which records are unfinished, and only those have actions.
-  let remark = "Finished records have no actions.";
-  for (const { index, frontier } of partitions) {
-    const offsets = records.filter((one) => one.partition === index && one.offset >= frontier).map((one) => one.offset);
-    if (!offsets.length || isOutdated()) continue;
-    const found = await jobsBetween(name, index, Math.min(...offsets), Math.max(...offsets)).catch(() => null);
-    if (!found || found.unreached.length) remark = "The states of some could not be read, so they have no actions.";
-    records = records.map((record) => found?.records.findLast(isAt(record)) ?? record);
-  }
-  return { records, unreached: [], remark, none: "No records to show." };
-}
 
 const listQuery = () => ({ partition: $("partition").value, newest: $("newest").checked || "" });
 
@@ -380,7 +163,7 @@ async function readRecords() {
     if (!chosen(topic.partitions).length) throw new Error(`The partitions are 0 to ${topic.partitions.length - 1}.`);
     if (text) return startSearch(topic);
 
-    if (list === "tail") page = await tail(topic, isOutdated);
+    if (list === "tail") page = await tail(name, chosen(topic.partitions), isOutdated);
     else if (list === "one") page = await oneJob(name, place);
     else page = await listPage(view);
     notes = [

@@ -1,0 +1,74 @@
+// What a topic's dialog says above its records: marks, notices, settings, partitions and consumers.
+
+import { pinnedText, pinning, stateCells, states } from "./figures.js";
+import { UNKNOWN, badge, count, counted, duration, element, note, present, size, small } from "./parts.js";
+
+const PINNING_MAX = 3;
+
+export const marks = ({ settings, dead_letter_sources: sources, at_quota: isAtQuota }) => present([
+  settings.paused && badge("paused", "warn"),
+  settings.max_rate && badge(`max ${settings.max_rate}`, "muted"),
+  sources.length && badge("dead letters", "bad"),
+  isAtQuota && badge("at its quota", "bad"),
+]).map((mark) => [" ", mark]);
+
+const link = (name) => (/^[\w.-]+$/.test(name) ? element("a", { id: `to-${name}`, href: `#/${name}` }, name) : name);
+const links = (names) => names.map((name, index) => [index && ", ", link(name)]);
+const finder = (id, text, partition, offset) =>
+  element("button", { id, class: "link", "data-order": "find", "data-partition": partition, "data-offset": offset }, text);
+
+export function notices(topic) {
+  const { settings, dead_letter_sources: sources, children } = topic;
+  return [
+    settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
+    topic.retry && note([`${counted(topic.retry, "record is", "records are")} delayed for a retry. `,
+      element("button", { id: "why-delayed", class: "link", "data-order": "why-delayed" }, "Show why")], "bad"),
+    topic.blocked && !settings.paused && note(`${counted(topic.blocked, "record is", "records are")} blocked${topic.blockedBy && ` ${topic.blockedBy}`}.`, "warn"),
+    (topic.warnings ?? []).map((warning) => note(`${warning}.`, "warn")),
+    pinning(topic).slice(0, PINNING_MAX).map((one) =>
+      note([`The ${pinnedText(one)}. `, finder(`pinning-${one.index}`, "Show it", one.index, one.frontier)], "warn")),
+    topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so spent records stay here.`, "bad"),
+    note([
+      settings.max_rate && `Its deliveries are limited to ${settings.max_rate}${
+        topic.partitions.length > 1 ? `, which is ${topic.max_rate_share} for each partition` : ""}. `,
+      topic.failures && `${counted(topic.failures, "delivery has", "deliveries have")} failed since its partitions last moved or restarted. `,
+      settings.dead_letter && !topic.dead_letter_missing && ["Its dead letters go to ", link(settings.dead_letter), ". "],
+      sources.length && ["It gets the dead letters of ", links(sources), ". "],
+      topic.attached && ["It is fed by ", link(topic.parent), ". "],
+      children.length && ["It feeds ", links(children.map((child) => child.name)), "."],
+    ]),
+  ];
+}
+
+// The names are those of the flags, and the unit is in the value. So a new setting needs no line here.
+export function setting([name, value]) {
+  const flag = name.replaceAll("_", "-");
+  if (typeof value === "boolean") return [flag, value ? "yes" : "no"];
+  if (!value) return [flag, "none"];
+  if (typeof value === "string") return [flag, value];
+  return [flag, (name.endsWith("_ms") ? duration : name.endsWith("_bytes") ? size : count)(value)];
+}
+
+export function partitionRow(one) {
+  return [
+    [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
+    one.target ? `${one.owner} → ${one.target}` : one.owner,
+    ...stateCells(states([one])),
+    ...[count(one.hwm), size(one.bytes)].map((figure) => (one.known ? figure : UNKNOWN)),
+  ];
+}
+
+export function consumerRow(one) {
+  const { name, user, address, held, oldest_partition: partition, oldest_offset: offset } = one;
+  // The id is the consumer's, so that the focus stays while its records change.
+  const id = `oldest-${encodeURIComponent(JSON.stringify([name, user, address]))}`;
+  return [
+    name ? element("bdi", {}, name) : element("span", { class: "muted" }, "no name"),
+    user || UNKNOWN,
+    address || UNKNOWN,
+    count(held),
+    held ? [duration(one.oldest_lease_ms), small(finder(id, `record ${offset} of partition ${partition}`, partition, offset))] : UNKNOWN,
+    address ? count(one.acks_per_s) : UNKNOWN,
+    address ? `${duration(one.idle_ms)} ago` : UNKNOWN,
+  ];
+}
