@@ -1,6 +1,7 @@
 //! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and
 //! those that settle one record.
 
+use super::removal::print_side_effects;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
@@ -12,6 +13,8 @@ use crate::terminal::screen;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
+use narad_wire::error::WireError;
+use narad_wire::view::{Count, Relation, TouchView};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::io::Write;
@@ -226,6 +229,47 @@ pub(super) async fn run_pause_or_resume_command(
     print_result(session.json, &view, text)
 }
 
+/// The children of `to`, each of which gets a record that has gone there.
+async fn children_fed(session: &CliSession, to: &str) -> Result<Vec<TouchView>, WireError> {
+    let topic = session.locate(to).await?.topic;
+    let touches = topic.children.iter().map(|child| {
+        let name = &child.name;
+        let when = if child.delay_ms > 0 {
+            " after its delay"
+        } else {
+            ""
+        };
+        let note = format!(
+            "{name}, a child of {to}, gets the record too{when}, even if it has had it before"
+        );
+        TouchView::new(name, Relation::Child, Count::Exactly(1), note)
+    });
+    Ok(touches.collect())
+}
+
+async fn children_fed_dead_letters(
+    session: &CliSession,
+    name: &str,
+) -> Result<Vec<TouchView>, WireError> {
+    let topic = session.locate(name).await?.topic;
+    children_fed(session, &topic.all_settings.dead_letter).await
+}
+
+/// Names the children that get a record. It has moved by now, so a failure to learn of them must
+/// not fail the command, which would then be repeated.
+fn announce_children(
+    session: &CliSession,
+    found: Result<Vec<TouchView>, WireError>,
+) -> Option<Vec<TouchView>> {
+    match &found {
+        Ok(touches) => print_side_effects(session, touches),
+        Err(error) => ProgressDisplay::new(session.json).print_notice(&format!(
+            "whether children get the record too is not known: {error}"
+        )),
+    }
+    found.ok()
+}
+
 pub(super) async fn run_settle_record_command(
     session: &CliSession,
     args: &RecordLocationArgs,
@@ -240,6 +284,13 @@ pub(super) async fn run_settle_record_command(
         .settle_job(name, *partition, *offset, action)
         .await?;
 
+    let mut result =
+        json!({ "topic": name, "partition": partition, "offset": offset, "action": action });
+    if matches!(action, JobAction::DeadLetter) {
+        let found = children_fed_dead_letters(session, name).await;
+        result["touches"] = json!(announce_children(session, found));
+    }
+
     let is = match action {
         JobAction::GiveBack => "is ready again",
         JobAction::DeadLetter => "is in the dead-letter topic",
@@ -247,7 +298,7 @@ pub(super) async fn run_settle_record_command(
     };
     print_result(
         session.json,
-        &json!({ "topic": name, "partition": partition, "offset": offset, "action": action }),
+        &result,
         format_args!(
             "record {offset} of {name}/{partition} {is}; a worker that still runs it is not stopped"
         ),
@@ -262,9 +313,11 @@ pub(super) async fn run_redrive_one_command(
     let partition = args.partition;
     let offset = args.offset;
     let to = session.redrive_job(name, partition, offset).await?;
+
+    let touches = announce_children(session, children_fed(session, &to).await);
     print_result(
         session.json,
-        &json!({ "topic": name, "partition": partition, "offset": offset, "to": to }),
+        &json!({ "topic": name, "partition": partition, "offset": offset, "to": to, "touches": touches }),
         format_args!("record {offset} of {name}/{partition} went to {to}"),
     )
 }

@@ -403,3 +403,35 @@ fn a_child_whose_dead_letters_go_to_its_parent_is_warned_of() {
     );
     says(&run(&server, "topic describe child"), &["its parent t"]);
 }
+
+#[test]
+fn one_record_that_moves_names_the_children_that_get_it() {
+    let mut cluster = founders("dependents-one-record", 1, &[]);
+    let server = &with_topic(&mut cluster);
+    run(server, "topic create dead --partitions 1");
+    run(
+        server,
+        "topic alter t --max-deliveries 1 --dead-letter dead",
+    );
+    run(server, "topic create billing --parent t");
+    produce(server, "t", &numbered("r", 2));
+    wait_stored(server, "t", 2);
+
+    let record = |command, offset| format!("topic {command} --partition 0 --offset {offset}");
+    assert_eq!(
+        ask(server, &record("dead-letter t", 0))["touches"],
+        json!([])
+    );
+    run(server, "topic create alerts --parent dead");
+    let (_, notes) = lines_and_notes(server, &words(&record("dead-letter t", 1)));
+    says(&notes, &["alerts, a child of dead, gets the record too"]);
+    wait_stored(server, "dead", 2);
+
+    let (_, notes) = lines_and_notes(server, &words(&record("redrive-one dead", 0)));
+    says(&notes, &["billing, a child of t, gets the record too"]);
+    let touches = ask(server, &record("redrive-one dead", 1))["touches"].take();
+    assert_eq!(touches[0]["topic"], "billing", "{touches}");
+    assert_eq!(touches[0]["relation"], "child", "{touches}");
+    assert_eq!(touches[0]["records"], 1, "{touches}");
+    wait_stored(server, "billing", 4);
+}

@@ -59,6 +59,7 @@ fn one_dead_job_goes_back_only_with_the_grants_of_a_redrive_and_is_audited() {
     for line in [
         "topic create dead --partitions 1",
         "topic alter t --max-deliveries 1 --dead-letter dead",
+        "topic create billing --parent t",
         "produce dead --count 1 --size 9",
     ] {
         secure.root(line);
