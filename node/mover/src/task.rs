@@ -187,9 +187,17 @@ fn current_view(
     let mut view = FullMoveView::from(basic);
     // In the other phases the move waits for something else, such as a source that does not answer.
     let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
-    view.bottleneck = earlier.recent.observe(times).filter(|_| is_copying);
+    let slowest = earlier.recent.observe(times).filter(|_| is_copying);
+    name_bottleneck(&mut view, slowest);
     view.copy_times = (times != CopyTimes::default()).then(|| times.into());
     view
+}
+
+/// An empty copy has no bottleneck. Its time is that of a few calls, which a busy machine would
+/// blame on the link.
+fn name_bottleneck(view: &mut FullMoveView, slowest: Option<Bottleneck>) {
+    let has_bytes = view.bytes_done > 0 || view.bytes_left > 0;
+    view.bottleneck = slowest.filter(|_| has_bytes);
 }
 
 async fn finish(
@@ -200,7 +208,7 @@ async fn finish(
     outcome: MoveOutcome,
 ) {
     let times = CopyTimes::from(view.copy_times.unwrap_or_default());
-    view.bottleneck = times.bottleneck();
+    name_bottleneck(&mut view, times.bottleneck());
 
     let freeze = shell.measurements().freeze();
     let split = freeze.split;
@@ -298,5 +306,32 @@ fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
         } => {
             tracing::warn!(%key, %move_id, %deaths, %staged_end, %told_hwm, "the owner stays dead: promoting the staged copy");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_copy_names_no_bottleneck_however_long_it_took() {
+        let times = CopyTimes {
+            link_us: 60_000_000,
+            ..CopyTimes::default()
+        };
+        let named = |bytes_done, bytes_left| {
+            let mut view = FullMoveView::from(MoveView {
+                bytes_done,
+                bytes_left,
+                ..MoveView::default()
+            });
+            name_bottleneck(&mut view, times.bottleneck());
+            view.bottleneck
+        };
+
+        assert_eq!(named(0, 0), None);
+        assert_eq!(named(1, 0), Some(Bottleneck::Link));
+        // A copy that waits for its first byte is held back by something.
+        assert_eq!(named(0, 1), Some(Bottleneck::Link));
     }
 }
