@@ -10,7 +10,7 @@ mod precheck;
 mod time_left;
 
 use super::args::DecommissionArgs;
-use super::plan::{format_totals, totals};
+use super::plan::{format_move_plan, format_plan_with_totals, format_totals, totals};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
@@ -53,8 +53,7 @@ pub(super) async fn run_decommission_command(
                 plan["estimated_ms"] = estimated_ms.into();
                 return out.write_json_line(&plan);
             }
-            out.write_line(super::plan::format_move_plan(&checked))?;
-            out.write_line(estimate)?;
+            out.write_line(format_plan_with_totals(&checked, &estimate))?;
             for why in &checked.blocked {
                 out.write_line(format_args!("will not end as things are: {why}"))?;
             }
@@ -91,7 +90,7 @@ pub(super) async fn run_decommission_command(
     out.write_line(format_args!(
         "{node} is draining; narad cluster decommission {node} --wait shows how far it is"
     ))?;
-    out.write_line(super::plan::format_move_plan(&plan))
+    out.write_line(format_move_plan(&plan))
 }
 
 /// After a lost response, checks the cluster's state to see whether the command took effect. The

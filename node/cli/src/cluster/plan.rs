@@ -32,12 +32,17 @@ pub(super) fn format_totals(view: &PlanView) -> String {
 
 /// Formats the partition moves and notes of a plan as human-readable text.
 pub(super) fn format_move_plan(view: &PlanView) -> String {
+    format_plan_with_totals(view, &format_totals(view))
+}
+
+/// As [`format_move_plan`], with the caller's line of `totals`.
+pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
         let is_at_rest = view.notes.iter().all(|note| note.starts_with("balanced"));
         match view.total_steps {
             0 if is_at_rest => "nothing to move".to_owned(),
             0 => "no move is planned".to_owned(),
-            _ => "no new move can be planned now".to_owned(),
+            _ => format!("no new move can be planned now\n{totals}"),
         }
     } else {
         let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
@@ -52,7 +57,7 @@ pub(super) fn format_move_plan(view: &PlanView) -> String {
                 step.reason.clone(),
             ]);
         }
-        format!("{}\n{}", render_table(&rows), format_totals(view))
+        format!("{}\n{totals}", render_table(&rows))
     };
 
     for note in &view.notes {

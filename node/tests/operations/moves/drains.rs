@@ -217,6 +217,7 @@ fn a_preview_counts_a_paused_drain_and_forgets_the_pace_of_a_lifted_throttle() {
         Some(preview()).filter(|told| told.contains("1 partition to move, 2.0 MiB; about"))
     });
     crate::says(&told, &["rebalancing is paused"]);
+    assert_eq!(told.matches("1 partition to move").count(), 1, "{told}");
     crate::run(&server, "cluster throttle unlimited");
     crate::says(
         &preview(),
