@@ -1,6 +1,6 @@
 //! `narad produce`: lines or generated records into a topic.
 //!
-//! Invariants: every record that was read is acknowledged, or the command fails and names those
+//! Invariants: every record that was read is confirmed, or the command fails and names those
 //! that are not. A batch whose answer was lost is sent again (at least once), and that is reported.
 
 mod input;
@@ -62,7 +62,7 @@ struct Tally {
 /// Runs `narad produce`.
 ///
 /// # Errors
-/// [`CliError`] naming the first record that was not acknowledged.
+/// [`CliError`] naming the first record that was not confirmed.
 pub(crate) async fn run_produce_command(
     session: &CliSession,
     args: ProduceArgs,
@@ -190,7 +190,7 @@ async fn pump(
 
         let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
         progress.set_message(format!(
-            "{} acknowledged, {}",
+            "{} confirmed, {}",
             count_with_noun(units::format_count(tally.records), "record", "records"),
             units::format_rate(speed)
         ));
@@ -395,7 +395,7 @@ fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
     })
 }
 
-/// Removes the acknowledged records from a batch, and returns the errors of the refused ones that
+/// Removes the confirmed records from a batch, and returns the errors of the refused ones that
 /// remain.
 fn take_results(
     records: &mut Vec<(u64, Record)>,
@@ -443,7 +443,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     }
 
     let mut text = format!(
-        "{} acknowledged ({})",
+        "{} confirmed ({})",
         count_with_noun(units::format_count(tally.records), "record", "records"),
         totals.format_throughput()
     );

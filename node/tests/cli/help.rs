@@ -153,3 +153,24 @@ fn options_that_a_page_leaves_out_are_accepted_completed_and_in_the_manual_pages
     // A final --help does not hide an unknown option, so the calls above prove something.
     fails("", 2, &["dev", "--no-such-option", "--help"]);
 }
+
+#[test]
+fn a_flag_without_effect_is_accepted_but_not_listed() {
+    for command in ["create", "alter"] {
+        let help = page(&["topic", command, "t", "--max-acked-ahead", "2", "--help"]);
+        assert!(!help.contains("acked-ahead"), "{help}");
+    }
+}
+
+#[test]
+fn no_page_names_a_release() {
+    for (words, _) in commands() {
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let help = page(&[&words[..], &["--help"]].concat());
+        let mut numbers = help.split(|c: char| !c.is_ascii_digit() && c != '.');
+        let is_release = |number: &str| {
+            number.starts_with("0.") && number.trim_end_matches('.').split('.').count() == 3
+        };
+        assert!(!numbers.any(is_release), "{help}");
+    }
+}

@@ -82,7 +82,7 @@ fn wide_text_is_named_and_binary_records_are_stored() {
         b"\0\0\0\n",
     ];
     for bytes in binary {
-        ends(produce(&[], bytes), 0, "acknowledged");
+        ends(produce(&[], bytes), 0, "confirmed");
     }
     let stored = narad(&server, &["replay", "t"]).output().unwrap().stdout;
     assert_eq!(stored, [&b"kept\n"[..], &binary.concat()].concat());

@@ -396,7 +396,7 @@ fn ctrl_c_ends_follow_with_its_totals_and_fails_produce() {
     signal(&input, nix::sys::signal::Signal::SIGINT);
     let (told, code) = end_of(input);
     assert_eq!(code, Some(1), "{told}");
-    assert!(told.contains("2 records acknowledged"), "{told}");
+    assert!(told.contains("2 records confirmed"), "{told}");
     assert!(told.contains("interrupted"), "{told}");
 }
 

@@ -181,7 +181,7 @@ fn old_copies(copies: &[LostCopyView]) -> String {
     for copy in sorted {
         let holds = match copy.end.as_str() {
             "promoted" => format!(
-                "acknowledged records from offset {} on may be on its disk only: its place was taken while it was \
+                "confirmed records from offset {} on may be on its disk only: its place was taken while it was \
                  dead",
                 copy.from
             ),
@@ -237,7 +237,7 @@ mod tests {
         };
 
         let shown = text("n5", &loss);
-        for part in ["2 old copies", "t/1: acknowledged records from offset 40"] {
+        for part in ["2 old copies", "t/1: confirmed records from offset 40"] {
             assert!(shown.contains(part), "{part} is missing:\n{shown}");
         }
         assert!(

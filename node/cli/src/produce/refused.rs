@@ -1,4 +1,4 @@
-//! Tells which records of a produce were not acknowledged, and why.
+//! Tells which records of a produce were not confirmed, and why.
 
 use crate::error::CliError;
 use narad_wire::error::WireError;

@@ -62,6 +62,8 @@ macro_rules! flags {
             mut_arg("dedup_until_done", switch),
             // The paused setting is meant to be changed with `topic pause`.
             mut_arg("paused", |flag| switch(flag).hide(true)),
+            // It has no effect, but scripts may still pass it.
+            mut_arg("max_acked_ahead", |flag| flag.hide(true)),
             mut_arg("dedup_window_ms", |flag| flag.visible_alias("dedup-window")),
         )]
         pub struct TopicSettingArgs { $(

@@ -31,7 +31,7 @@ macro_rules! topic_settings {
             /// Records of a partition that consumers hold at a time; below the default of 1024,
             /// retries count too
             MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
-            /// Has no effect on nodes from release 0.5.0 on
+            /// Has no effect
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
             /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the
             /// default)

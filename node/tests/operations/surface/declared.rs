@@ -7,6 +7,12 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
+/// Flags that the help no longer lists. Each counts for as long as its command accepts it.
+const UNLISTED: [(&str, &str); 2] = [
+    ("narad topic alter", "--max-acked-ahead <N>"),
+    ("narad topic create", "--max-acked-ahead <N>"),
+];
+
 /// The items of notes such as `[alias: a, b]`, which may be wrapped.
 fn notes<'a>(help: &'a str, opening: &'a str) -> impl Iterator<Item = &'a str> {
     let notes = help.split(opening).skip(1);
@@ -34,6 +40,16 @@ impl Surface {
         for name in notes(&help, "[env").chain(notes(&help, "[alias")) {
             self.add(&owner, name);
         }
+
+        for (_, flag) in UNLISTED.iter().filter(|(of, _)| *of == owner) {
+            let mut trial = Command::new(program);
+            trial.env_clear().args(command);
+            trial.args(flag.replace("<N>", "1").split(' ')).arg("-h");
+            if trial.output().unwrap().status.success() {
+                self.add(&owner, *flag);
+            }
+        }
+
         let listed = help.lines().skip_while(|line| *line != "Commands:");
         let names = listed
             .take_while(|line| !line.is_empty())
