@@ -7,10 +7,12 @@
 mod command;
 mod descendants;
 mod environment;
+mod errors;
 mod launch;
 mod program;
 mod slots;
 mod supervisor;
+mod trace;
 
 use crate::connect::CliSession;
 use crate::contexts::GlobalArgs;
@@ -57,7 +59,8 @@ const SIGNAL_LAG: Duration = Duration::from_secs(2);
 #[command(
     after_help = "The command gets the record's value on standard input, and NARAD_TOPIC, NARAD_PARTITION, NARAD_OFFSET, \
                   NARAD_DELIVERIES, NARAD_KEY and NARAD_HEADER_<NAME> in its environment. No shell is involved. If it \
-                  fails, its last line of standard error is the reason of the retry.\n\n\
+                  fails, the reason is the message of its stack trace, or else its last line of standard error. The end of \
+                  standard error is kept as the detail.\n\n\
                   Example: narad work mails --concurrency 8 -- ./send-mail --from shop"
 )]
 pub struct WorkArgs {
@@ -333,7 +336,7 @@ impl Run<'_> {
                 .any(|code| exit.status.code() == Some((*code).into()))
         };
         let is_stopped = exit.is_by_stop_signal() && *self.wish.borrow() > Wish::Work;
-        Err(match self.program.missing_file_reason() {
+        let failure = match self.program.missing_file_reason() {
             Some(loss) => Failure::not_started(loss),
             None if is_in(&self.args.postpone_on) => Failure::postpone(self.args.postpone_for),
             None if is_in(&self.args.reject_on) && !is_stopped => {
@@ -341,7 +344,9 @@ impl Run<'_> {
             }
             None if exit.is_spawn_failure() => Failure::not_started(exit.failure_reason()),
             None => exit.failure_reason().into(),
-        })
+        };
+
+        Err(failure.with_detail(exit.failure_detail()))
     }
 
     fn explain(&self, error: WireError) -> CliError {

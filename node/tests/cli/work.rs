@@ -1,6 +1,7 @@
 //! `narad work` with real commands. Commands wait for files, so no test depends on how long
 //! something takes.
 
+mod failures;
 mod harmless;
 mod outcomes;
 mod topics;

@@ -211,6 +211,11 @@ class Trial:
         reason = letter.record.headers["narad.reason"].decode().removeprefix("OSError: ")
         assert re.fullmatch(wanted, reason), reason
 
+    async def detail(self, wanted):
+        (letter,) = await self._client.consume(self._named("%dead"), 1, wait_ms=PATIENCE_S * 1000)
+        detail = letter.record.headers["narad.detail"].decode()
+        assert re.search(wanted, detail), detail
+
     async def delayed(self, wanted):
         async def is_listed():
             jobs.extend((await self._client.jobs(self._named("%t"), "delayed")).jobs)

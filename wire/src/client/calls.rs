@@ -6,6 +6,7 @@
 //! point. What a dropped consume has leased goes back uncounted.
 
 use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
+use super::settling::Explanation;
 use crate::convert::{
     FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
     read_topic, write_records,
@@ -13,7 +14,6 @@ use crate::convert::{
 use crate::error::{WireError, WireFault};
 use crate::rpc::{call_on, records_message_bytes, with_message_capacity};
 use crate::runtime::Runtime;
-use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
 use narad_core::plural::count_with_noun;
 use narad_schema::client_capnp::{lease_result, node, produce_result};
@@ -357,7 +357,8 @@ pub async fn settle<R: Runtime>(
             send_leases!(runtime, deadline, request, topic, leases)
         }
         Settle::Nack { delay_ms } => {
-            nack(runtime, node, deadline, topic, leases, Some((delay_ms, ""))).await
+            let failure = Some((delay_ms, &Explanation::default()));
+            nack(runtime, node, deadline, topic, leases, failure).await
         }
         Settle::Extend { visibility_ms } => {
             let mut request = node.extend_request();
@@ -376,14 +377,17 @@ pub(super) async fn nack<R: Runtime>(
     deadline: Duration,
     topic: &str,
     leases: &[Lease],
-    failure: Option<(u32, &str)>,
+    failure: Option<(u32, &Explanation)>,
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     let mut request = node.nack_request();
     let mut params = request.get();
     params.set_unread(failure.is_none());
-    if let Some((delay_ms, reason)) = failure {
+    if let Some((delay_ms, why)) = failure {
         params.set_delay_ms(delay_ms);
-        params.set_reason(&reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)]);
+        params.set_reason(&*why.reason);
+        if let Some(detail) = &why.detail {
+            params.set_detail(&**detail);
+        }
     }
     send_leases!(runtime, deadline, request, topic, leases)
 }
@@ -409,12 +413,13 @@ pub(super) async fn reject<R: Runtime>(
     deadline: Duration,
     topic: &str,
     leases: &[Lease],
-    reason: &str,
+    why: &Explanation,
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     let mut request = node.reject_request();
-    request
-        .get()
-        .set_reason(&reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)]);
+    request.get().set_reason(&*why.reason);
+    if let Some(detail) = &why.detail {
+        request.get().set_detail(&**detail);
+    }
     send_leases!(runtime, deadline, request, topic, leases)
 }
 

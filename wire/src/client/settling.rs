@@ -11,6 +11,7 @@ use crate::error::{WireError, WireFault, code_is_transient};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
+use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_schema::client_capnp::node;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -18,18 +19,34 @@ use std::time::{Duration, Instant};
 /// One result per lease, in order.
 type Results = Vec<Result<(), WireFault>>;
 
+/// Why records have failed, no longer than a node keeps it.
+#[derive(Clone, Default)]
+pub(super) struct Explanation {
+    pub(super) reason: Rc<str>,
+    pub(super) detail: Option<Rc<str>>,
+}
+
+impl From<&str> for Explanation {
+    fn from(reason: &str) -> Self {
+        Self {
+            reason: reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)].into(),
+            detail: None,
+        }
+    }
+}
+
 /// A consumer's action on leases: ack, nack, extend, return, postpone or reject.
 #[derive(Clone)]
 pub(super) enum SettleAction {
     Settle(Settle),
     /// A nack with its delay in ms and its reason.
-    Failed(u32, Rc<str>),
+    Failed(u32, Explanation),
     /// Returns records that the application never saw; the delivery is not counted.
     Unread,
     /// Returns records for redelivery after this many ms; the delivery is not counted.
     Postponed(u32),
     /// Dead-letters records with this reason.
-    Rejected(Rc<str>),
+    Rejected(Explanation),
 }
 
 impl SettleAction {

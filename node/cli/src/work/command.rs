@@ -4,11 +4,12 @@
 //! ends only when its supervisor has ended all of its processes; whatever it reads or writes,
 //! memory stays bounded.
 
+use super::errors::ErrorLines;
 use super::program::{WorkerProgram, is_text_file};
 use super::slots::{Supervisor, Supervisors};
+use super::trace::ErrorOutput;
 use super::{environment, run_until_cancelled, supervisor};
 use crate::error::CliError;
-use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_wire::client::{Failure, Task};
 use nix::errno::Errno;
 use nix::libc;
@@ -37,8 +38,6 @@ const READ_BYTES: usize = 64 << 10;
 /// The reads after the job's end: enough for the largest pipe, but a process that survives may
 /// write for ever.
 const LAST_READS_MAX: usize = 16;
-/// What is read of a line for the reason. Colour codes may take most of it.
-const LINE_MAX_BYTES: usize = 8 * NACK_REASON_MAX_BYTES;
 
 /// Why the child process for a record could not be started.
 pub(super) enum SpawnError {
@@ -86,10 +85,10 @@ impl WorkerProgram {
     }
 }
 
-/// The exit status and last error line of a child process that the worker did not terminate.
+/// The exit status and standard error of a child process that the worker did not terminate.
 pub(super) struct ChildProcessExit {
     pub(super) status: ExitStatus,
-    last_line: String,
+    output: ErrorOutput,
 }
 
 impl ChildProcessExit {
@@ -107,16 +106,43 @@ impl ChildProcessExit {
         matches!(self.status.code(), Some(126 | 127))
     }
 
-    pub(super) fn failure_reason(self) -> String {
-        match (self.status.code(), self.status.signal()) {
-            _ if !self.last_line.is_empty() => self.last_line,
-            (Some(code), _) => format!("exit code {code}"),
-            (None, number) => {
-                let number = number.unwrap_or_default();
-                let name = Signal::try_from(number).map(|name| format!(" ({name})"));
-                format!("killed by signal {number}{}", name.unwrap_or_default())
-            }
+    /// The signal that has ended the command, if one has or may have.
+    fn signal_note(&self) -> Option<String> {
+        let named = |number| {
+            let name = Signal::try_from(number).map(|name| format!(" ({name})"));
+            format!("signal {number}{}", name.unwrap_or_default())
+        };
+        if let Some(number) = self.status.signal() {
+            return Some(format!("killed by {}", named(number)));
         }
+
+        // A shell reports a fatal signal as 128 more, but a program may choose that code too.
+        let code = self.status.code()?;
+        let number = code - 128;
+        let is_fatal = matches!(
+            number,
+            1..=libc::SIGTERM | libc::SIGXCPU | libc::SIGXFSZ | libc::SIGSYS
+        );
+        is_fatal.then(|| format!("exit code {code}, probably killed by {}", named(number)))
+    }
+
+    pub(super) fn failure_reason(&self) -> String {
+        match (
+            self.signal_note(),
+            self.output.message(),
+            self.output.last_line(),
+        ) {
+            (Some(signal), Some(message), _) => format!("{signal}: {message}"),
+            (Some(signal), None, "") => signal,
+            (Some(signal), None, line) => format!("{signal}; last line: {line}"),
+            (None, Some(message), _) => message,
+            (None, None, "") => format!("exit code {}", self.status.code().unwrap_or_default()),
+            (None, None, line) => line.into(),
+        }
+    }
+
+    pub(super) fn failure_detail(&self) -> &str {
+        self.output.excerpt()
     }
 }
 
@@ -125,8 +151,8 @@ pub(super) struct RunningChildProcess {
     /// The connection to the job's [`supervisor`].
     line: Arc<UnixStream>,
     status: oneshot::Receiver<ExitStatus>,
-    /// The last error line and the supervisor's last report, once the job's processes have ended.
-    ended: oneshot::Receiver<(String, Option<i32>)>,
+    /// Its standard error and the supervisor's last report, once the job's processes have ended.
+    ended: oneshot::Receiver<(ErrorOutput, Option<i32>)>,
 }
 
 impl Drop for RunningChildProcess {
@@ -167,7 +193,7 @@ impl RunningChildProcess {
             let Ok(supervisor) = handed.recv() else {
                 return;
             };
-            let (last_line, end) = watch(errors, &watched, exited);
+            let (output, end) = watch(errors, &watched, exited);
             match end {
                 Some(_) => idle.put_back(supervisor),
                 None => drop(supervisor),
@@ -175,7 +201,7 @@ impl RunningChildProcess {
 
             // The worker's end waits for the supervisors only if it has the last reference.
             drop(idle);
-            let _ = said.send((last_line, end));
+            let _ = said.send((output, end));
         })?;
 
         let supervisor = supervisors.order(&[
@@ -212,7 +238,7 @@ impl RunningChildProcess {
         if cut.is_some() {
             end_processes(&self.line);
         }
-        let (last_line, end) = (&mut self.ended).await?;
+        let (output, end) = (&mut self.ended).await?;
 
         match end {
             Some(supervisor::ENDED_BY_SIGNALS) if cut.is_none() => {
@@ -227,27 +253,27 @@ impl RunningChildProcess {
         }
 
         let Some(status) = status else {
-            return Err(cut.expect("the end has come"));
+            return Err(cut.expect("the end has come").with_detail(output.excerpt()));
         };
         // The command dies with a supervisor that is killed, and only that can end without a
         // report.
         let status = status.unwrap_or(ExitStatus::from_raw(libc::SIGKILL));
-        Ok(ChildProcessExit { status, last_line })
+        Ok(ChildProcessExit { status, output })
     }
 }
 
-/// Forwards the job's standard error until its processes have ended. Returns the last line, and the
-/// supervisor's last report. Reports the command's exit as soon as that is seen, and then has the
-/// remaining processes ended.
+/// Forwards the job's standard error until its processes have ended. Returns what is kept of it,
+/// and the supervisor's last report. Reports the command's exit as soon as that is seen, and then
+/// has the remaining processes ended.
 fn watch(
     errors: PipeReader,
     line: &UnixStream,
     exited: oneshot::Sender<ExitStatus>,
-) -> (String, Option<i32>) {
+) -> (ErrorOutput, Option<i32>) {
     let mut errors = Some(errors);
     let mut end = None;
     let mut buffer = vec![0; READ_BYTES];
-    let mut last = LastLine::default();
+    let mut lines = ErrorLines::default();
     let mut exited = Some(exited);
     let mut exit_time = None::<Instant>;
     let mut is_over = false;
@@ -280,7 +306,7 @@ fn watch(
         if let Some(pipe) = errors.as_mut().filter(|_| has_errors) {
             match pipe.read(&mut buffer) {
                 Ok(count @ 1..) => {
-                    last.push(&buffer[..count]);
+                    lines.push(&buffer[..count]);
                     // A job does not fail because nobody reads the worker's log.
                     let _ = io::stderr().write_all(&buffer[..count]);
                 }
@@ -292,7 +318,7 @@ fn watch(
             .take_if(|time| errors.is_none() || time.elapsed() >= LINGER)
             .is_some()
         {
-            last.freeze();
+            lines.freeze();
             end_processes(line);
         }
         if is_over {
@@ -300,45 +326,8 @@ fn watch(
         }
     }
 
-    if last.is_mid_line {
+    if lines.is_mid_line() {
         let _ = io::stderr().write_all(b"\n");
     }
-    last.freeze();
-    (last.text, end)
-}
-
-/// Keeps the last line of a child's standard error that has any text.
-#[derive(Default)]
-struct LastLine {
-    text: String,
-    unfinished: Vec<u8>,
-    is_mid_line: bool,
-    is_frozen: bool,
-}
-
-impl LastLine {
-    fn push(&mut self, bytes: &[u8]) {
-        for &byte in bytes {
-            self.is_mid_line = byte != b'\n';
-            if matches!(byte, b'\n' | b'\r') {
-                self.end_line();
-            } else if self.unfinished.len() < LINE_MAX_BYTES {
-                self.unfinished.push(byte);
-            }
-        }
-    }
-
-    fn end_line(&mut self) {
-        let failure = Failure::from(String::from_utf8_lossy(&self.unfinished));
-        if !self.is_frozen && !failure.reason().is_empty() {
-            failure.reason().clone_into(&mut self.text);
-        }
-        self.unfinished.clear();
-    }
-
-    /// What leftover processes say when they are terminated is not why the command has failed.
-    fn freeze(&mut self) {
-        self.end_line();
-        self.is_frozen = true;
-    }
+    (lines.finish(), end)
 }

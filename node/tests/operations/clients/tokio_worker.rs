@@ -91,6 +91,49 @@ fn ok_is_acked_and_errors_and_panics_become_reasons() {
 }
 
 #[test]
+fn a_failure_carries_a_detail_to_its_dead_letter() {
+    let (_cluster, client) = queue("worker-details", "--max-deliveries 1 --dead-letter dead");
+    let handler = async |task: Task| match &*value(&task) {
+        "panic" => panic!("out of\ncups"),
+        "reject" => Err(Failure::reject("no").with_detail("\x1b[1ma\x1b[m\r\n\tb\n")),
+        "long" => Err(Failure::from("no").with_detail("é".repeat(3_000))),
+        "sources" => {
+            let error = std::ffi::CString::new([0xff])?.into_string().unwrap_err();
+            Err(Failure::of_error(&error))
+        }
+        _ => Err("no".into()),
+    };
+
+    run(async {
+        for (job, end) in [
+            ("panic", Some("the handler panicked: out of\ncups")),
+            ("reject", Some("a\n\tb")),
+            ("long", Some(&*"é".repeat(2_048))),
+            (
+                "sources",
+                Some("\nCaused by: invalid utf-8 sequence of 1 bytes from index 0"),
+            ),
+            ("plain", None),
+        ] {
+            produce(&client, &[job]).await;
+            client
+                .work("t", counted(1, 1), pending(), handler)
+                .await
+                .unwrap();
+
+            let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+            let detail = dead[0].record.extras.header("narad.detail");
+            let detail = detail.map(String::from_utf8_lossy);
+            assert_eq!(detail.is_some(), end.is_some(), "{job}");
+            assert!(
+                detail.unwrap_or_default().ends_with(end.unwrap_or("")),
+                "{job}"
+            );
+        }
+    });
+}
+
+#[test]
 fn acks_go_with_the_next_poll_and_no_more_is_leased_than_can_run() {
     const JOBS: u64 = 200;
     for (concurrency, ahead) in [(1, 0), (8, 0), (1, 256), (8, 256)] {

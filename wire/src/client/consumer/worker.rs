@@ -145,8 +145,10 @@ struct Source<R: Runtime> {
     index: usize,
     topic: Arc<str>,
     consumer: Consumer<R>,
-    /// Whether the topic has been looked up once.
-    is_known: Cell<bool>,
+    /// When the worker last had the topic's settings looked up again.
+    refreshed: Cell<Instant>,
+    /// Whether the topic was paused at the last lookup.
+    is_paused: Cell<bool>,
     is_cut_off: Cell<bool>,
     /// A node has refused an ack of this topic, so calls go to its owners.
     is_followed: Cell<bool>,
@@ -211,7 +213,8 @@ impl<R: Runtime> Client<R> {
             index,
             topic: topic.into(),
             consumer: self.consumer_without_polls(topic, leasing),
-            is_known: Cell::new(false),
+            refreshed: Cell::new(Instant::now()),
+            is_paused: Cell::new(false),
             is_cut_off: Cell::new(false),
             is_followed: Cell::new(false),
             hurry_until: Cell::new(None),

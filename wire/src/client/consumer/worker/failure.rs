@@ -1,8 +1,14 @@
 //! The error with which a worker's handler fails, postpones or rejects a job.
 
-use narad_core::defaults::{NACK_REASON_MAX_BYTES, VISIBILITY_MAX_MS};
+use crate::client::settling::Explanation;
+use narad_core::defaults::{NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES, VISIBILITY_MAX_MS};
+use std::borrow::Cow;
+use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
+
+/// The most sources of an error that a detail lists, since a chain can be a circle.
+const SOURCES_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobFailureKind {
@@ -15,10 +21,15 @@ pub(super) enum JobFailureKind {
 }
 
 /// Why a handler did not complete its job. Any error or string converts to it, by `?` or `into()`.
+///
+/// If the error has more to say than the reason's one line holds, its whole text is the detail.
+/// That is its `{:#}` form, in which `anyhow` lists the causes. For the sources of other errors,
+/// see [`Self::of_error`].
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub(super) cause: JobFailureKind,
     pub(super) reason: String,
+    detail: String,
     pub(super) delay: Option<Duration>,
 }
 
@@ -28,14 +39,13 @@ impl<E: Display> From<E> for Failure {
     }
 }
 
-/// Drops a terminal's escape sequences, turns other control characters into spaces, and keeps what
-/// a node would.
-fn plain_line(text: &str) -> String {
+/// Drops a terminal's escape sequences, and turns control characters other than tabs into spaces.
+fn without_controls(text: &str) -> String {
     let mut chars = text.chars().peekable();
     let mut line = String::new();
     while let Some(c) = chars.next() {
         if c != '\x1b' {
-            line.push(if c.is_control() { ' ' } else { c });
+            line.push(if c.is_control() && c != '\t' { ' ' } else { c });
             continue;
         }
         // Colours and the like, strings such as links, and the rest. Each may be cut short.
@@ -48,6 +58,12 @@ fn plain_line(text: &str) -> String {
         while chars.next_if(is_inner).is_some() {}
         chars.next_if(|c| last.contains(c));
     }
+    line
+}
+
+/// One line of plain text, no longer than a node keeps.
+fn plain_line(text: &str) -> String {
+    let line = Failure::plain_text(text).replace('\t', " ");
     let line = line.trim();
     line[..line.floor_char_boundary(NACK_REASON_MAX_BYTES)].into()
 }
@@ -56,11 +72,62 @@ impl Failure {
     /// The `detail` of the error with which a worker ends after [`Self::not_started`].
     pub const NOT_STARTED: &str = "not_started";
 
-    fn of(cause: JobFailureKind, reason: impl Display) -> Self {
-        Self {
+    fn of(cause: JobFailureKind, error: impl Display) -> Self {
+        let failure = Self {
             cause,
-            reason: plain_line(&reason.to_string()),
+            reason: plain_line(&error.to_string()),
+            detail: String::new(),
             delay: None,
+        };
+
+        let mut failure = failure.with_detail(format_args!("{error:#}"));
+        if failure.detail == failure.reason {
+            failure.detail.clear();
+        }
+        failure
+    }
+
+    /// A failure whose detail lists the error's sources, which `?` cannot see.
+    pub fn of_error(error: &(impl Error + ?Sized)) -> Self {
+        let sources = std::iter::successors(error.source(), |&source| source.source());
+        let lines = sources
+            .take(SOURCES_MAX)
+            .map(|source| format!("\nCaused by: {source}"));
+        let causes = String::from_iter(lines);
+
+        Self::from(error).with_detail(format_args!("{error}{causes}"))
+    }
+
+    /// Sets the detail, such as a backtrace, which listings and dead letters show beside the
+    /// reason. Its first 4 KiB are kept, with line breaks and without colours. "" is none.
+    #[must_use]
+    pub fn with_detail(mut self, detail: impl Display) -> Self {
+        let detail = detail.to_string();
+        let text = Vec::from_iter(detail.lines().map(Self::plain_text)).join("\n");
+        let text = text.trim_start_matches('\n').trim_end();
+
+        self.detail = text[..text.floor_char_boundary(NACK_DETAIL_MAX_BYTES)].into();
+        self
+    }
+
+    /// The detail that goes with the reason, if there is one.
+    pub fn detail(&self) -> Option<&str> {
+        (!self.detail.is_empty()).then_some(&self.detail)
+    }
+
+    /// A line as a detail has it. `narad work` reads its commands' output with this.
+    #[doc(hidden)]
+    pub fn plain_text(line: &str) -> Cow<'_, str> {
+        match line.contains(|c: char| c.is_control() && c != '\t') {
+            true => without_controls(line).into(),
+            false => line.into(),
+        }
+    }
+
+    pub(super) fn explanation(&self) -> Explanation {
+        Explanation {
+            reason: self.reason().into(),
+            detail: self.detail().map(Into::into),
         }
     }
 

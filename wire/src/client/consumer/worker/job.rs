@@ -10,7 +10,7 @@ use super::{Failure, JobId, Phase, Task, Worker, until};
 use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
 use crate::client::model::Delivery;
-use crate::client::settling::SettleAction;
+use crate::client::settling::{Explanation, SettleAction};
 use crate::convert::FullRecord;
 use crate::error::WireError;
 use crate::limits;
@@ -138,7 +138,7 @@ impl<R: Runtime> Worker<R> {
             }
             JobFailureKind::Reject => {
                 self.starts.mark_job_started(number);
-                return Some(SettleAction::Rejected(failure.reason.into()));
+                return Some(SettleAction::Rejected(failure.explanation()));
             }
             JobFailureKind::NotStarted | JobFailureKind::Stop => {}
         }
@@ -164,7 +164,7 @@ impl<R: Runtime> Worker<R> {
             return SettleAction::Unread;
         };
         self.warn_about_job(id, &format!("failed in delivery {deliveries}: {reason}"));
-        SettleAction::Failed(delay_ms, failure.reason.into())
+        SettleAction::Failed(delay_ms, failure.explanation())
     }
 
     /// The retry delay for a failed job, or `None` if a shutdown may have caused the failure. A
@@ -309,7 +309,7 @@ impl<R: Runtime> Worker<R> {
         let why = loop {
             let error = match self.send(id, &verdict).await {
                 Some(Ok(())) => {
-                    if let SettleAction::Rejected(reason) = &verdict {
+                    if let SettleAction::Rejected(Explanation { reason, .. }) = &verdict {
                         self.warn_about_job(
                             id,
                             &format!("is rejected, and becomes a dead letter: {reason}"),
@@ -340,13 +340,13 @@ impl<R: Runtime> Worker<R> {
                     postponed = Some(verdict);
                     SettleAction::Unread
                 }
-                SettleAction::Rejected(reason) if !error.is_transient() => {
+                SettleAction::Rejected(Explanation { reason, detail }) if !error.is_transient() => {
                     self.warn_about_job(
                         id,
                         &format!("cannot be rejected ({reason}), so it is retried: {error}"),
                     );
-                    self.fail(id, deliveries, reason.into(), &false.into())
-                        .await
+                    let failure = Failure::from(reason).with_detail(detail.unwrap_or_default());
+                    self.fail(id, deliveries, failure, &false.into()).await
                 }
                 _ => break error.to_string(),
             };

@@ -24,6 +24,9 @@ use std::time::{Duration, Instant};
 /// unreadable.
 const UNREADABLE: &str = "unreadable";
 
+/// The age at which a worker looks a topic's settings up again, since nothing tells it of a change.
+const SETTINGS_MAX_AGE: Duration = Duration::from_secs(5);
+
 /// The records that one poll leased from one topic.
 pub(super) struct LeasedBatch {
     /// The topic's index in the worker's list of topics.
@@ -89,15 +92,8 @@ impl<R: Runtime> Worker<R> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic
         // would hide.
         for source in &self.sources {
-            let located = source.locator().get_or_refresh().await;
-            let table = located.inspect_err(|error| self.report_outage(source, Some(error)))?;
-            // With `until_empty`, a pause is an error instead.
-            if !source.is_known.replace(true) && table.is_paused && !self.options.until_empty {
-                (self.warn)(&format!(
-                    "{} is paused; nothing comes until narad topic resume",
-                    source.topic
-                ));
-            }
+            let located = self.look_up(source).await;
+            located.inspect_err(|error| self.report_outage(source, Some(error)))?;
         }
 
         if let [source] = &self.sources[..] {
@@ -132,6 +128,26 @@ impl<R: Runtime> Worker<R> {
 
         self.acks.disable();
         Ok(self.idle().await)
+    }
+
+    /// Keeps a topic's owners and settings fresh, and warns once of each pause.
+    async fn look_up(&self, source: &Source<R>) -> Result<(), WireError> {
+        if source.refreshed.get().elapsed() >= SETTINGS_MAX_AGE {
+            source.refreshed.set(Instant::now());
+            source.locator().mark_stale();
+        }
+
+        let table = source.locator().get_or_refresh().await?;
+        let was_paused = source.is_paused.replace(table.is_paused);
+
+        // With `until_empty`, a pause is an error instead.
+        if table.is_paused && !was_paused && !self.options.until_empty {
+            let topic = &source.topic;
+            (self.warn)(&format!(
+                "{topic} is paused; nothing comes until narad topic resume"
+            ));
+        }
+        Ok(())
     }
 
     /// Warns once when a topic can no longer be consumed, and once when it can be again.
@@ -279,7 +295,7 @@ impl<R: Runtime> Worker<R> {
     async fn long_poll(&self, source: &Source<R>) {
         let began = Instant::now();
         let polled = async {
-            source.locator().get_or_refresh().await?;
+            self.look_up(source).await?;
             // The long poll is not retried: after an outage, the first topic to respond need not be
             // the most urgent.
             let ask = source.request(1, limits::WORKER_WAIT_MS);
