@@ -50,11 +50,11 @@ pub use crate::credentials::Credentials;
 pub use crate::record::{FullRecord, Record};
 pub use crate::view::{
     Attach, AttachedView, Bottleneck, CancelOutcome, ChildView, ConsumerView, ConsumersView,
-    CopyTimesView, FreezeSplitView, FullJobView, FullJobsView, FullMemberView, FullMembersView,
-    FullMoveView, FullMovesView, FullTopicView, JobAction, JobState, JobView, JobsQuery, JobsView,
-    LocationView, LossView, LostCopyView, LostPartitionView, MemberView, MembersView, MoveView,
-    MovesView, NodeView, PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Settings,
-    TopicSettingsView, TopicView, TouchView, Unreached,
+    CopyTimesView, FoundJobs, FreezeSplitView, FullJobView, FullJobsView, FullMemberView,
+    FullMembersView, FullMoveView, FullMovesView, FullTopicView, JobAction, JobSearch, JobState,
+    JobView, JobsQuery, JobsView, LocationView, LossView, LostCopyView, LostPartitionView,
+    MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView, PauseView, PlanStepView,
+    PlanView, PurgeView, Settings, TopicSettingsView, TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

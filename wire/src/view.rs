@@ -11,6 +11,7 @@ mod full_members;
 mod full_moves;
 mod full_topics;
 mod holds;
+mod job_search;
 mod queues;
 mod removal_impact;
 mod schemas;
@@ -22,6 +23,7 @@ pub use full_members::{FullMemberView, FullMembersView};
 pub use full_moves::{Bottleneck, CopyTimesView, FullMoveView, FullMovesView};
 pub use full_topics::FullTopicView;
 pub use holds::{DrainBlockerView, HoldKind};
+pub use job_search::{FoundJobs, JobSearch};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
     PurgeView, Unreached,

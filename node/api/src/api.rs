@@ -10,6 +10,7 @@ mod cancel;
 mod children;
 mod cluster_commands;
 pub(crate) mod gate;
+pub(crate) mod jobs;
 pub(crate) mod keys;
 mod lease_holders;
 mod login;

@@ -9,6 +9,7 @@ mod connection;
 mod exposition;
 mod go;
 mod io;
+mod jobs;
 mod leases;
 mod limits;
 mod openapi;

@@ -2,7 +2,7 @@
 //! metadata is current.
 //!
 //! Invariants: no other module of the node calls the storage functions that delete records
-//! (`tests/architecture.rs`). A caller reads the metadata that allows a deletion after it has got
+//! (`tests/architecture`). A caller reads the metadata that allows a deletion after it has got
 //! the proof.
 
 use crate::context::NodeContext;

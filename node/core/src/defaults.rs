@@ -47,6 +47,16 @@ pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
 pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The reason of a nack is cut to this many bytes: a line of an exception.
 pub const NACK_REASON_MAX_BYTES: usize = 512;
+/// The detail of a nack is cut to this many bytes: a stack trace of some forty frames.
+pub const NACK_DETAIL_MAX_BYTES: usize = 4 << 10;
+/// The most memory that a partition takes for the details of its retries: a thousand different long
+/// ones. Records on their way to the dead-letter topic may take as much again.
+pub const RETRY_DETAILS_MAX_BYTES: u64 = 4 << 20;
+/// Without a rate, so many retries may overtake a new job. Retries then still get over nine tenths
+/// of busy workers.
+pub const RETRIES_IN_ROW_MAX: u8 = 15;
+/// The longest searched text: more than a reason, and little enough for a URL.
+pub const SEARCH_MAX_BYTES: usize = 1 << 10;
 /// The most nack reasons that a partition keeps for records on their way to the dead-letter topic:
 /// at most 40 MiB.
 pub const STORED_NACK_REASONS_MAX: usize = 65_536;

@@ -49,11 +49,13 @@ pub enum Feature {
     RedriveOne,
     /// Forgetting a node while avoiding heirs whose disks are full or hang.
     HeirsByRoom,
+    /// Owners list jobs of any state and the newest first, and tell their details.
+    JobSearch,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 17] = [
+    const ALL: [(Self, &str, [u32; 3]); 18] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -75,6 +77,7 @@ impl Feature {
         (Self::MaxRate, "max_rate", [0, 16, 0]),
         (Self::RedriveOne, "redrive_one", [0, 16, 0]),
         (Self::HeirsByRoom, "heirs_by_room", [0, 17, 0]),
+        (Self::JobSearch, "job_search", [0, 17, 0]),
     ];
 
     /// The features that a version does not support, with their names.

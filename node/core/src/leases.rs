@@ -27,12 +27,14 @@ use serde::{Deserialize, Serialize};
 
 mod ahead;
 mod backlog;
+mod details;
 mod exhausted;
 mod first_delivery;
 mod follow;
 mod handover;
 mod job;
 mod keys;
+mod newest;
 mod operator_commands;
 mod policy;
 mod queue_delay;
@@ -44,11 +46,13 @@ mod runs;
 mod schedule;
 mod settle;
 mod tracker;
+mod turns;
 mod update;
 mod waiting;
 
 pub use crate::meta::Backoff;
 pub use backlog::{Backlog, Block, are_valid_acked_ranges};
+use details::FailureDetails;
 pub use follow::LeaseUpdateReceiver;
 pub use handover::{LeaseHandoverSource, LeaseSyncCursor};
 use job::{Job, Standing};
@@ -156,6 +160,9 @@ pub struct LeaseTable {
     exhausted_reasons: BTreeMap<Offset, String>,
     /// The failure reasons that the other jobs share.
     retry_reasons: ReasonTexts,
+    details: FailureDetails,
+    /// The retries that have overtaken a new job since the last one was reserved.
+    retries_in_row: u8,
     /// The time of each record's first lease, where it is tracked for SQS.
     first_leases: BTreeMap<Offset, WallMs>,
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
@@ -191,6 +198,8 @@ impl LeaseTable {
             first_leases: BTreeMap::new(),
             exhausted_reasons: BTreeMap::new(),
             retry_reasons: ReasonTexts::default(),
+            details: FailureDetails::default(),
+            retries_in_row: 0,
             keys: KeyOrderIndex::default(),
             policy: DeliveryPolicy::default(),
             bucket: None,
@@ -274,6 +283,7 @@ impl LeaseTable {
             + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
             + (self.exhausted_reasons.len() * NACK_REASON_MAX_BYTES) as u64
             + self.retry_reasons.memory_bytes()
+            + self.details.memory_bytes()
             + self.bucket.as_deref().map_or(0, TokenBucket::memory_bytes)
     }
 
@@ -324,8 +334,9 @@ impl LeaseTable {
     }
 
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
-    /// then fresh ones below `hwm`. Returns ranges in offset order. A record that has to run
-    /// [alone](GrantedLease::alone) is taken by itself, and only if the answer `is_empty` so far.
+    /// then fresh ones below `hwm`, unless it is the turn of those. Returns ranges in offset order.
+    /// A record that has to run [alone](GrantedLease::alone) is taken by itself, and only if the
+    /// answer `is_empty` so far.
     pub fn reserve_for_delivery(
         &mut self,
         now: MonoMs,
@@ -336,9 +347,9 @@ impl LeaseTable {
         self.expire(now);
         let max = max.min(self.rate_allowance(now));
 
-        let mut retries = Vec::new();
-        while retries.len() < max
-            && let Some(job) = self.next_retry(now)
+        let mut reserved = Vec::new();
+        while reserved.len() < max
+            && let Some(job) = self.next_in_turn(now, hwm)
         {
             if self.policy.is_at_delivery_limit(&job) {
                 self.mark_exhausted(job);
@@ -346,18 +357,18 @@ impl LeaseTable {
             }
 
             let alone = self.policy.needs_isolated_delivery(&job);
-            if alone && !(is_empty && retries.is_empty()) {
+            if alone && !(is_empty && reserved.is_empty()) {
                 break;
             }
 
-            self.reserve_waiting(job);
-            retries.push(job.offset);
+            self.reserve_in_turn(job, now, hwm);
+            reserved.push(job.offset);
             if alone {
-                return OffsetRange::from_sorted_offsets(retries);
+                return OffsetRange::from_sorted_offsets(reserved);
             }
         }
 
-        self.fill_with_fresh(retries, now, hwm, max)
+        self.fill_with_fresh(reserved, now, hwm, max)
     }
 
     fn reserve_waiting(&mut self, job: Job) {
@@ -385,6 +396,7 @@ impl LeaseTable {
                 let job = Job::fresh(offset, now);
                 self.held.insert(offset, Held { job, since: None });
             }
+            self.retries_in_row = 0;
             left -= run.records();
             runs.push(run);
         }
@@ -538,10 +550,9 @@ impl LeaseTable {
 
     /// The set of waiting jobs from which the next delivery comes, once its first job is due.
     fn next_to_be_due(&self) -> Option<&WaitingJobs> {
-        let may_release = self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted);
         let sets = [
             (&self.waiting, self.room() > 0),
-            (&self.scheduled, may_release),
+            (&self.scheduled, self.may_release_scheduled()),
         ];
         let open = sets
             .into_iter()
@@ -550,6 +561,10 @@ impl LeaseTable {
             .map(|(set, _)| set)
             .min_by_key(|set| set.first_due_time());
         first.filter(|_| self.is_in_charge() && !self.has_unindexed_job())
+    }
+
+    fn may_release_scheduled(&self) -> bool {
+        self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted)
     }
 
     fn next_retry(&self, now: MonoMs) -> Option<Job> {
@@ -615,7 +630,7 @@ impl LeaseTable {
     /// reinserts the job.
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
         let mut job = self.take_job(offset)?;
-        self.retry_reasons.release(core::mem::take(&mut job.reason));
+        self.forget_failure(&mut job);
         Some(job)
     }
 

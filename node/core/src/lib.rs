@@ -38,6 +38,7 @@ pub mod redrive;
 pub mod restore;
 pub mod retention;
 pub mod routing;
+pub mod search;
 pub mod throttle;
 pub mod voters;
 pub mod waiters;

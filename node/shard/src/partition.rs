@@ -105,7 +105,7 @@ impl Partition {
 
         if let Some(topic) = state.topics.get(&copy.key.topic) {
             leases.set_policy(topic.delivery_policy());
-            leases.set_rate(topic.rate_share(), mono_ms());
+            leases.set_rate(topic.rate_share(copy.key.partition), mono_ms());
             log.set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
         }
 
@@ -172,7 +172,7 @@ impl Partition {
                 .set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
             self.leases
                 .borrow_mut()
-                .set_rate(topic.rate_share(), mono_ms());
+                .set_rate(topic.rate_share(self.key().partition), mono_ms());
             let policy = topic.delivery_policy();
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);

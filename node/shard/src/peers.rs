@@ -465,6 +465,7 @@ pub(crate) async fn forward_settle(
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
     let settle = verdict.how;
     let reason = verdict.reason.as_deref().unwrap_or_default();
+    let detail = verdict.detail.as_deref().unwrap_or_default();
 
     // A macro, because the RPC requests that settle leases have the same fields in different types.
     macro_rules! send {
@@ -488,7 +489,8 @@ pub(crate) async fn forward_settle(
         Settle::Nack { delay_ms } => send!(
             nack_request,
             set_delay_ms(narrow(delay_ms)),
-            set_reason(reason)
+            set_reason(reason),
+            set_detail(detail)
         ),
         Settle::Undeliver | Settle::Abandon => send!(
             nack_request,
@@ -496,7 +498,7 @@ pub(crate) async fn forward_settle(
             set_unconfirmed(settle == Settle::Abandon)
         ),
         Settle::Postpone { delay_ms } => send!(postpone_request, set_delay_ms(narrow(delay_ms))),
-        Settle::Reject => send!(reject_request, set_reason(reason)),
+        Settle::Reject => send!(reject_request, set_reason(reason), set_detail(detail)),
         Settle::Extend { visibility_ms } => {
             send!(extend_request, set_visibility_ms(narrow(visibility_ms)))
         }

@@ -17,10 +17,11 @@ use narad_core::meta::{Rate, RateUnit};
 /// A token every [`TOKEN_MS`], and a burst of one.
 const SHARE: RateShare = RateShare {
     rate: Rate {
-        count: 4,
+        count: 2,
         per: RateUnit::Second,
     },
-    partitions: 2,
+    partitions: 1,
+    index: 0,
 };
 const TOKEN_MS: u64 = 500;
 /// No lease runs out in a model.

@@ -9,6 +9,7 @@ mod dependent_topics;
 mod failed_jobs;
 mod headers_and_delays;
 pub(crate) mod job_control;
+mod job_search;
 mod purge_and_pause;
 mod rate_setting;
 mod retention;

@@ -398,6 +398,7 @@ fn fullest(bytes: usize) -> Record {
         deliveries: 5,
         dead_at: STORED,
         reason: Some(&reason),
+        detail: Some(&reason.repeat(8)),
     };
     let full = full.with_dead_letter_headers(story).at(due(12));
     let checked = full.extras.as_ref().check(Sender::Forwarder);

@@ -2,23 +2,40 @@
 //! single jobs.
 
 use super::handle::{Client, answer};
-use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record, text};
+use crate::convert::{
+    FullRecord, job_action_to_wire, job_state_from_wire, job_state_to_wire, read_full_record, text,
+};
 use crate::error::WireError;
 use crate::read_fields;
 use crate::runtime::Runtime;
 use crate::view::{
-    CancelOutcome, ConsumersView, FullJobView, FullJobsView, JobAction, JobView, JobsQuery,
-    JobsView, PauseView, PurgeView,
+    CancelOutcome, ConsumersView, FoundJobs, FullJobView, FullJobsView, JobAction, JobSearch,
+    JobState, JobView, JobsQuery, JobsView, PauseView, PurgeView,
 };
+use narad_core::record::header;
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, job};
 
-fn read_job(job: job::Reader<'_>) -> Result<FullJobView<FullRecord>, WireError> {
+/// Reads a job of a listing that has asked for one `state`, or for any.
+fn read_job(
+    job: job::Reader<'_>,
+    state: Option<JobState>,
+) -> Result<FullJobView<FullRecord>, WireError> {
     let view = JobView {
         record: read_full_record(job.get_record()?)?,
         ..read_fields!(job, JobView<FullRecord>; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address)
     };
-    let reason = job.has_reason().then_some(text(job.get_reason()?)?);
-    Ok(FullJobView::new(view, reason, job.get_reason_lost()))
+
+    // A node before release 0.17.0 leaves a dead letter's reason in its header, and sends no state.
+    let reason = match view.record.extras.header(header::REASON) {
+        _ if job.has_reason() => Some(text(job.get_reason()?)?),
+        Some(reason) if !job.get_reason_lost() => Some(String::from_utf8_lossy(reason).into()),
+        _ => None,
+    };
+
+    let mut full = FullJobView::new(view, reason, job.get_reason_lost());
+    full.detail = job.has_detail().then_some(text(job.get_detail()?)?);
+    full.state = state.or(Some(job_state_from_wire(job.get_state()?)));
+    Ok(full)
 }
 
 impl<R: Runtime> Client<R> {
@@ -163,12 +180,48 @@ impl<R: Runtime> Client<R> {
                     jobs: r
                         .get_jobs()?
                         .iter()
-                        .map(read_job)
+                        .map(|job| read_job(job, Some(query.state)))
                         .collect::<Result<_, _>>()?,
                     next: r
                         .get_more()
                         .then(|| (r.get_next_partition(), r.get_next_offset())),
                     ..read_fields!(r, FullJobsView<FullRecord>; unreached[unreached])
+                })
+            })
+        })
+        .await
+    }
+
+    /// Returns one page of the unfinished jobs that have a text, or with the newest first. A call
+    /// looks at a bounded number of jobs, so go on until there is no next page.
+    ///
+    /// # Errors
+    /// [`WireError`]; `unsupported` while a member is of a release before 0.17.0.
+    pub async fn find_jobs(
+        &self,
+        topic: &str,
+        search: &JobSearch,
+    ) -> Result<FoundJobs<FullRecord>, WireError> {
+        self.call_idempotent(async |node, _, time| {
+            let mut request = node.find_jobs_request();
+            let mut params = request.get();
+            params.set_topic(topic);
+            params.set_search(search.text.as_deref().unwrap_or_default());
+            params.set_page_token(search.page_token.as_deref().unwrap_or_default());
+            params.set_any_state(search.state.is_none());
+            params.set_state(job_state_to_wire(search.state.unwrap_or(JobState::Waiting)));
+            if let Some(index) = search.partition {
+                params.set_partition(index.try_into().unwrap_or(i32::MAX));
+            }
+            crate::write_fields!(params, search; newest, max_records);
+
+            answer!(self, time, request, |r| {
+                let jobs = r.get_jobs()?.iter().map(|job| read_job(job, search.state));
+                let token = text(r.get_next_page_token()?)?;
+                Ok(FoundJobs {
+                    jobs: jobs.collect::<Result<_, _>>()?,
+                    next_page_token: Some(token).filter(|token| !token.is_empty()),
+                    ..read_fields!(r, FoundJobs<FullRecord>; scanned, unreached[unreached])
                 })
             })
         })

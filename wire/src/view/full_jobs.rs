@@ -1,6 +1,6 @@
 //! Unfinished records with the reasons of their last failures.
 
-use super::{JobView, JobsView, Unreached};
+use super::{JobState, JobView, JobsView, Unreached};
 use std::ops::Deref;
 
 /// A job in a listing, and why its last delivery failed.
@@ -14,6 +14,10 @@ pub struct FullJobView<R> {
     pub reason: Option<String>,
     /// Whether there was a reason that the record's owner had no room to keep.
     pub reason_lost: bool,
+    /// The stack trace of that failure, or the like. Nodes before release 0.17.0 know none.
+    pub detail: Option<String>,
+    /// The job's state. `None` only in a value that was made without one.
+    pub state: Option<JobState>,
 }
 
 impl<R> FullJobView<R> {
@@ -23,6 +27,8 @@ impl<R> FullJobView<R> {
             job,
             reason,
             reason_lost,
+            detail: None,
+            state: None,
         }
     }
 }

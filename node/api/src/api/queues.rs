@@ -140,7 +140,10 @@ impl Api {
             _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &order).await,
             Some(member) if state.is_alive(node) => {
                 let deadline = Duration::from_millis(match order.what {
-                    QueueCommand::Consumers | QueueCommand::Jobs { .. } => PEER_STATS_TIMEOUT_MS,
+                    QueueCommand::Consumers
+                    | QueueCommand::Jobs { .. }
+                    | QueueCommand::NewestJobs { .. }
+                    | QueueCommand::Details { .. } => PEER_STATS_TIMEOUT_MS,
                     _ => COMMAND_CALL_TIMEOUT_MS,
                 });
                 let asked = peers::send_queue_command(&self.shard().pool, member, &order, deadline);

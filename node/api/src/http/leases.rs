@@ -41,6 +41,8 @@ pub(super) struct Nack {
     delay: Option<String>,
     /// Why the job has failed; cut to 512 bytes. A dead letter has that of its last delivery.
     reason: Option<String>,
+    /// A stack trace or the like, best sent in the body; cut to 4,096 bytes.
+    detail: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -58,6 +60,8 @@ pub(super) struct Postpone {
 pub(super) struct Reject {
     /// Why the job can never succeed; cut to 512 bytes. Its dead letter has it as `narad.reason`.
     reason: Option<String>,
+    /// A stack trace or the like, best sent in the body; cut to 4,096 bytes.
+    detail: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -70,6 +74,8 @@ pub(super) struct Line {
     receipt_handle: String,
     /// In `nacks` and `rejects`: why this job has failed, in place of the query's reason.
     reason: Option<serde_json::Value>,
+    /// In `nacks` and `rejects`: the stack trace of that failure, or the like.
+    detail: Option<serde_json::Value>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -112,6 +118,11 @@ pub(super) trait SettleParams {
     fn reason(&self) -> &str {
         ""
     }
+
+    /// The stack trace of that failure; empty if there is none.
+    fn detail(&self) -> &str {
+        ""
+    }
 }
 
 impl SettleParams for Nack {
@@ -126,6 +137,10 @@ impl SettleParams for Nack {
 
     fn reason(&self) -> &str {
         self.reason.as_deref().unwrap_or_default()
+    }
+
+    fn detail(&self) -> &str {
+        self.detail.as_deref().unwrap_or_default()
     }
 }
 
@@ -148,6 +163,10 @@ impl SettleParams for Reject {
 
     fn reason(&self) -> &str {
         self.reason.as_deref().unwrap_or_default()
+    }
+
+    fn detail(&self) -> &str {
+        self.detail.as_deref().unwrap_or_default()
     }
 }
 
@@ -225,6 +244,41 @@ impl SettleParams for Ack {
     fn reason(&self) -> &str {
         self.later.reason()
     }
+
+    fn detail(&self) -> &str {
+        self.later.detail()
+    }
+}
+
+/// Workers also put results into lines that they ack, so a reason or a detail counts only for a
+/// nack or a reject.
+fn note_ignored(call: &HttpCall<'_>, how: Settle, verdict: &impl SettleParams, lines: &[Line]) {
+    if !matches!(how, Settle::Nack { .. } | Settle::Reject) {
+        if lines.iter().any(|line| line.reason.is_some()) {
+            call.ignored.note("reason");
+        }
+        if lines.iter().any(|line| line.detail.is_some()) || !verdict.detail().is_empty() {
+            call.ignored.note("detail");
+        }
+    }
+
+    if !matches!(how, Settle::Extend { .. }) && !verdict.consumer().is_empty() {
+        call.ignored.note("consumer");
+    }
+}
+
+/// A nack or a reject with the line's own reason and detail, or else with the query's.
+fn failure(
+    how: Settle,
+    verdict: &impl SettleParams,
+    line: Option<&Line>,
+) -> Result<messages::SettleAction, WireFault> {
+    let text = narad_text::json::scalar::json_to_unquoted_text;
+    let reason = line.and_then(|line| line.reason.clone()).map(text);
+    let detail = line.and_then(|line| line.detail.clone()).map(text);
+
+    let reason = reason.as_deref().unwrap_or(verdict.reason());
+    messages::SettleAction::new(how, reason, detail.as_deref().unwrap_or(verdict.detail()))
 }
 
 async fn settle(
@@ -257,28 +311,21 @@ async fn settle(
         }
     };
 
-    // Workers also put results into lines that they ack, so a reason counts only for a nack or
-    // reject.
+    note_ignored(call, how, verdict, lines);
+
     let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
-    if !has_failed && lines.iter().any(|line| line.reason.is_some()) {
-        call.ignored.note("reason");
-    }
-    if !matches!(how, Settle::Extend { .. }) && !verdict.consumer().is_empty() {
-        call.ignored.note("consumer");
-    }
-
+    let is_alike = |line: &Line, next: &Line| {
+        !has_failed || (line.reason == next.reason && line.detail == next.detail)
+    };
     let mut settled = Vec::with_capacity(lines.len());
-    let runs = lines.chunk_by(|line, next| !has_failed || line.reason == next.reason);
-    for run in runs.chain(lines.is_empty().then_some(lines)) {
-        let own = run
-            .first()
-            .and_then(|line| line.reason.as_ref())
-            .filter(|_| has_failed);
-        let own = own
-            .cloned()
-            .map(narad_text::json::scalar::json_to_unquoted_text);
-
-        let said = messages::SettleAction::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
+    for run in lines
+        .chunk_by(is_alike)
+        .chain(lines.is_empty().then_some(lines))
+    {
+        let said = match has_failed {
+            true => failure(how, verdict, run.first())?,
+            false => messages::SettleAction::new(how, verdict.reason(), "")?,
+        };
         let leases = leases.by_ref().take(run.len()).collect();
         let results = api.settle_or_extend_leases(topic, said, leases, false, verdict.consumer());
         settled.extend(call.count_in_metrics(counted, results.await)?);
@@ -332,6 +379,7 @@ pub(super) async fn one<V: SettleParams>(
     let line = Line {
         receipt_handle: query.receipt_handle,
         reason: None,
+        detail: None,
     };
     let mut settled = settle(call, &query.verdict, &[line]).await?;
     settled.pop().transpose()?;

@@ -2,15 +2,11 @@
 
 use super::bodies::{EmptyResponse, Json, NoQuery};
 use super::call::HttpCall;
-use super::records::{Message, query_values_as_bytes};
+use super::records::query_values_as_bytes;
 use super::reply::{HandlerResult, Problem};
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
-use narad_storage::StoredRecord;
-use narad_wire::view::{
-    CancelOutcome, ConsumersView, FullJobView, JobAction, JobState, JobsQuery, PauseView,
-    PurgeView, Unreached,
-};
+use narad_wire::view::{CancelOutcome, ConsumersView, JobAction, PauseView, PurgeView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -147,123 +143,6 @@ pub(super) async fn consumers(
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct WhichJobs {
-    /// The state of the jobs to list: `ready` (the default, also called `waiting`; with the blocked
-    /// and spent ones), `in_flight` or `delayed`.
-    state: Option<String>,
-    /// List only the jobs of this partition.
-    partition: Option<u32>,
-    /// `next_page_token` of the page before.
-    page_token: Option<String>,
-    /// Most jobs per page; default 100, capped at 1,000.
-    max: Option<u32>,
-}
-
-#[derive(Serialize, JsonSchema)]
-struct Job {
-    #[serde(flatten)]
-    message: Message,
-    /// How long a job in flight has been leased.
-    held_ms: u64,
-    /// Time until the job's lease expires, or until a delayed job is due.
-    due_in_ms: u64,
-    /// The name, user and address of the consumer that has leased the job.
-    consumer: String,
-    user: String,
-    address: String,
-    /// Why the job's last delivery failed, in its consumer's words; absent if none did, or the job
-    /// is in flight.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
-    /// `false` if there was a reason that the job's owner had no room to keep; otherwise absent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason_kept: Option<bool>,
-}
-
-impl Job {
-    fn new(topic: &str, view: FullJobView<StoredRecord>) -> Self {
-        let job = view.job;
-        let message =
-            Message::from_stored_record(topic, job.partition, Offset(job.offset), job.record.get());
-        Self {
-            message: message.with_delivery_count(job.deliveries),
-            held_ms: job.held_ms,
-            due_in_ms: job.due_in_ms,
-            consumer: job.consumer,
-            user: job.user,
-            address: job.address,
-            reason: view.reason,
-            reason_kept: view.reason_lost.then_some(false),
-        }
-    }
-}
-
-#[derive(Serialize, JsonSchema)]
-pub(super) struct Jobs {
-    jobs: Vec<Job>,
-    /// The token for the next page; empty on the last page.
-    next_page_token: String,
-    unreached: Vec<Unreached>,
-}
-
-pub(super) async fn jobs(
-    call: &HttpCall<'_>,
-    which: WhichJobs,
-    (): (),
-) -> HandlerResult<Json<Jobs>> {
-    let state = match which.state.as_deref() {
-        None | Some("ready") => Ok(JobState::Waiting),
-        Some(state) => serde_json::from_value(state.into()),
-    };
-    let state = state.map_err(|_| {
-        Problem::bad_request(
-            "there is no such state",
-            "state is ready, in_flight or delayed",
-        )
-    })?;
-
-    let place = |token: String| {
-        let (partition, offset) = token.split_once(':')?;
-        let place = (partition.parse().ok()?, offset.parse().ok()?);
-        which
-            .partition
-            .is_none_or(|only| only == place.0)
-            .then_some(place)
-    };
-    let token = which.page_token.filter(|token| !token.is_empty());
-    let from = token.map_or(Some((which.partition.unwrap_or(0), 0)), place);
-    let (partition, offset) = from.ok_or_else(|| {
-        Problem::bad_request(
-            "a malformed page_token",
-            "send it as it was answered, with the same partition",
-        )
-    })?;
-
-    let query = JobsQuery {
-        state,
-        partition,
-        offset,
-        one_partition: which.partition.is_some(),
-        max_records: which.max.unwrap_or(100),
-    };
-    let view = call
-        .caller_api_session()
-        .await?
-        .list_unacked_jobs(call.args[0], query)
-        .await?;
-
-    let jobs = view.jobs.into_iter().map(|job| Job::new(call.args[0], job));
-    Ok(Json(Jobs {
-        jobs: jobs.collect(),
-        next_page_token: view.next.map_or_else(String::new, |(partition, offset)| {
-            format!("{partition}:{offset}")
-        }),
-        unreached: view.unreached,
-    }))
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct WhichRecord {
     partition: u32,
     offset: u64,
@@ -310,6 +189,8 @@ pub(super) async fn discard(
 pub(super) struct Redriven {
     /// The topic that has the record now.
     to: String,
+    /// The number of that topic's children, which get the record again.
+    children: usize,
 }
 
 pub(super) async fn redrive_one(
@@ -320,5 +201,12 @@ pub(super) async fn redrive_one(
     let place = (PartitionIndex(which.partition), Offset(which.offset));
     let api = call.caller_api_session().await?;
     let to = api.redrive_job(call.args[0], place).await?;
-    Ok(Json(Redriven { to }))
+
+    let state = call.connection.ctx.applied_metadata();
+    let topic = state
+        .names
+        .get(to.as_str())
+        .and_then(|id| state.topics.get(id));
+    let children = topic.map_or(0, |topic| topic.children.len());
+    Ok(Json(Redriven { to, children }))
 }

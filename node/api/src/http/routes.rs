@@ -7,8 +7,8 @@ use super::leases::{self, Ack, Extend, Nack, Postpone, Reject, Unread};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
-    batches, children, cluster, go, limits, openapi, page, queues, records, redrive, sqs, topics,
-    users,
+    batches, children, cluster, go, jobs, limits, openapi, page, queues, records, redrive, sqs,
+    topics, users,
 };
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
@@ -79,7 +79,7 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/pause" => queues::pause, "Stop a topic's deliveries";
     DELETE "/v1/topics/{topic}/pause" => queues::pause, "Resume a topic's deliveries";
     GET "/v1/topics/{topic}/consumers" => queues::consumers, "List a topic's consumers";
-    GET "/v1/topics/{topic}/jobs" => queues::jobs, "List the ready, in-flight or delayed records, with the reasons of their last failures";
+    GET "/v1/topics/{topic}/jobs" => jobs::list, "List or search the ready, in-flight or delayed records, with the reasons of their last failures";
     POST "/v1/topics/{topic}/give-back" => queues::give_back, "Make one record due now, whoever holds it";
     POST "/v1/topics/{topic}/dead-letter" => queues::dead_letter, "Move one record to the dead-letter topic";
     POST "/v1/topics/{topic}/discard" => queues::discard, "Ack one record, whoever holds it";
@@ -116,8 +116,11 @@ static ROUTES: &[Route] = routes! {
     GET "/v1/openapi.json" => document, "This description";
     GET "/" => page::file, "The web page";
     GET "/page.js" => page::file, "Its script";
+    GET "/cards.js" => page::file, "A part of its script";
     GET "/figures.js" => page::file, "A part of its script";
+    GET "/jobs.js" => page::file, "A part of its script";
     GET "/orders.js" => page::file, "A part of its script";
+    GET "/overview.js" => page::file, "A part of its script";
     GET "/parts.js" => page::file, "A part of its script";
     GET "/redrive.js" => page::file, "A part of its script";
     GET "/topic.js" => page::file, "A part of its script";

@@ -6,6 +6,7 @@
 mod children;
 mod cluster;
 mod connection;
+mod jobs;
 mod node;
 mod peer;
 mod queues;

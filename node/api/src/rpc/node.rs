@@ -1,7 +1,7 @@
 //! The client interface: which handler answers which method.
 
 use super::peer::PeerServer;
-use super::{children, cluster, queues, records, topics, upkeep, users};
+use super::{children, cluster, jobs, queues, records, topics, upkeep, users};
 use crate::api::Api;
 use narad_base::methods;
 use narad_base::methods::RpcResult;
@@ -66,7 +66,8 @@ impl node::Server for Api {
         purge_topic_and_ids => queues::purge_with_ids,
         pause_topic => queues::pause,
         list_consumers => queues::consumers,
-        list_jobs => queues::jobs,
+        list_jobs => jobs::list,
+        find_jobs => jobs::find,
         settle_job => queues::settle_job,
         redrive_job => queues::redrive_job,
         report => upkeep::report,

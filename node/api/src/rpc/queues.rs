@@ -1,12 +1,10 @@
-//! RPC handlers for purge, cancel, pause, consumers and jobs.
+//! RPC handlers for purge, cancel, pause, consumers and single jobs.
 
 use crate::api::Api;
 use narad_base::methods::RpcResult;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, node};
-use narad_wire::convert::{list_len, write_record};
-use narad_wire::rpc::{deliveries_message_bytes, with_message_capacity};
-use narad_wire::view::{CancelOutcome, JobsQuery, PauseView};
+use narad_wire::view::{CancelOutcome, PauseView};
 use narad_wire::{convert, write_fields};
 
 pub(super) async fn purge(
@@ -80,53 +78,6 @@ pub(super) async fn consumers(
         .list_consumers(params.get()?.get_topic()?.to_str()?)
         .await?;
     write_fields!(results.get(), view; consumers[consumer], unreached[unreached]);
-    Ok(())
-}
-
-pub(super) async fn jobs(
-    api: &Api,
-    params: node::ListJobsParams,
-    results: &mut node::ListJobsResults,
-) -> RpcResult {
-    let params = params.get()?;
-    let query = JobsQuery {
-        state: convert::job_state_from_wire(params.get_state().map_err(capnp::Error::from)?),
-        partition: params.get_partition(),
-        offset: params.get_from(),
-        one_partition: params.get_one_partition(),
-        max_records: params.get_max_records(),
-    };
-
-    let view = api
-        .list_unacked_jobs(params.get_topic()?.to_str()?, query)
-        .await?;
-
-    let sizes = view
-        .jobs
-        .iter()
-        .map(|job| job.record.bytes() + job.reason.as_ref().map_or(0, String::len));
-    let bytes = sizes.sum();
-    let mut answer =
-        with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || {
-            results.get()
-        });
-
-    write_fields!(answer.reborrow(), view; unreached[unreached]);
-    if let Some((partition, offset)) = view.next {
-        answer.set_more(true);
-        answer.set_next_partition(partition);
-        answer.set_next_offset(offset);
-    }
-
-    let mut list = answer.init_jobs(list_len(view.jobs.len()));
-    for (index, job) in (0..).zip(&view.jobs) {
-        let mut entry = list.reborrow().get(index);
-        write_fields!(entry.reborrow(), job; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address, reason_lost);
-        if let Some(reason) = &job.reason {
-            entry.set_reason(reason);
-        }
-        write_record(entry.init_record(), job.record.get());
-    }
     Ok(())
 }
 

@@ -186,7 +186,8 @@ pub(super) async fn nack(
     };
 
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
-    let verdict = SettleAction::new(how, &reason)?;
+    let detail = String::from_utf8_lossy(params.get()?.get_detail()?.as_bytes());
+    let verdict = SettleAction::new(how, &reason, &detail)?;
     settle!(api, params, results, verdict, "")
 }
 
@@ -206,7 +207,8 @@ pub(super) async fn reject(
     results: &mut node::RejectResults,
 ) -> RpcResult {
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
-    let verdict = SettleAction::new(Settle::Reject, &reason)?;
+    let detail = String::from_utf8_lossy(params.get()?.get_detail()?.as_bytes());
+    let verdict = SettleAction::new(Settle::Reject, &reason, &detail)?;
     settle!(api, params, results, verdict, "")
 }
 

@@ -53,14 +53,28 @@ pub enum QueueCommand {
     Consumers,
     /// List unfinished records.
     Jobs {
-        /// List only jobs in this state: waiting, in flight or delayed.
-        state: JobState,
+        /// List only jobs in this state. A node before release 0.17.0 needs one.
+        state: Option<JobState>,
         /// The partition and offset at which the list starts.
         from: RecordPosition,
         /// The last partition to include in the job list.
         last: PartitionIndex,
         /// Most jobs to list.
         max: usize,
+    },
+    /// List the last unfinished records of some partitions.
+    NewestJobs {
+        /// List only jobs in this state.
+        state: Option<JobState>,
+        /// The partitions, each with the offset below which its jobs are listed.
+        below: Vec<RecordPosition>,
+        /// Most jobs to list of each partition.
+        max_each: usize,
+    },
+    /// Tell the details of these jobs' last failures.
+    Details {
+        /// The partition and offset of each job.
+        places: Vec<RecordPosition>,
     },
     /// Give back, dead-letter or discard one record on an operator's command.
     Settle {
@@ -119,6 +133,8 @@ pub struct QueueCommandOutcome {
     /// Why those of the `jobs` that have failed did so, in the same order. A node before release
     /// 0.16.0 gives none.
     pub reasons: Vec<(RecordPosition, FailureReason)>,
+    /// The details that were asked for, as far as they are known.
+    pub details: Vec<(RecordPosition, String)>,
     /// The state in which a cancel found its job.
     pub cancelled: Option<CancelOutcome>,
     /// Dedup ids of purged records may still be within their window.
@@ -193,6 +209,7 @@ impl QueueCommandOutcome {
         self.reasons.extend(other.reasons);
         self.reasons.sort_by_key(|(place, _)| *place);
         self.reasons.truncate(LISTED_JOBS_MAX + 1);
+        self.details.extend(other.details);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::ReplySender;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::dedup::AssignedOffset;
-use narad_core::defaults::NACK_REASON_MAX_BYTES;
+use narad_core::defaults::{NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES};
 use narad_core::fanout::Lag;
 use narad_core::ids::{
     CopyId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId, WalSeq, WallMs,
@@ -14,7 +14,7 @@ use narad_core::manifest::{Manifest, SegmentId};
 use narad_core::plural::count_with_noun;
 use narad_core::retention::Expiring;
 use narad_storage::{Batch, Record, RecordRef, StoredRecord};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -93,31 +93,49 @@ pub struct SettleAction {
     pub how: Settle,
     /// Why the records are nacked or rejected.
     pub reason: Option<Arc<str>>,
+    /// The stack trace of that failure, or the like.
+    pub detail: Option<Arc<str>>,
 }
 
 impl SettleAction {
-    /// Ignores an empty reason and truncates a long one: refusing the nack would only delay the
-    /// retry.
+    /// Ignores an empty reason or detail and truncates a long one: refusing the nack would only
+    /// delay the retry.
     ///
     /// # Errors
-    /// `invalid` for a reason without a nack or a reject.
-    pub fn new(how: Settle, reason: &str) -> Result<Self, WireFault> {
-        let reason = &reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)];
-        let reason = (!reason.is_empty()).then(|| reason.into());
-        if reason.is_some() && !matches!(how, Settle::Nack { .. } | Settle::Reject) {
-            let fault = WireFault::new(
-                ErrorCode::Invalid,
-                "a reason goes only with a nack that counts, or with a reject",
-            );
-            return Err(fault.hint("leave it out, or nack the record"));
+    /// `invalid` for a reason or a detail without a nack or a reject.
+    pub fn new(how: Settle, reason: &str, detail: &str) -> Result<Self, WireFault> {
+        let cut = |text: &str, max_bytes| {
+            let text = &text[..text.floor_char_boundary(max_bytes)];
+            (!text.is_empty()).then(|| Arc::from(text))
+        };
+        let reason = cut(reason, NACK_REASON_MAX_BYTES);
+        let detail = cut(detail, NACK_DETAIL_MAX_BYTES);
+
+        let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
+        if !has_failed && (reason.is_some() || detail.is_some()) {
+            let given = if reason.is_some() { "reason" } else { "detail" };
+            let message = format!("a {given} goes only with a nack that counts, or with a reject");
+            return Err(crate::faults::invalid(
+                message,
+                "leave it out, or nack the record",
+            ));
         }
-        Ok(Self { how, reason })
+
+        Ok(Self {
+            how,
+            reason,
+            detail,
+        })
     }
 }
 
 impl From<Settle> for SettleAction {
     fn from(how: Settle) -> Self {
-        Self { how, reason: None }
+        Self {
+            how,
+            reason: None,
+            detail: None,
+        }
     }
 }
 

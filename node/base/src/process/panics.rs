@@ -6,7 +6,7 @@
 //! Two panics come from libraries and are harmless: a helper thread of the runtime that ends a
 //! system call (the removal of a large file) after its executor has stopped cannot deliver its
 //! result; and the RPC library panics on some malformed messages, which is caught and ends their
-//! connection ([`narad_wire::rpc::panic_is_caught`]).
+//! connection (`narad_wire::rpc::panic_is_caught`).
 
 use std::panic::PanicHookInfo;
 

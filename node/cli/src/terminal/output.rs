@@ -268,6 +268,11 @@ impl ProgressDisplay {
         }
     }
 
+    /// Takes the progress line away while a result is printed.
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.bar.suspend(print)
+    }
+
     /// Updates the progress message.
     pub(crate) fn set_message(&self, message: impl Into<String>) {
         let message = message.into();

@@ -16,6 +16,7 @@ use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_core::record::{RESERVED_HEADER_PREFIX, Record, header};
 use narad_core::redrive::RedriveRecord;
+use narad_core::search::SearchText;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease, ProducerOptions};
 use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
@@ -44,6 +45,10 @@ pub struct RedriveArgs {
     /// Only records whose value contains this; the others stay in the dead-letter topic
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     contains: Option<String>,
+    /// Only records that narad peek --search finds by this text: in their value, key, headers or
+    /// reason, in any letter case
+    #[arg(long, value_name = "TEXT", value_parser = SearchText::new)]
+    search: Option<SearchText>,
     /// Only records with this key
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
@@ -72,16 +77,16 @@ fn parse_filter(text: &str) -> Result<(String, String), String> {
 
 impl RedriveArgs {
     fn wants(&self, record: &Record) -> bool {
-        let mut headers = self.header.iter();
-        headers.all(|(name, value)| record.extras.header(name) == Some(value.as_bytes()))
-            && self
-                .key
-                .as_ref()
-                .is_none_or(|key| record.key.as_deref() == Some(key.as_bytes()))
-            && self
-                .contains
-                .as_ref()
-                .is_none_or(|text| String::from_utf8_lossy(&record.value).contains(text))
+        let has_header =
+            |(name, value): &(String, String)| record.extras.header(name) == Some(value.as_bytes());
+        let has_key = |key: &String| record.key.as_deref() == Some(key.as_bytes());
+        let contains = |text: &String| String::from_utf8_lossy(&record.value).contains(text);
+        let is_found = |search: &SearchText| search.matches(record.as_ref(), None);
+
+        self.header.iter().all(has_header)
+            && self.key.as_ref().is_none_or(has_key)
+            && self.contains.as_ref().is_none_or(contains)
+            && self.search.as_ref().is_none_or(is_found)
     }
 }
 

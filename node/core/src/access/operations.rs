@@ -50,7 +50,8 @@ operations! {
     Greet: RequiredPermission::Nothing, [
         "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
         "GET /", "GET /page.js", "GET /page.css",
-        "GET /figures.js", "GET /orders.js", "GET /parts.js", "GET /redrive.js", "GET /topic.js",
+        "GET /cards.js", "GET /figures.js", "GET /jobs.js", "GET /orders.js", "GET /overview.js",
+        "GET /parts.js", "GET /redrive.js", "GET /topic.js",
     ];
     /// Reads topics, members, moves and plans; never records.
     Look: RequiredPermission::Login, [
@@ -75,7 +76,7 @@ operations! {
         "POST /v1/topics/{topic}/postpone", "POST /v1/topics/{topic}/postpones", "POST /v1/topics/{topic}/reject", "POST /v1/topics/{topic}/rejects",
         "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
         "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
-        "redriveJob", "POST /v1/topics/{topic}/redrive-one",
+        "findJobs", "redriveJob", "POST /v1/topics/{topic}/redrive-one",
     ];
     /// Creates a topic.
     CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];

@@ -22,6 +22,17 @@ pub enum JobState {
     Delayed,
 }
 
+impl JobState {
+    /// The word that users see and write.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "ready",
+            Self::InFlight => "in_flight",
+            Self::Delayed => "delayed",
+        }
+    }
+}
+
 /// One unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnfinishedJob {
@@ -53,7 +64,7 @@ pub enum GiveBackError {
 }
 
 impl LeaseTable {
-    fn listed(&self, job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
+    pub(super) fn listed(&self, job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
         UnfinishedJob {
             offset: job.offset,
             state: match since {

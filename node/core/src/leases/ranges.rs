@@ -41,6 +41,15 @@ impl OffsetRangeSet {
         })
     }
 
+    /// The offsets below one, the highest first.
+    pub(super) fn offsets_down_from(&self, below: Offset) -> impl Iterator<Item = Offset> {
+        use core::ops::Bound::{Excluded, Unbounded};
+        let reaching = self.starts.range((Excluded(below), Unbounded)).take(1);
+        let ranges = reaching.chain(self.starts.range(..=below).rev());
+
+        ranges.flat_map(move |(to, from)| (from.0..below.0.min(to.0)).rev().map(Offset))
+    }
+
     /// Removes the offsets of a range, and returns whether the set had any of them.
     pub(super) fn remove(&mut self, run: OffsetRange) -> bool {
         let before = self.offsets;

@@ -3,14 +3,18 @@
 //!
 //! The bucket is neither saved nor moved. It begins empty, so no restart or move adds a token.
 //!
+//! So that a topic's deliveries are even, its partitions' tokens fall due one after the other: each
+//! partition has a *window* in every period of the wall clock, and a token that is complete outside
+//! of it waits for the next. That only delays, and a token that is due stays so.
+//!
 //! Invariants: in any time, the leases that were not given back unread are at most the share's
 //! worth plus the burst (J13); a table that awaits its handover has no tokens, since the previous
 //! owner still spends its own.
 
-use super::{GrantedLease, LeaseTable, OffsetRange};
+use super::{ClockSnapshot, GrantedLease, LeaseTable, OffsetRange};
 use crate::consumers::LeaseHolderHash;
 use crate::defaults::{LEASES_MAX, RATE_BURST_MS};
-use crate::ids::{MonoMs, Nonce, Offset};
+use crate::ids::{MonoMs, Nonce, Offset, PartitionIndex};
 use crate::meta::{Rate, Topic};
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -26,6 +30,8 @@ pub struct RateShare {
     pub rate: Rate,
     /// The number of partitions that share it.
     pub partitions: u32,
+    /// Which of them this one is.
+    pub index: u32,
 }
 
 /// The bucket counts in *drops*, which are chosen so that a token and a millisecond's inflow are
@@ -43,15 +49,37 @@ impl RateShare {
         self.drops_per_token()
             .max(self.drops_per_ms() * RATE_BURST_MS)
     }
+
+    /// The first time from `at` on that lies in the partition's window.
+    ///
+    /// Each delivery comes a little after its token, so the tokens drift through the window, and
+    /// leaving it costs one. The window is half of the topic's interval, which keeps the other half
+    /// between two deliveries. It is never shorter than a burst, so that few tokens are lost.
+    fn next_time_in_window(self, at: MonoMs, clock: ClockSnapshot) -> MonoMs {
+        let interval = i128::from(self.rate.per.ms());
+        let period = i128::from(self.drops_per_token());
+        let per_ms = i128::from(self.drops_per_ms());
+        let width = (interval / 2).max(per_ms * i128::from(RATE_BURST_MS));
+
+        let wall_ms = i128::from(clock.wall.0) + i128::from(at.0) - i128::from(clock.mono.0);
+        let since_window =
+            (wall_ms * per_ms - interval * i128::from(self.index)).rem_euclid(period);
+        if since_window < width || self.partitions <= 1 || !clock.is_trusted {
+            return at;
+        }
+
+        at.plus_ms(((period - since_window) as u64).div_ceil(self.drops_per_ms()))
+    }
 }
 
 impl Topic {
-    /// Each partition's share of the topic's `max_rate`.
-    pub fn rate_share(&self) -> Option<RateShare> {
-        let partitions = self.partitions.len() as u32;
-        self.settings
-            .max_rate
-            .map(|rate| RateShare { rate, partitions })
+    /// A partition's share of the topic's `max_rate`.
+    pub fn rate_share(&self, partition: PartitionIndex) -> Option<RateShare> {
+        Some(RateShare {
+            rate: self.settings.max_rate?,
+            partitions: self.partitions.len() as u32,
+            index: partition.0,
+        })
     }
 }
 
@@ -63,15 +91,32 @@ pub(super) struct TokenBucket {
     at: MonoMs,
     /// The leases that have taken a token since the bucket was last full, oldest first.
     spent: VecDeque<(Nonce, MonoMs)>,
+    /// When the next token is or was complete. `None` for one that was given back, which has waited
+    /// for its window already.
+    complete_at: Option<MonoMs>,
 }
 
 impl TokenBucket {
-    const fn empty(share: RateShare, now: MonoMs) -> Self {
-        Self {
+    fn new(share: RateShare, drops: u64, now: MonoMs) -> Self {
+        let mut bucket = Self {
             share,
-            drops: 0,
+            drops,
             at: now,
             spent: VecDeque::new(),
+            complete_at: None,
+        };
+
+        bucket.complete_at = bucket.time_of(1);
+        bucket
+    }
+
+    /// The time before which the window holds the next token back.
+    fn held_until(&self, clock: Option<ClockSnapshot>) -> MonoMs {
+        match self.complete_at.zip(clock) {
+            Some((at, clock)) if self.share.burst_drops() == self.share.drops_per_token() => {
+                self.share.next_time_in_window(at, clock)
+            }
+            _ => MonoMs(0),
         }
     }
 
@@ -104,8 +149,8 @@ impl TokenBucket {
     fn change_share(&mut self, share: RateShare, now: MonoMs) {
         let scaled = u128::from(self.drops_at(now)) * u128::from(share.drops_per_token())
             / u128::from(self.share.drops_per_token());
-        *self = Self::empty(share, self.at.max(now));
-        self.drops = scaled.min(share.burst_drops().into()) as u64;
+        let drops = scaled.min(share.burst_drops().into()) as u64;
+        *self = Self::new(share, drops, self.at.max(now));
     }
 
     /// Takes a token for a lease, and returns whether there was one.
@@ -119,6 +164,7 @@ impl TokenBucket {
         }
         self.spent.push_back((nonce, self.at));
         self.drops = left;
+        self.complete_at = self.time_of(1);
         true
     }
 
@@ -140,6 +186,7 @@ impl TokenBucket {
             .burst_drops()
             .saturating_sub(owed.max().unwrap_or(0));
         self.drops = (self.drops + token).min(most).max(self.drops);
+        self.complete_at = self.time_of(1).filter(|_| self.drops < token);
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -153,14 +200,14 @@ impl LeaseTable {
         match (&mut self.bucket, share) {
             (Some(bucket), Some(share)) if bucket.share == share => {}
             (Some(bucket), Some(share)) => bucket.change_share(share, now),
-            (bucket, _) => *bucket = share.map(|share| Box::new(TokenBucket::empty(share, now))),
+            (bucket, _) => *bucket = share.map(|share| Box::new(TokenBucket::new(share, 0, now))),
         }
     }
 
     /// Drops the tokens of the time in which the previous owner could still spend.
     pub(super) fn empty_bucket(&mut self, now: MonoMs) {
         if let Some(bucket) = &mut self.bucket {
-            **bucket = TokenBucket::empty(bucket.share, now);
+            **bucket = TokenBucket::new(bucket.share, 0, now);
         }
     }
 
@@ -170,7 +217,7 @@ impl LeaseTable {
             return usize::MAX;
         };
         let tokens = bucket.drops_at(now) / bucket.share.drops_per_token();
-        match self.is_in_charge() {
+        match self.is_in_charge() && bucket.held_until(self.clock) <= now {
             true => (tokens as usize).saturating_sub(self.reserved_count()),
             false => 0,
         }
@@ -179,7 +226,8 @@ impl LeaseTable {
     /// When the rate allows another record, unless that takes the end of a read or of the handover.
     pub(super) fn next_token_time(&self) -> Option<MonoMs> {
         let bucket = self.bucket.as_ref().filter(|_| self.is_in_charge())?;
-        bucket.time_of(self.reserved_count() + 1)
+        let complete = bucket.time_of(self.reserved_count() + 1)?;
+        Some(complete.max(bucket.held_until(self.clock)))
     }
 
     fn without_rate<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {

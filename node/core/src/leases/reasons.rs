@@ -170,8 +170,15 @@ impl LeaseTable {
         }
     }
 
+    /// Drops the reason and the detail of a job's last failure.
+    pub(super) fn forget_failure(&mut self, job: &mut Job) {
+        self.retry_reasons.release(core::mem::take(&mut job.reason));
+        self.details.remove(job.offset);
+    }
+
     /// Releases the reasons of the waiting jobs in a range, which the caller then removes.
     pub(super) fn release_reasons(&mut self, run: OffsetRange) {
+        self.details.remove_range(run);
         while let Some((&offset, _)) = self.exhausted_reasons.range(run.from..run.to).next() {
             self.exhausted_reasons.remove(&offset);
         }

@@ -122,7 +122,7 @@ impl LeaseTable {
         self.take_job(offset);
         // A record that comes back unread has not been tried again, so its last failure stands.
         if !matches!(how, Settle::Undeliver | Settle::Extend { .. }) {
-            self.retry_reasons.release(core::mem::take(&mut job.reason));
+            self.forget_failure(&mut job);
         }
         self.mark_changed(OffsetRange::single_offset(offset));
 

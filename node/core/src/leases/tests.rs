@@ -6,6 +6,7 @@ use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 mod ahead;
 mod counts;
 mod deliveries;
+mod details;
 mod due_times;
 mod following;
 mod keys;
@@ -15,6 +16,7 @@ mod rate;
 mod reasons;
 mod retries;
 mod runs;
+mod turns;
 
 const VISIBLE: u64 = 100;
 

@@ -11,6 +11,7 @@ use super::{Job, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::ops::RangeInclusive;
 
 /// The most jobs in a chunk: one memory page at most, because a chunk is scanned after every
 /// change.
@@ -102,6 +103,21 @@ impl WaitingJobs {
                 &jobs[jobs.partition_point(|job| job.offset < at)..]
             })
             .filter(move |job| job.due <= by)
+    }
+
+    /// The jobs below an offset that are due within a time, the highest first. Chunks without such
+    /// a job are passed over.
+    pub(super) fn iter_down_from(
+        &self,
+        below: Offset,
+        due: &RangeInclusive<MonoMs>,
+    ) -> impl Iterator<Item = &Job> {
+        let chunks = self.chunks.range(..below).rev().map(|(_, chunk)| chunk);
+
+        chunks
+            .filter(|chunk| chunk.first_due <= *due.end() && chunk.last_due >= *due.start())
+            .flat_map(|chunk| chunk.jobs.iter().rev())
+            .filter(move |job| job.offset < below && due.contains(&job.due))
     }
 
     /// The number of jobs in a range. Only the chunks at its ends are searched.

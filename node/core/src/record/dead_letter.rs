@@ -1,6 +1,6 @@
 //! The headers in which a dead letter says where it came from, and why.
 
-use super::{Extras, Fields, Record};
+use super::{Extras, ExtrasRef, Fields, Record};
 use crate::ids::{Offset, PartitionIndex, WallMs};
 use alloc::string::ToString;
 
@@ -18,6 +18,8 @@ pub mod header {
     pub const DEAD_AT_MS: &str = "narad.dead_at_ms";
     /// Why the record's last delivery failed. It is absent where that is not known.
     pub const REASON: &str = "narad.reason";
+    /// The stack trace of that failure, or the like. It is absent where that is not known.
+    pub const DETAIL: &str = "narad.detail";
     /// The original topic of a record that was dead-lettered twice.
     pub const FIRST_TOPIC: &str = "narad.first_topic";
     /// The original partition of a record that was dead-lettered twice.
@@ -33,6 +35,7 @@ pub mod header {
         DELIVERIES,
         DEAD_AT_MS,
         REASON,
+        DETAIL,
         FIRST_TOPIC,
         FIRST_PARTITION,
         SALVAGED,
@@ -55,6 +58,15 @@ pub struct DeadLetterHeaders<'a> {
     pub deliveries: u32,
     pub dead_at: WallMs,
     pub reason: Option<&'a str>,
+    pub detail: Option<&'a str>,
+}
+
+impl ExtrasRef<'_> {
+    /// When a dead letter died.
+    pub fn dead_at(self) -> Option<WallMs> {
+        let text = str::from_utf8(self.header(header::DEAD_AT_MS)?).ok()?;
+        text.parse().ok().map(WallMs)
+    }
 }
 
 impl Record {
@@ -73,6 +85,7 @@ impl Record {
             .into_iter()
             .chain(numbers.iter().map(|(name, text)| (*name, text.as_str())))
             .chain(story.reason.map(|reason| (header::REASON, reason)))
+            .chain(story.detail.map(|detail| (header::DETAIL, detail)))
             .map(|(name, text)| (name.as_bytes(), text.as_bytes()));
         let old = self.extras.as_ref();
         let first = ORIGINS.into_iter().filter_map(|(last, first)| {

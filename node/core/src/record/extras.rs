@@ -202,7 +202,7 @@ impl<'a> ExtrasRef<'a> {
     }
 
     /// The headers that a producer has given.
-    pub(super) fn producers_headers(self) -> impl Iterator<Item = RawHeader<'a>> {
+    pub(crate) fn producers_headers(self) -> impl Iterator<Item = RawHeader<'a>> {
         self.raw_headers()
             .filter(|(name, _)| !name.starts_with(RESERVED_HEADER_PREFIX.as_bytes()))
     }

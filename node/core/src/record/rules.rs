@@ -1,7 +1,7 @@
 //! Validates a record's headers, due time and dedup id on the node that accepts the record.
 
 use super::extras::{ExtrasRef, PER_HEADER_OVERHEAD_BYTES, RESERVED_HEADER_PREFIX};
-use crate::defaults::{CLOCK_JUMP_MS, DELAY_MAX_MS};
+use crate::defaults::{CLOCK_JUMP_MS, DELAY_MAX_MS, NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES};
 use crate::ids::WallMs;
 use alloc::string::String;
 use core::fmt;
@@ -11,6 +11,9 @@ use core::fmt;
 const HEADERS_MAX: (usize, usize) = (64, 64 << 10);
 /// Separate limits for Narad's own headers, so that every record has room for dead-letter headers.
 const OWN_HEADERS_MAX: (usize, usize) = (32, 8 << 10);
+// A dead letter's other headers, with two names of topics and an operator's, take under 2 KiB.
+const _: () =
+    assert!(NACK_DETAIL_MAX_BYTES + NACK_REASON_MAX_BYTES + (2 << 10) <= OWN_HEADERS_MAX.1);
 /// The longest name of an attribute in SQS.
 const NAME_MAX_BYTES: usize = 256;
 /// The longest dedup id, as in SQS.

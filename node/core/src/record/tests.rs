@@ -27,6 +27,7 @@ fn story(reason: Option<&str>) -> DeadLetterHeaders<'_> {
         deliveries: 5,
         dead_at: NOW,
         reason,
+        detail: None,
     }
 }
 
@@ -85,7 +86,11 @@ fn the_bounds_of_headers_are_exact() {
 fn the_fullest_record_can_become_a_dead_letter_twice() {
     let reason = "r".repeat(crate::defaults::NACK_REASON_MAX_BYTES);
     let full = with_headers(64, 65_536).at(NOW);
-    let dead = full.clone().with_dead_letter_headers(story(Some(&reason)));
+    let detail = "d".repeat(crate::defaults::NACK_DETAIL_MAX_BYTES);
+    let dead = full.clone().with_dead_letter_headers(DeadLetterHeaders {
+        detail: Some(&detail),
+        ..story(Some(&reason))
+    });
     assert_eq!(check(&dead, Sender::Forwarder), Ok(()));
     assert!(dead.extras.as_ref().cost_bytes() <= EXTRAS_MAX_BYTES);
     assert!(matches!(

@@ -222,6 +222,7 @@ impl Shard {
         let (letters, mut result) = partition.read_spent(runs).await;
         let letters = letters.into_iter().filter_map(|(offset, record)| {
             let (deliveries, reason) = failure(offset)?;
+            let table = partition.leases.borrow();
             let story = DeadLetterHeaders {
                 topic: source.name.as_str(),
                 partition: partition.key().partition,
@@ -229,6 +230,7 @@ impl Shard {
                 deliveries,
                 dead_at: wall_ms(),
                 reason: reason.as_deref(),
+                detail: table.failure_detail(offset),
             };
             Some((
                 offset,

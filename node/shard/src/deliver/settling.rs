@@ -232,6 +232,10 @@ impl Partition {
             if let (Ok(()), Some(reason)) = (result, reason) {
                 table.record_failure_reason(lease.offset, reason);
             }
+            if let (Ok(()), Some(detail)) = (result, &verdict.detail) {
+                table.record_failure_detail(lease.offset, detail);
+            }
+
             match result.map(|()| how) {
                 Ok(Settle::Ack | Settle::AckInTime) => {
                     self.signals.flow.acked.update(|sum| sum + 1)

@@ -5,6 +5,7 @@
 //! the save is not listed either: its records are counted, and the command continues at the next
 //! owner.
 
+use super::listing;
 use crate::Shard;
 use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
 use crate::partition::Partition;
@@ -14,8 +15,7 @@ use narad_base::context::NodeContext;
 use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
 use narad_base::messages::commands::{
-    ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
-    RecordPosition,
+    ConsumerLeaseSummary, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
 };
 use narad_core::ids::{Epoch, MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
@@ -172,16 +172,13 @@ impl Shard {
                 from,
                 last,
                 max,
-            } => {
-                let wanted = |partition: &&Rc<Partition>| {
-                    (from.0..=last).contains(&partition.key().partition)
-                };
-                for partition in partitions.iter().filter(wanted) {
-                    let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
-                    partition.list_jobs(state, from, left, &mut outcome);
-                    glommio::yield_if_needed().await;
-                }
-            }
+            } => outcome = listing::list_jobs(&partitions, state, from, last, max).await,
+            QueueCommand::NewestJobs {
+                state,
+                below,
+                max_each,
+            } => outcome = listing::list_newest_jobs(&partitions, state, &below, max_each).await,
+            QueueCommand::Details { places } => outcome = listing::details(&partitions, &places),
             QueueCommand::Settle { place, action, by } => {
                 if let Some(partition) = keep_only(&mut partitions, place.0) {
                     return self.settle_job(partition, place.1, action, &by).await;
@@ -363,34 +360,5 @@ impl Shard {
         let message = format!("the command is carried out in {place}, but is not saved: {cause}");
         Err(WireFault::new(ErrorCode::UnknownOutcome, message)
             .hint("give it again; see the node's log"))
-    }
-}
-
-impl Partition {
-    fn list_jobs(
-        &self,
-        state: JobState,
-        (first, from): RecordPosition,
-        max: usize,
-        into: &mut QueueCommandOutcome,
-    ) {
-        let index = self.key().partition;
-        let now = mono_ms();
-        self.expire_leases(now);
-
-        let table = self.leases.borrow();
-        let within = OffsetRange {
-            from: if index == first { from } else { Offset(0) },
-            to: self.log.hwm(),
-        };
-        let jobs: Box<dyn Iterator<Item = _>> = match state {
-            JobState::InFlight => Box::new(table.list_leased_jobs(within.from, now)),
-            JobState::Waiting => Box::new(table.list_waiting_jobs(within, now)),
-            JobState::Delayed => Box::new(table.list_unfinished_jobs(within, false, now)),
-        };
-
-        for job in jobs.filter(|job| job.state == state).take(max) {
-            into.add_job(index, job, table.failure_reason(job.offset));
-        }
     }
 }

@@ -32,7 +32,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         previewRemoval { p.set_name("x") } produceFull { p.set_topic("x") } setQuota { p.set_name("x") }
         purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
         postpone { p.set_topic("x") } reject { p.set_topic("x") } cancel { p.set_topic("x") } purgeTopicAndIds { p.set_name("x") }
-        listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") } redriveJob { p.set_topic("x") }
+        listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") } findJobs { p.set_topic("x") } redriveJob { p.set_topic("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }

@@ -123,7 +123,25 @@ impl History {
         self.table.start_full_sync(LeaseUpdateReceiver::Journal);
     }
 
+    fn check_newest_jobs(&mut self) {
+        let now = MonoMs(self.now);
+        let below = self.rng.below(self.model.len() + 1) as u64;
+        let max = 1 + self.rng.below(40);
+
+        let states = [JobState::Waiting, JobState::InFlight, JobState::Delayed];
+        for state in states.map(Some).into_iter().chain([None]) {
+            let all = self.table.list_unfinished_jobs(run(0, below), true, now);
+            let wanted = all.filter(|job| state.is_none_or(|state| state == job.state));
+            let wanted: Vec<_> = wanted.collect();
+
+            let newest = self.table.list_newest_jobs(state, Offset(below), max, now);
+            assert_eq!(newest, wanted[wanted.len().saturating_sub(max)..]);
+        }
+    }
+
     fn check(&mut self) {
+        self.check_newest_jobs();
+
         let now = MonoMs(self.now);
         let end = self.model.len() as u64;
         let records = |wanted: &dyn Fn(Model) -> bool| -> Vec<Offset> {

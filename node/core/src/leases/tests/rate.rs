@@ -8,7 +8,11 @@ const HWM: u64 = 1 << 40;
 
 fn share(rate: &str, partitions: u32) -> Option<RateShare> {
     let rate = Rate::parse(rate).unwrap();
-    rate.map(|rate| RateShare { rate, partitions })
+    rate.map(|rate| RateShare {
+        rate,
+        partitions,
+        index: 0,
+    })
 }
 
 fn limited(rate: &str, partitions: u32) -> LeaseTable {
@@ -141,4 +145,88 @@ fn random_histories_stay_within_the_rate_and_the_burst() {
             }
         }
     }
+}
+
+/// The times at which a worker gets the records of a topic's partitions from `from_ms` on, if it
+/// comes up to `late_ms` after each token. Each partition's owner has another monotonic clock.
+fn delivery_times(
+    rate: &str,
+    partitions: u32,
+    from_ms: u64,
+    late_ms: usize,
+    seed: u64,
+) -> Vec<u64> {
+    let mut rng = Rng::new(seed);
+    let wall_ms = 1_800_000_000_000 + rng.below(1 << 30) as u64;
+    let mut times = Vec::new();
+
+    for index in 0..partitions {
+        let boot_ms = rng.below(1 << 30) as u64;
+        let share = share(rate, partitions).map(|share| RateShare { index, ..share });
+        let mut t = table();
+        t.set_rate(share, MonoMs(boot_ms));
+        t.set_clock(ClockSnapshot {
+            mono: MonoMs(boot_ms),
+            wall: WallMs(wall_ms),
+            is_trusted: true,
+        });
+
+        let mut now = boot_ms + from_ms;
+        while now < boot_ms + from_ms + 600_000 {
+            times.extend(core::iter::repeat_n(now - boot_ms, drain(&mut t, now)));
+            let next = t.readiness(Offset(HWM), || MonoMs(now)).1.unwrap();
+            assert!(!t.has_deliverable_record(MonoMs(next.0 - 1), Offset(HWM)));
+            assert!(t.has_deliverable_record(next, Offset(HWM)));
+            now = next.0 + rng.below(late_ms + 1) as u64;
+        }
+    }
+
+    times.sort_unstable();
+    times
+}
+
+#[test]
+fn partitions_take_their_tokens_one_after_the_other_also_after_an_idle_time() {
+    for seed in 0..20 {
+        let partitions = 2 + seed as u32 % 6;
+        let idle_ms = [0, 77_777][seed as usize % 2];
+        let times = delivery_times("1/s", partitions, idle_ms, 20, seed);
+
+        // Idle partitions have saved up one token each.
+        let burst = if idle_ms > 0 { partitions as usize } else { 0 };
+        let gaps = times[burst..].windows(2).map(|pair| pair[1] - pair[0]);
+        assert!(gaps.min().unwrap() >= 480, "seed {seed}");
+        assert!((570..=600 + burst).contains(&times.len()), "seed {seed}");
+    }
+}
+
+#[test]
+fn windows_cost_little_of_a_rate_with_many_partitions() {
+    for (rate, partitions, whole) in [("20/s", 3, 12_000), ("100/s", 64, 60_000)] {
+        let deliveries = delivery_times(rate, partitions, 0, 4, 1).len();
+        assert!(
+            (whole * 96 / 100..=whole).contains(&deliveries),
+            "{rate}: {deliveries}"
+        );
+    }
+}
+
+#[test]
+fn a_returned_token_and_a_doubted_clock_wait_for_no_window() {
+    let clock = |is_trusted| ClockSnapshot {
+        mono: MonoMs(0),
+        wall: WallMs(1_000),
+        is_trusted,
+    };
+    let mut t = limited("1/s", 3);
+    t.set_clock(clock(false));
+    assert!(t.has_deliverable_record(MonoMs(3_000), Offset(HWM)));
+    t.set_clock(clock(true));
+    assert_eq!(t.next_token_time(), Some(MonoMs(5_000)));
+
+    let (offset, grant) = deliver(&mut t, 6_000, HWM, 1)[0];
+    t.settle(offset, grant.nonce, Settle::Undeliver, MonoMs(6_001))
+        .unwrap();
+    assert_eq!(drain(&mut t, 6_001), 1);
+    assert_eq!(t.next_token_time(), Some(MonoMs(11_000)));
 }

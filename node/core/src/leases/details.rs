@@ -1,0 +1,96 @@
+//! The stack traces of failed deliveries. They are hints, which are neither saved nor moved.
+//!
+//! Invariants: a detail ends with its failure's [reason](super::reasons); a text is kept once, and
+//! exactly while a job has it; retries cannot take the room of records that are about to die.
+
+use super::{LeaseTable, OffsetRange};
+use crate::budget::{MEMORY_PER_REASON_BYTES, MEMORY_PER_RETRY_BYTES};
+use crate::defaults::{NACK_DETAIL_MAX_BYTES, RETRY_DETAILS_MAX_BYTES};
+use crate::ids::Offset;
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+
+/// The details of a table's jobs.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct FailureDetails {
+    by_job: BTreeMap<Offset, Arc<str>>,
+    /// Each text, with the number of jobs that have it.
+    texts: BTreeMap<Arc<str>, u32>,
+    memory_bytes: u64,
+}
+
+fn text_memory_bytes(text: &str) -> u64 {
+    text.len() as u64 + MEMORY_PER_REASON_BYTES
+}
+
+impl FailureDetails {
+    /// Gives a job that has no detail this one, unless all would then take more than `max_bytes`.
+    fn insert(&mut self, offset: Offset, text: &str, max_bytes: u64) {
+        let known = self.texts.get_key_value(text).map(|(text, _)| text.clone());
+        let more_bytes = match known {
+            Some(_) => MEMORY_PER_RETRY_BYTES,
+            None => MEMORY_PER_RETRY_BYTES + text_memory_bytes(text),
+        };
+        if self.memory_bytes + more_bytes > max_bytes {
+            return;
+        }
+
+        let text = known.unwrap_or_else(|| text.into());
+        *self.texts.entry(text.clone()).or_default() += 1;
+        self.by_job.insert(offset, text);
+        self.memory_bytes += more_bytes;
+    }
+
+    pub(super) fn remove(&mut self, offset: Offset) {
+        let Some(text) = self.by_job.remove(&offset) else {
+            return;
+        };
+        self.memory_bytes -= MEMORY_PER_RETRY_BYTES;
+
+        let jobs = self.texts.get_mut(&text).expect("a job has its text");
+        *jobs -= 1;
+        if *jobs == 0 {
+            self.texts.remove(&text);
+            self.memory_bytes -= text_memory_bytes(&text);
+        }
+    }
+
+    pub(super) fn remove_range(&mut self, run: OffsetRange) {
+        while let Some((&offset, _)) = self.by_job.range(run.from..run.to).next() {
+            self.remove(offset);
+        }
+    }
+
+    pub(super) const fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+}
+
+impl LeaseTable {
+    /// Keeps the detail that a nack or a reject has just given, if there is room.
+    pub fn record_failure_detail(&mut self, offset: Offset, detail: &str) {
+        let sets = self.waiting_sets();
+        let Some(job) = sets.iter().find_map(|set| set.get(offset)).copied() else {
+            return;
+        };
+        if !job.may_have_reason() || detail.is_empty() || self.out_of_memory {
+            return;
+        }
+
+        let max_bytes = match self.policy.is_at_delivery_limit(&job) {
+            true => 2 * RETRY_DETAILS_MAX_BYTES,
+            false => RETRY_DETAILS_MAX_BYTES,
+        };
+        let detail = &detail[..detail.floor_char_boundary(NACK_DETAIL_MAX_BYTES)];
+        self.details.remove(offset);
+        self.details.insert(offset, detail, max_bytes);
+    }
+
+    /// The detail of the last failure of a record that is not leased.
+    pub fn failure_detail(&self, offset: Offset) -> Option<&str> {
+        let held = self.held.get(&offset);
+        let is_leased = held.is_some_and(|held| held.since.is_some());
+        let detail = self.details.by_job.get(&offset).filter(|_| !is_leased)?;
+        Some(detail)
+    }
+}

@@ -1,0 +1,61 @@
+//! Lists a table's unfinished jobs from the highest offset down.
+
+use super::{Job, JobState, LeaseTable, UnfinishedJob};
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+
+impl LeaseTable {
+    /// The last `max` unfinished records below an offset, in offset order. With a `state`, only
+    /// those that are in it.
+    pub fn list_newest_jobs(
+        &self,
+        state: Option<JobState>,
+        below: Offset,
+        max: usize,
+        now: MonoMs,
+    ) -> Vec<UnfinishedJob> {
+        let mut jobs = Vec::new();
+        let mut add = |candidates: &mut dyn Iterator<Item = (Job, Option<MonoMs>)>| {
+            let listed = candidates.map(|(job, since)| self.listed(&job, since, now));
+            let wanted = listed.filter(|job| state.is_none_or(|state| state == job.state));
+            jobs.extend(wanted.take(max));
+        };
+
+        let held = self.held.range(..below).rev();
+        add(&mut held.map(|(_, held)| (held.job, held.since)));
+
+        // The due times that the state allows. An exhausted record is waiting at any.
+        let (due, exhausted_due) = match state {
+            None => (Some(ANY_TIME), Some(ANY_TIME)),
+            Some(JobState::Waiting) => (Some(MonoMs(0)..=now), Some(ANY_TIME)),
+            Some(JobState::Delayed) => (Some(now.plus_ms(1)..=MonoMs(u64::MAX)), None),
+            Some(JobState::InFlight) => (None, None),
+        };
+        for (set, due) in [
+            (&self.scheduled, &due),
+            (&self.waiting, &due),
+            (&self.behind, &due),
+            (&self.exhausted, &exhausted_due),
+        ] {
+            let found = due.iter().flat_map(|due| set.iter_down_from(below, due));
+            add(&mut found.map(|job| (*job, None)));
+        }
+
+        if state == Some(JobState::Delayed) {
+            let later = self.later.iter_down_from(below, &ANY_TIME);
+            let later = later.filter(|job| self.unseen.contains(job.offset));
+            add(&mut later.map(|job| (*job, None)));
+        } else if state != Some(JobState::InFlight) {
+            let unseen = self.unseen.offsets_down_from(below).map(|offset| {
+                let noted = self.later.get(offset).copied();
+                (noted.unwrap_or(Job::fresh(offset, now)), None)
+            });
+            add(&mut { unseen });
+        }
+
+        jobs.sort_unstable_by_key(|job| job.offset);
+        jobs.split_off(jobs.len().saturating_sub(max))
+    }
+}
+
+const ANY_TIME: core::ops::RangeInclusive<MonoMs> = MonoMs(0)..=MonoMs(u64::MAX);

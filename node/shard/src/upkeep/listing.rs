@@ -1,0 +1,114 @@
+//! Tells which jobs this shard's partitions of a topic have, and why they failed.
+
+use crate::partition::Partition;
+use narad_base::clock::mono_ms;
+use narad_base::messages::commands::{LISTED_JOBS_MAX, QueueCommandOutcome, RecordPosition};
+use narad_core::ids::{Offset, PartitionIndex};
+use narad_core::leases::{JobState, OffsetRange};
+use std::rc::Rc;
+
+/// Lists up to `max` jobs by partition and offset, from one place to the end of partition `last`.
+pub(super) async fn list_jobs(
+    partitions: &[Rc<Partition>],
+    state: Option<JobState>,
+    from: RecordPosition,
+    last: PartitionIndex,
+    max: usize,
+) -> QueueCommandOutcome {
+    let mut outcome = QueueCommandOutcome::default();
+
+    for partition in partitions {
+        let index = partition.key().partition;
+        let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
+        if (from.0..=last).contains(&index) {
+            let first = if index == from.0 { from.1 } else { Offset(0) };
+            partition.list_jobs(state, first, left, &mut outcome);
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    outcome
+}
+
+/// Lists the last jobs of each partition that `below` names.
+pub(super) async fn list_newest_jobs(
+    partitions: &[Rc<Partition>],
+    state: Option<JobState>,
+    below: &[RecordPosition],
+    max_each: usize,
+) -> QueueCommandOutcome {
+    let mut outcome = QueueCommandOutcome::default();
+
+    for partition in partitions {
+        let index = partition.key().partition;
+        if let Some((_, end)) = below.iter().find(|place| place.0 == index) {
+            let max = max_each.min(LISTED_JOBS_MAX - outcome.jobs.len());
+            partition.list_newest_jobs(state, *end, max, &mut outcome);
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    outcome
+}
+
+pub(super) fn details(
+    partitions: &[Rc<Partition>],
+    places: &[RecordPosition],
+) -> QueueCommandOutcome {
+    let detail = |&(index, offset): &RecordPosition| {
+        let mut partitions = partitions.iter();
+        let partition = partitions.find(|partition| partition.key().partition == index)?;
+        let detail = partition.leases.borrow().failure_detail(offset)?.to_owned();
+        Some(((index, offset), detail))
+    };
+
+    let places = places.iter().take(LISTED_JOBS_MAX);
+    QueueCommandOutcome {
+        details: places.filter_map(detail).collect(),
+        ..QueueCommandOutcome::default()
+    }
+}
+
+impl Partition {
+    fn list_jobs(
+        &self,
+        state: Option<JobState>,
+        from: Offset,
+        max: usize,
+        into: &mut QueueCommandOutcome,
+    ) {
+        let now = mono_ms();
+        self.expire_leases(now);
+
+        let table = self.leases.borrow();
+        let to = self.log.hwm();
+        let within = OffsetRange { from, to };
+        let jobs: Box<dyn Iterator<Item = _>> = match state {
+            Some(JobState::InFlight) => Box::new(table.list_leased_jobs(from, now)),
+            Some(JobState::Waiting) => Box::new(table.list_waiting_jobs(within, now)),
+            Some(JobState::Delayed) => Box::new(table.list_unfinished_jobs(within, false, now)),
+            None => Box::new(table.list_unfinished_jobs(within, true, now)),
+        };
+
+        let wanted = jobs.filter(|job| state.is_none_or(|state| state == job.state));
+        for job in wanted.take(max) {
+            into.add_job(self.key().partition, job, table.failure_reason(job.offset));
+        }
+    }
+
+    fn list_newest_jobs(
+        &self,
+        state: Option<JobState>,
+        below: Offset,
+        max: usize,
+        into: &mut QueueCommandOutcome,
+    ) {
+        let now = mono_ms();
+        self.expire_leases(now);
+
+        let table = self.leases.borrow();
+        for job in table.list_newest_jobs(state, below.min(self.log.hwm()), max, now) {
+            into.add_job(self.key().partition, job, table.failure_reason(job.offset));
+        }
+    }
+}
