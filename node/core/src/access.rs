@@ -78,13 +78,13 @@ impl MetaState {
     /// [`AccessDenial`].
     pub fn authorize(
         &self,
-        who: &Principal,
+        caller: &Principal,
         operation: Operation,
         name: &str,
     ) -> Result<(), AccessDenial> {
-        let need = operation.need();
-        let (user_name, secret) = match who {
-            _ if need == RequiredPermission::Nothing => return Ok(()),
+        let requirement = operation.need();
+        let (user_name, secret) = match caller {
+            _ if requirement == RequiredPermission::Nothing => return Ok(()),
             Principal::Nobody => return Err(AccessDenial::NoLogin),
             Principal::Node(id)
                 if self.removed.contains_key(id) && !operation.is_allowed_for_removed_node() =>
@@ -105,7 +105,8 @@ impl MetaState {
                 None => user.hash.is_none() || !self.access.may_be_deleted_user(user_name),
             })
             .ok_or(AccessDenial::LoginEnded)?;
-        let (action, name) = match need {
+        // Decide at once, or name the grant that the user needs.
+        let (action, name) = match requirement {
             RequiredPermission::Nothing | RequiredPermission::Login => return Ok(()),
             RequiredPermission::Node => return Err(AccessDenial::NoNode),
             RequiredPermission::Creator

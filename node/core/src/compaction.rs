@@ -201,8 +201,8 @@ impl CompactionPlanner {
         segments: &[SegmentUsage],
         conditions: PlanningContext,
     ) -> Vec<SegmentId> {
-        let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
-        let least: u64 = segments
+        let log_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+        let unfinished_bytes: u64 = segments
             .iter()
             .map(|segment| self.least_bytes(segment))
             .sum();
@@ -214,8 +214,11 @@ impl CompactionPlanner {
             let is_cheap = self.has_old_records
                 && segment.unfinished.saturating_mul(CHEAP_SHARE) <= segment.records
                 && self.least_bytes(segment) * CHEAP_SHARE <= segment.bytes;
-            let is_overdue = waited_ms >= PATIENCE_MS && bytes > 2 * least + TOLERATED_WASTE_BYTES;
-            let share = if is_urgent && waited_ms >= PATIENCE_MS {
+            let is_overdue = waited_ms >= PATIENCE_MS
+                && log_bytes > 2 * unfinished_bytes + TOLERATED_WASTE_BYTES;
+            // Half of a segment must be done, or less once space is short and its consumers have
+            // had their time.
+            let done_share = if is_urgent && waited_ms >= PATIENCE_MS {
                 URGENT_DONE_SHARE
             } else {
                 2
@@ -223,23 +226,26 @@ impl CompactionPlanner {
 
             segment.end <= conditions.held_from
                 && segment.unfinished < segment.records
-                && self.is_done_by_share(segment, share)
+                && self.is_done_by_share(segment, done_share)
                 && waited_ms > 0
                 && (is_cheap || is_overdue || is_urgent)
         };
 
-        let due = segments.iter().filter(is_due);
-        let gain: u64 = due
+        let due_segments = segments.iter().filter(is_due);
+        let gain_bytes: u64 = due_segments
             .clone()
             .map(|segment| segment.bytes - self.least_bytes(segment))
             .sum();
-        let pays = gain
-            >= if is_urgent {
-                URGENT_GAIN_MIN_BYTES
-            } else {
-                GAIN_MIN_BYTES
-            };
-        due.filter(|_| pays).map(|segment| segment.id).collect()
+        let gain_min_bytes = if is_urgent {
+            URGENT_GAIN_MIN_BYTES
+        } else {
+            GAIN_MIN_BYTES
+        };
+        if gain_bytes < gain_min_bytes {
+            return Vec::new();
+        }
+
+        due_segments.map(|segment| segment.id).collect()
     }
 
     /// The ranges of a segment whose sizes [`Self::plan`] needs, given the
@@ -284,7 +290,7 @@ impl CompactionPlanner {
         let candidates = self.candidate_segments(segments, conditions);
         let period_ms = conditions
             .retention_ms
-            .map(|ms| (ms / RETENTION_PARTS).max(1));
+            .map(|retention_ms| (retention_ms / RETENTION_PARTS).max(1));
         let max_bytes = conditions.size_limit.map_or(MERGED_MAX_BYTES, |limit| {
             MERGED_MAX_BYTES.min(limit.segment_bytes(segments.len()))
         });
@@ -296,6 +302,7 @@ impl CompactionPlanner {
         {
             let is_rewritten = candidates.binary_search(&segment.id).is_ok();
             let sizes = self.sizes.get(&segment.id);
+            // A segment whose unfinished records were not measured stays as it is.
             let Some(sizes) = sizes.filter(|_| is_rewritten || segment.is_mergeable()) else {
                 continue;
             };
@@ -305,13 +312,16 @@ impl CompactionPlanner {
                 bytes: sizes.most_bytes(),
                 period: period_ms
                     .filter(|_| segment.unfinished > 0)
-                    .map(|ms| segment.stored.0 / ms),
+                    .map(|span_ms| segment.stored.0 / span_ms),
                 is_rewritten,
             };
-            while let Some(before) = groups.pop_if(|before| before.merges_with(&group, max_bytes)) {
-                group.offsets.from = before.offsets.from;
-                group.bytes += before.bytes;
-                group.period = group.period.or(before.period);
+            // A merge makes the group larger, which may let it merge with the one before, too.
+            while let Some(previous) =
+                groups.pop_if(|previous| previous.merges_with(&group, max_bytes))
+            {
+                group.offsets.from = previous.offsets.from;
+                group.bytes += previous.bytes;
+                group.period = group.period.or(previous.period);
                 group.is_rewritten = true;
             }
             groups.push(group);

@@ -148,41 +148,47 @@ impl DedupTable {
             from: base,
             to: base,
         };
-        let mut slots = Vec::with_capacity(ids.len());
-        let mut ticket = AdmittedBatch {
+        let mut assigned_offsets = Vec::with_capacity(ids.len());
+        let mut batch = AdmittedBatch {
             run,
             ids: Vec::new(),
         };
 
         for id in ids {
-            let first = id.map_or(Ok(None), |id| first_copy(self, id));
-            let first = first.inspect_err(|_| self.forget(&ticket))?;
+            // Each new id enters the table at once, so that a repeat within the batch is found. So
+            // a refusal has to take those ids out again.
+            let original = id.map_or(Ok(None), |id| first_copy(self, id));
+            let original = original.inspect_err(|_| self.forget(&batch))?;
 
-            let is_writing = |at| self.writing.iter().any(|run| run.from <= at && at < run.to);
-            let obstacle = match first {
-                Some(at) if is_writing(at) => Some(AdmitError::Writing),
+            let is_writing = |offset| {
+                self.writing
+                    .iter()
+                    .any(|run| run.from <= offset && offset < run.to)
+            };
+            let obstacle = match original {
+                Some(offset) if is_writing(offset) => Some(AdmitError::Writing),
                 None if id.is_some() && !has_room => Some(AdmitError::NoRoom),
                 Some(_) | None => None,
             };
             if let Some(obstacle) = obstacle {
-                self.forget(&ticket);
+                self.forget(&batch);
                 return Err(obstacle);
             }
 
-            slots.push(AssignedOffset {
-                offset: first.unwrap_or(ticket.run.to),
-                is_duplicate: first.is_some(),
+            assigned_offsets.push(AssignedOffset {
+                offset: original.unwrap_or(batch.run.to),
+                is_duplicate: original.is_some(),
             });
-            if first.is_none() {
-                let id = id.map(|id| entry(id, ticket.run.to));
-                self.offsets.extend(id.map(|id| (id, ticket.run.to)));
-                ticket.ids.extend(id);
-                ticket.run.to = ticket.run.to.plus(1);
+            if original.is_none() {
+                let id = id.map(|id| entry(id, batch.run.to));
+                self.offsets.extend(id.map(|id| (id, batch.run.to)));
+                batch.ids.extend(id);
+                batch.run.to = batch.run.to.plus(1);
             }
         }
 
-        self.writing.push(ticket.run);
-        Ok((slots, ticket))
+        self.writing.push(batch.run);
+        Ok((assigned_offsets, batch))
     }
 
     /// Ends an append. If it failed, its dedup ids are removed, so that a retry is not dropped as a

@@ -55,50 +55,58 @@ pub enum BootstrapDecision {
     },
 }
 
-/// Decides how `me`, which has no Raft log, bootstraps. `mine` is its own disk; `answers` has the
-/// founders that responded.
+/// Decides how `me`, which has no Raft log, bootstraps. `answers` has the founders that responded.
 pub fn decide_bootstrap(
     me: &NodeId,
-    mine: &FounderRaftState,
+    own_disk: &FounderRaftState,
     founders: &[NodeId],
     answers: &BTreeMap<NodeId, FounderRaftState>,
 ) -> BootstrapDecision {
-    let runs = answers.iter().find_map(|(id, disk)| match disk {
+    let running_founder = answers.iter().find_map(|(id, disk)| match disk {
         FounderRaftState::Runs { voters } => Some((id, voters)),
         _ => None,
     });
-    if let Some((at, voters)) = runs {
+    if let Some((founder, voters)) = running_founder {
         let is_empty =
             |id: &&NodeId| *id == me || answers.get(*id) == Some(&FounderRaftState::Empty);
         let empty: Vec<NodeId> = voters.iter().filter(is_empty).cloned().collect();
         let majority = majority_of(voters.len());
+        // The voters that still have their disks could never elect a leader.
         if voters.contains(me) && voters.len() - empty.len() < majority {
-            let at = at.clone();
-            let voters = voters.len();
-            return BootstrapDecision::Lost { at, empty, voters };
+            return BootstrapDecision::Lost {
+                at: founder.clone(),
+                empty,
+                voters: voters.len(),
+            };
         }
-        return BootstrapDecision::Exists { at: at.clone() };
+        return BootstrapDecision::Exists {
+            at: founder.clone(),
+        };
     }
 
-    if *mine == FounderRaftState::Voted {
+    // A vote without a log is evidence of an earlier cluster.
+    if *own_disk == FounderRaftState::Voted {
         return BootstrapDecision::Voted { at: me.clone() };
     }
-    let voted = answers
+    let voted_founder = answers
         .iter()
         .find(|(_, disk)| **disk == FounderRaftState::Voted);
-    if let Some((at, _)) = voted {
-        return BootstrapDecision::Voted { at: at.clone() };
+    if let Some((founder, _)) = voted_founder {
+        return BootstrapDecision::Voted {
+            at: founder.clone(),
+        };
     }
 
-    let missing: Vec<NodeId> = founders
+    // A founder that has not answered may belong to a cluster already.
+    let silent_founders: Vec<NodeId> = founders
         .iter()
         .filter(|id| *id != me && !answers.contains_key(*id))
         .cloned()
         .collect();
-    if missing.is_empty() {
+    if silent_founders.is_empty() {
         BootstrapDecision::Found
     } else {
-        BootstrapDecision::Ask(missing)
+        BootstrapDecision::Ask(silent_founders)
     }
 }
 

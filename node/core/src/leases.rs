@@ -356,14 +356,14 @@ impl LeaseTable {
                 continue;
             }
 
-            let alone = self.policy.needs_isolated_delivery(&job);
-            if alone && !(is_empty && reserved.is_empty()) {
+            let must_run_alone = self.policy.needs_isolated_delivery(&job);
+            if must_run_alone && !(is_empty && reserved.is_empty()) {
                 break;
             }
 
             self.reserve_in_turn(job, now, hwm);
             reserved.push(job.offset);
-            if alone {
+            if must_run_alone {
                 return OffsetRange::from_sorted_offsets(reserved);
             }
         }
@@ -385,11 +385,11 @@ impl LeaseTable {
         hwm: Offset,
         max: usize,
     ) -> Vec<OffsetRange> {
-        let mut left = (max - reserved.len()) as u64;
+        let mut remaining = (max - reserved.len()) as u64;
         reserved.sort_unstable();
         let mut runs = OffsetRange::from_sorted_offsets(reserved);
 
-        while let Some(run) = self.next_fresh(hwm, left) {
+        while let Some(run) = self.next_fresh(hwm, remaining) {
             self.unseen.remove(run);
             self.keys.remove_from_deliverable(run);
             for offset in (run.from.0..run.to.0).map(Offset) {
@@ -397,12 +397,18 @@ impl LeaseTable {
                 self.held.insert(offset, Held { job, since: None });
             }
             self.retries_in_row = 0;
-            left -= run.records();
+            remaining -= run.records();
             runs.push(run);
         }
 
         runs.sort_unstable();
-        runs.dedup_by(|next, run| (run.to == next.from).then(|| run.to = next.to).is_some());
+        runs.dedup_by(|next, run| {
+            let is_adjacent = run.to == next.from;
+            if is_adjacent {
+                run.to = next.to;
+            }
+            is_adjacent
+        });
         runs
     }
 
@@ -440,7 +446,7 @@ impl LeaseTable {
         let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
         assert!(held.since.is_none(), "offset {offset} is not reserved");
 
-        let grant = GrantedLease {
+        let lease = GrantedLease {
             nonce: holder.make_lease_nonce(self.next_nonce),
             deliveries: held.job.deliveries.saturating_add(1),
             until: now.plus_ms(visibility_ms.max(1)),
@@ -448,7 +454,7 @@ impl LeaseTable {
         };
 
         if let Some(bucket) = &mut self.bucket
-            && !bucket.spend(grant.nonce, now)
+            && !bucket.spend(lease.nonce, now)
         {
             self.release_reservation(offset, now);
             return None;
@@ -457,16 +463,16 @@ impl LeaseTable {
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
         held.job = Job {
-            due: grant.until,
-            nonce: grant.nonce,
+            due: lease.until,
+            nonce: lease.nonce,
             standing: Standing::Open,
-            deliveries: grant.deliveries,
+            deliveries: lease.deliveries,
             ..held.job
         };
 
-        self.expiry.insert((grant.until, offset));
+        self.expiry.insert((lease.until, offset));
         self.mark_changed(OffsetRange::single_offset(offset));
-        Some(grant)
+        Some(lease)
     }
 
     /// Gives a reserved record back undelivered, to be due at `at`. A record that was skipped
@@ -594,8 +600,9 @@ impl LeaseTable {
         let room = self
             .fresh_room()
             .min(WAITING_RECORDS_MAX.saturating_sub(self.tracked_job_count()));
-        let certain = self.uncertain_below.unwrap_or_default();
-        let OffsetRange { from, to } = self.unseen.ranges_from(certain).next()?;
+        // During a handover, the previous owner may have delivered the records below this offset.
+        let first_certain = self.uncertain_below.unwrap_or_default();
+        let OffsetRange { from, to } = self.unseen.ranges_from(first_certain).next()?;
         let to = to.min(hwm).min(from.plus(max.min(room as u64)));
         (from < to).then_some(OffsetRange { from, to })
     }

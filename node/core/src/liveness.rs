@@ -213,6 +213,7 @@ impl FailureDetectorMachine {
         }
     }
 
+    /// Brings the watched members in line with newly applied metadata.
     fn apply(&mut self, now: MonoMs, state: &MetaState) {
         if state.applied < self.applied {
             // Ignore metadata that is older than the version already seen.
@@ -241,11 +242,12 @@ impl FailureDetectorMachine {
                 watched.dying = false;
             }
 
-            let settled = watched
+            // A proposal to mark the member dead is over once its outcome shows in the metadata.
+            let is_outcome_known = watched
                 .settles_at
                 .take_if(|index| *index <= self.applied)
                 .is_some();
-            if settled || watched.deaths != member.deaths {
+            if is_outcome_known || watched.deaths != member.deaths {
                 watched.dying = false;
                 watched.settles_at = None;
             }
@@ -256,6 +258,7 @@ impl FailureDetectorMachine {
         }
     }
 
+    /// Queues a heartbeat for the next quorum round, or refuses it.
     fn beat(
         &mut self,
         now: MonoMs,
@@ -264,12 +267,12 @@ impl FailureDetectorMachine {
         incarnation: NodeIncarnation,
         effects: &mut Vec<LivenessEffect>,
     ) {
-        let waiting = self.unanswered_heartbeat_count();
+        let unanswered = self.unanswered_heartbeat_count();
         let Some(leading) = self.leading.as_mut() else {
             effects.push(LivenessEffect::Refuse { beat, busy: false });
             return;
         };
-        if waiting >= PENDING_HEARTBEATS_MAX {
+        if unanswered >= PENDING_HEARTBEATS_MAX {
             effects.push(LivenessEffect::Refuse { beat, busy: true });
             return;
         }
@@ -300,12 +303,14 @@ impl FailureDetectorMachine {
         })
     }
 
-    fn start_round(&mut self, now: MonoMs, anyhow: bool, effects: &mut Vec<LivenessEffect>) {
+    /// Starts a quorum round for the queued heartbeats, if one is due. With `is_forced`, it needs
+    /// no heartbeat and is not held back.
+    fn start_round(&mut self, now: MonoMs, is_forced: bool, effects: &mut Vec<LivenessEffect>) {
         let Some(leading) = self.leading.as_mut() else {
             return;
         };
-        let wanted = anyhow || !leading.fresh.is_empty();
-        if leading.round.is_some() || leading.resting || !wanted {
+        let is_needed = is_forced || !leading.fresh.is_empty();
+        if leading.round.is_some() || leading.resting || !is_needed {
             return;
         }
 
@@ -316,8 +321,10 @@ impl FailureDetectorMachine {
             member.is_some_and(|member| member.draining || member.status == MemberStatus::Dead)
         };
         let until = leading.held_until;
-        if now < until && !anyhow && !leading.fresh.iter().any(is_urgent) {
-            if !core::mem::replace(&mut leading.has_timer, true) {
+        // Rounds are spaced out, so that heartbeats gather and share one.
+        if now < until && !is_forced && !leading.fresh.iter().any(is_urgent) {
+            if !leading.has_timer {
+                leading.has_timer = true;
                 effects.push(LivenessEffect::HoldRound { until });
             }
             return;
@@ -378,6 +385,7 @@ impl FailureDetectorMachine {
         }
     }
 
+    /// Proposes to mark silent members dead.
     fn tick(&mut self, now: MonoMs, effects: &mut Vec<LivenessEffect>) {
         let Some(leading) = self.leading.as_mut() else {
             return;
@@ -387,14 +395,14 @@ impl FailureDetectorMachine {
         // If no quorum has confirmed this leader lately, it may be the one that is cut off, so it
         // marks no member dead.
         let unconfirmed_ms = now.since(leading.confirmed_at);
-        let confirmed = unconfirmed_ms <= self.timings.lease_ms;
-        let idle = unconfirmed_ms >= self.timings.heartbeat_ms;
+        let is_confirmed = unconfirmed_ms <= self.timings.lease_ms;
+        let needs_confirmation = unconfirmed_ms >= self.timings.heartbeat_ms;
 
         for (id, member) in &mut self.members {
-            let silent = now.since(member.heard) >= self.timings.dead_after_ms;
-            let dies = member.status == MemberStatus::Alive && (silent || member.dying);
-            let settling = member.proposing || member.settles_at.is_some();
-            if !confirmed || settling || !dies {
+            let is_silent = now.since(member.heard) >= self.timings.dead_after_ms;
+            let should_die = member.status == MemberStatus::Alive && (is_silent || member.dying);
+            let has_open_proposal = member.proposing || member.settles_at.is_some();
+            if !is_confirmed || has_open_proposal || !should_die {
                 continue;
             }
 
@@ -410,7 +418,7 @@ impl FailureDetectorMachine {
             });
         }
 
-        self.start_round(now, idle, effects);
+        self.start_round(now, needs_confirmation, effects);
     }
 
     /// Responds to the heartbeats whose quorum round has succeeded and whose commit index is
@@ -421,10 +429,10 @@ impl FailureDetectorMachine {
         };
 
         let applied = self.applied;
-        let (ready, later): (Vec<_>, Vec<_>) = core::mem::take(&mut leading.confirmed)
+        let (ready, not_yet_applied): (Vec<_>, Vec<_>) = core::mem::take(&mut leading.confirmed)
             .into_iter()
             .partition(|(commit, _)| *commit <= applied);
-        leading.confirmed = later;
+        leading.confirmed = not_yet_applied;
 
         for (commit, waiting) in ready {
             let member = self
@@ -433,6 +441,8 @@ impl FailureDetectorMachine {
                 .filter(|member| member.incarnation == waiting.incarnation);
             let registered = member.is_some();
 
+            // Only a living member gets a lease. One that is marked dead has to be marked alive
+            // first.
             let mut lease_ms = 0;
             if let Some(member) = member {
                 if member.status == MemberStatus::Alive && !member.dying {

@@ -86,16 +86,17 @@ impl CallBackAnswer {
             return Err(SenderMismatch::OtherProcess);
         }
 
-        let Some(theirs) = self.disks else {
+        // An older release names no disks.
+        let Some(sender_disks) = self.disks else {
             return Ok(());
         };
         if disks
             .other
-            .is_some_and(|registered| registered != theirs.own)
+            .is_some_and(|registered| registered != sender_disks.own)
         {
             return Err(SenderMismatch::SenderHasOtherDisk);
         }
-        if theirs
+        if sender_disks
             .other
             .is_some_and(|registered| registered != disks.own)
         {

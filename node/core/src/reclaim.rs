@@ -56,6 +56,7 @@ pub fn classify_partition_copy(
         return PartitionCopyStatus::Ended(ended.clone());
     }
 
+    // The metadata may yet come to name this copy: its move may still flip, or this node lags.
     if install.is_some() || copy.epoch > assignment.epoch {
         return PartitionCopyStatus::Unknown;
     }

@@ -228,17 +228,20 @@ impl RouteContext<'_> {
             return route;
         };
 
+        // Unkeyed records are diverted by any steering, keyed ones only by `Steer::All`.
         let hash = match (affinity, steered(partition)) {
             (PartitionAffinity::Any, Some(_)) => stable_hash(&sticky.bytes.to_le_bytes()),
             (PartitionAffinity::Keyed(key), Some(Steer::All)) => stable_hash(key),
             _ => return route,
         };
 
-        let (here, mut elsewhere): (Vec<_>, Vec<_>) =
-            live_unmoving_partitions(self.state, self.topic).partition(|p| self.is_open(*p));
-        elsewhere.retain(|p| self.topic.partitions[p.0 as usize].owner != *self.node);
+        let (open_here, mut on_other_nodes): (Vec<_>, Vec<_>) =
+            live_unmoving_partitions(self.state, self.topic)
+                .partition(|candidate| self.is_open(*candidate));
+        on_other_nodes
+            .retain(|candidate| self.topic.partitions[candidate.0 as usize].owner != *self.node);
         let by_wal = || {
-            pick(&elsewhere, hash)
+            pick(&on_other_nodes, hash)
                 .filter(|_| wal_has_room())
                 .map(|partition| RecordDestination::Wal {
                     partition,
@@ -246,7 +249,7 @@ impl RouteContext<'_> {
                 })
         };
 
-        pick(&here, hash)
+        pick(&open_here, hash)
             .map(RecordDestination::Append)
             .or_else(by_wal)
             .unwrap_or(route)
@@ -284,10 +287,11 @@ impl RouteContext<'_> {
         // The partition is frozen here or its owner is dead. A sibling (another partition of the
         // topic) takes the record, and a key keeps its sibling as long as the set of siblings is
         // unchanged.
-        match pick(
-            &self.all().filter(|p| self.is_open(*p)).collect::<Vec<_>>(),
-            hash,
-        ) {
+        let siblings: Vec<PartitionIndex> = self
+            .all()
+            .filter(|sibling| self.is_open(*sibling))
+            .collect();
+        match pick(&siblings, hash) {
             Some(sibling) => RecordDestination::Append(sibling),
             None => RecordDestination::Wal {
                 partition: pick_other_live_partition(self.state, self.topic, partition, hash)
@@ -322,25 +326,34 @@ impl RouteContext<'_> {
         })
     }
 
+    /// Routes unkeyed records: to the same partition until that has had its share of bytes, and
+    /// then to the next in turn.
     fn any(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {
         if sticky.bytes < STICKY_PARTITION_MAX_BYTES
-            && let Some(at) = sticky.at
-            && self.is_open(at)
+            && let Some(current) = sticky.at
+            && self.is_open(current)
         {
             sticky.bytes += bytes;
-            return RecordDestination::Append(at);
+            return RecordDestination::Append(current);
         }
 
-        let mut open: Vec<PartitionIndex> = self.all().filter(|p| self.is_open(*p)).collect();
+        let mut open: Vec<PartitionIndex> = self
+            .all()
+            .filter(|candidate| self.is_open(*candidate))
+            .collect();
         if open.is_empty() {
             return self.any_by_wal(bytes, sticky);
         }
 
+        // Rotate the list to begin at `first`, which then wins a tie. The sort is stable.
         let first = self.next_of(&open, sticky);
-        open.sort_by_key(|p| *p < first);
-        let open = open
-            .into_iter()
-            .map(|p| (p, shard_for_partition(self.key(p), self.shards)));
+        open.sort_by_key(|candidate| *candidate < first);
+        let open = open.into_iter().map(|candidate| {
+            (
+                candidate,
+                shard_for_partition(self.key(candidate), self.shards),
+            )
+        });
         let partition = (self.take_turn)(&open.collect::<Vec<_>>());
 
         *sticky = StickyPartition {

@@ -258,6 +258,8 @@ impl AdaptiveCopyThrottle {
         self.boost_windows == 0
     }
 
+    /// Takes a finished window, and returns the rate limit for the next in bytes/s; `None` is
+    /// unlimited.
     fn rate(&mut self, window: ThrottleWindowStats) -> Option<u64> {
         let has_foreground = self.record_baseline(window);
         self.queue
@@ -266,11 +268,16 @@ impl AdaptiveCopyThrottle {
         if window.copied_bytes == 0 {
             // A copy that ended during a probe still gives the peak copy rate, if it was large
             // enough.
-            let max = self.probing.take().map_or(0, |(_, max)| max);
-            self.peak_known |= max / 1_000 * THROTTLE_WINDOW_MS >= PROBE_MIN_BYTES;
+            let best_probe_rate = self
+                .probing
+                .take()
+                .map_or(0, |(_, best_probe_rate)| best_probe_rate);
+            let best_window_bytes = best_probe_rate / 1_000 * THROTTLE_WINDOW_MS;
+            self.peak_known |= best_window_bytes >= PROBE_MIN_BYTES;
             return self.between_copies(has_foreground);
         }
 
+        // A copy runs again, so the limit that was set aside for it applies.
         if let Some((limit, _)) = self.last_limit.take() {
             self.limit = Some(limit);
         }
@@ -296,7 +303,9 @@ impl AdaptiveCopyThrottle {
             return self.limit;
         }
 
-        let Some(baseline) = self.baseline_p99_us() else {
+        let Some(baseline_p99) = self.baseline_p99_us() else {
+            // The clients' latency without copies is unknown, so measure it with copies at their
+            // slowest.
             self.calibrating_windows = CALIBRATION_WINDOWS;
             self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
             self.clear_recent();
@@ -313,28 +322,29 @@ impl AdaptiveCopyThrottle {
 
         push_bounded(&mut self.recent_p99s_us, window.p99_us, RECENT_WINDOWS);
         push_bounded(&mut self.recent_rates, copied_per_s, RECENT_WINDOWS);
-        if let Some(best_rate) = self.best_rate()
-            && self
-                .queue
-                .evaluate_trial(best_rate, best_rate / 3 < self.floor() / 4)
-        {
-            self.clear_recent();
-            return self.limit;
+        if let Some(best_rate) = self.best_rate() {
+            let is_far_below_floor = best_rate / 3 < self.floor() / 4;
+            if self.queue.evaluate_trial(best_rate, is_far_below_floor) {
+                self.clear_recent();
+                return self.limit;
+            }
         }
         if self.shorten_queue() {
             return self.limit;
         }
 
-        let now = median(&self.recent_p99s_us).unwrap_or(window.p99_us);
-        let above = |percent| now.saturating_mul(100) >= baseline.saturating_mul(percent);
-        self.calm_windows = if above(INCREASE_PERCENT) {
+        // Slow down at once when clients suffer, but speed up only after several calm windows.
+        let recent_p99 = median(&self.recent_p99s_us).unwrap_or(window.p99_us);
+        let is_above =
+            |percent| recent_p99.saturating_mul(100) >= baseline_p99.saturating_mul(percent);
+        self.calm_windows = if is_above(INCREASE_PERCENT) {
             0
         } else {
             self.calm_windows + 1
         };
 
-        if above(DECREASE_PERCENT) {
-            self.decrease(baseline, now, copied_per_s);
+        if is_above(DECREASE_PERCENT) {
+            self.decrease(baseline_p99, recent_p99, copied_per_s);
         } else if !self.lengthen_queue() && self.calm_windows >= CALM_WINDOWS {
             self.calm_windows = 0;
             if !self.double_queue() {

@@ -18,7 +18,7 @@ impl MetaState {
         user: &str,
         command: &Command,
     ) -> Result<(), Refusal> {
-        let (wanted, grown) = match command {
+        let (new_count, grown_topic) = match command {
             // A duplicate topic name is refused later, with a more helpful error.
             Command::CreateTopic { name, .. }
             | Command::CreateTopicAvoiding { name, .. }
@@ -39,21 +39,25 @@ impl MetaState {
                 });
             }
         };
-        let known = self.access.users.get(user).ok_or(Refusal::UnknownUser)?;
+        let account = self.access.users.get(user).ok_or(Refusal::UnknownUser)?;
 
-        let is_own = |id: &TopicId| {
+        let is_created_by_user = |id: &TopicId| {
             let creation = self.access.creations.get(id);
             creation.is_some_and(|creation| creation.user == user)
         };
-        let grown = grown.filter(is_own).and_then(|id| self.topics.get(&id));
-        let replaced = grown.map_or(0, |topic| topic.partitions.len());
-        let others = (self.partitions_created_by(user) - replaced) as u64;
+        // The new count replaces a topic's old one, which is in the user's total only if the user
+        // created that topic.
+        let grown_topic = grown_topic
+            .filter(is_created_by_user)
+            .and_then(|id| self.topics.get(&id));
+        let old_count = grown_topic.map_or(0, |topic| topic.partitions.len());
+        let other_partitions = (self.partitions_created_by(user) - old_count) as u64;
 
-        match known.quota_partitions {
-            Some(quota) if others + u64::from(wanted) > u64::from(quota) => {
+        match account.quota_partitions {
+            Some(quota) if other_partitions + u64::from(new_count) > u64::from(quota) => {
                 Err(Refusal::OverQuota {
                     quota,
-                    partitions: others + u64::from(wanted),
+                    partitions: other_partitions + u64::from(new_count),
                 })
             }
             _ => Ok(()),
@@ -78,19 +82,23 @@ impl MetaState {
             let quota_bytes = topic.settings.quota_bytes?;
 
             let mut bytes = 0_u64;
-            let mut is_known = true;
+            let mut is_total_known = true;
             for (index, assignment) in (0..).zip(topic.partitions.iter()) {
-                let told = size(PartitionKey {
+                let reported_bytes = size(PartitionKey {
                     topic: topic.id,
                     partition: PartitionIndex(index),
                 });
-                is_known &= told.is_some() || !partition_log_was_created(assignment);
-                bytes = bytes.saturating_add(told.unwrap_or(0));
+                is_total_known &=
+                    reported_bytes.is_some() || !partition_log_was_created(assignment);
+                bytes = bytes.saturating_add(reported_bytes.unwrap_or(0));
             }
 
             let full = bytes >= quota_bytes;
-            let changed = full != self.at_quota.contains(&topic.id) && (full || is_known);
-            changed.then_some(Command::SetAtQuota {
+            // A sum that lacks some sizes can show that the quota is reached, but not that it is
+            // not.
+            let should_update =
+                full != self.at_quota.contains(&topic.id) && (full || is_total_known);
+            should_update.then_some(Command::SetAtQuota {
                 topic: topic.id,
                 quota_bytes,
                 full,

@@ -22,7 +22,8 @@ impl MetaState {
         change: &AccessChange,
         at_ms: u64,
     ) -> Result<(), Refusal> {
-        let known = self
+        // The error is kept for later, since not every change needs the user to exist.
+        let existing_user = self
             .access
             .users
             .get(name)
@@ -32,7 +33,7 @@ impl MetaState {
             })
             .ok_or(Refusal::UnknownUser);
         let user = match change {
-            AccessChange::Add { .. } if known.is_ok() => return Err(Refusal::UserExists),
+            AccessChange::Add { .. } if existing_user.is_ok() => return Err(Refusal::UserExists),
             AccessChange::Add { .. } if self.access.users.len() >= USERS_MAX => {
                 return Err(bad(format!("a cluster has at most {USERS_MAX} users")));
             }
@@ -50,15 +51,15 @@ impl MetaState {
             AccessChange::Secret { hash } => User {
                 hash: hash.clone(),
                 secret_changed: index,
-                ..known?
+                ..existing_user?
             },
             AccessChange::Grants { revoke, grant } => {
-                let user = known?;
+                let user = existing_user?;
                 let revoke = revoke.as_ref().unwrap_or(&user.grants);
                 // Revoking a mistyped grant must fail, or the operator would think that access was
                 // removed.
-                if let Some(lacking) = revoke.difference(&user.grants).next() {
-                    return Err(bad(format!("{name} has no grant {lacking}")));
+                if let Some(missing_grant) = revoke.difference(&user.grants).next() {
+                    return Err(bad(format!("{name} has no grant {missing_grant}")));
                 }
                 User {
                     grants: &(&user.grants - revoke) | grant,
@@ -67,10 +68,10 @@ impl MetaState {
             }
             AccessChange::Quota { partitions } => User {
                 quota_partitions: *partitions,
-                ..known?
+                ..existing_user?
             },
             AccessChange::Delete | AccessChange::Retire => {
-                known?;
+                existing_user?;
                 let access = Arc::make_mut(&mut self.access);
                 access.users.remove(name);
                 if *change == AccessChange::Retire && !access.may_be_deleted_user(name) {
@@ -79,11 +80,11 @@ impl MetaState {
                 // A later user of the same name inherits nothing.
                 for (topic, creation) in access.creations.clone().iter() {
                     if creation.user == name {
-                        let orphaned = TopicCreationInfo {
+                        let without_creator = TopicCreationInfo {
                             user: String::new(),
                             at_ms: creation.at_ms,
                         };
-                        access.creations.insert(*topic, orphaned);
+                        access.creations.insert(*topic, without_creator);
                     }
                 }
                 return Ok(());
@@ -92,14 +93,15 @@ impl MetaState {
                 self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
 
                 self.update_index();
-                let stale = self.stale_creations();
+                let deleted_topics = self.stale_creations();
                 let creations = &mut Arc::make_mut(&mut self.access).creations;
-                for deleted in &stale {
-                    creations.remove(deleted);
+                for deleted_topic in &deleted_topics {
+                    creations.remove(deleted_topic);
                 }
 
                 if !creations.contains_key(topic) {
-                    let user = known.map_or("", |_| name).into();
+                    // The topic of an unknown user is recorded without a creator.
+                    let user = existing_user.map_or("", |_| name).into();
                     creations.insert(*topic, TopicCreationInfo { user, at_ms });
                 }
                 return Ok(());

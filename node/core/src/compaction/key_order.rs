@@ -23,43 +23,48 @@ impl CompactionPlanner {
     ) -> Vec<OffsetRange> {
         let mut plan = plan.to_vec();
         plan.sort_unstable();
-        let share = match conditions.is_short_of_space {
+        let done_share = match conditions.is_short_of_space {
             true => URGENT_DONE_SHARE,
             false => 2,
         };
 
-        let mut planned = plan.into_iter().peekable();
+        let mut planned_ranges = plan.into_iter().peekable();
         let mut ranges = Vec::new();
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let mut done_bytes = 0;
-        let mut has_added = false;
-        let mut worthwhile = 0;
+        let mut has_added_segment = false;
+        let mut worthwhile_len = 0;
 
         for segment in segments {
-            let Some(next) = planned.peek() else { break };
-            if segment.end <= next.from {
+            let Some(next_range) = planned_ranges.peek() else {
+                break;
+            };
+            // A segment outside the plan is added only if it has a finished record.
+            if segment.end <= next_range.from {
                 if segment.unfinished >= segment.records {
                     continue;
                 }
                 ranges.push(segment.offset_range());
-                has_added = true;
+                has_added_segment = true;
             }
 
-            bytes += segment.bytes;
+            total_bytes += segment.bytes;
             done_bytes += match self.sizes.contains_key(&segment.id) {
                 true => segment.bytes - self.least_bytes(segment),
                 false => segment.estimated_done_bytes(),
             };
 
-            if let Some(range) = planned.next_if(|next| next.to <= segment.end) {
+            // The result may end after any planned range, if enough of all bytes up to there are
+            // done.
+            if let Some(range) = planned_ranges.next_if(|next_range| next_range.to <= segment.end) {
                 ranges.push(range);
-                if !has_added || done_bytes * share >= bytes {
-                    worthwhile = ranges.len();
+                if !has_added_segment || done_bytes * done_share >= total_bytes {
+                    worthwhile_len = ranges.len();
                 }
             }
         }
 
-        ranges.truncate(worthwhile);
+        ranges.truncate(worthwhile_len);
         ranges
     }
 }

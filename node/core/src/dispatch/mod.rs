@@ -204,6 +204,8 @@ impl WalDispatchMachine {
             .map(|(key, _)| *key)
     }
 
+    /// Adds the records of a finished WAL read to their partitions' queues, and discards those of
+    /// deleted topics.
     fn take(
         &mut self,
         entries: &[WalRecordSummary],
@@ -214,7 +216,7 @@ impl WalDispatchMachine {
         // If records arrived during the read, `Arrived` has set `unread` already.
         self.unread |= !exhausted && !entries.is_empty();
         let mut discarded: BTreeMap<TopicId, Vec<WalSeq>> = BTreeMap::new();
-        let mut changed = core::mem::take(&mut self.drained);
+        let mut changed_queues = core::mem::take(&mut self.drained);
         for entry in entries {
             self.cursor = self.cursor.max(WalSeq(entry.seq.0 + 1));
             if self.gone.contains(&entry.key.topic) {
@@ -224,25 +226,26 @@ impl WalDispatchMachine {
                     .push(entry.seq);
                 continue;
             }
-            let window_full = self.queued >= TOTAL_QUEUED_RECORDS_MAX;
+            let is_window_full = self.queued >= TOTAL_QUEUED_RECORDS_MAX;
             let queue = self.queues.entry(entry.key).or_default();
-            self.queued += usize::from(queue.try_enqueue(*entry, window_full));
-            changed.insert(entry.key);
+            self.queued += usize::from(queue.try_enqueue(*entry, is_window_full));
+            changed_queues.insert(entry.key);
         }
 
         for (topic, seqs) in discarded {
             effects.push(DispatchEffect::Discard { topic, seqs });
         }
-        for key in changed {
+        for key in changed_queues {
             self.reschedule(key, effects);
         }
     }
 
+    /// Handles the end of a send: its records are done, or are sent again later.
     fn sent(
         &mut self,
         now: MonoMs,
         key: PartitionKey,
-        end: SendOutcome,
+        outcome: SendOutcome,
         effects: &mut Vec<DispatchEffect>,
     ) {
         let Some(queue) = self.queues.get_mut(&key) else {
@@ -260,7 +263,7 @@ impl WalDispatchMachine {
             }
         }
 
-        match end {
+        match outcome {
             SendOutcome::Appended => {
                 let seqs = queue.pop_front_records(count);
                 self.queued -= seqs.len();
@@ -282,11 +285,12 @@ impl WalDispatchMachine {
         self.reschedule(key, effects);
     }
 
+    /// Handles the end of a reroute: its records are done, or are tried again later.
     fn rerouted(
         &mut self,
         now: MonoMs,
         key: PartitionKey,
-        durable: bool,
+        is_durable: bool,
         effects: &mut Vec<DispatchEffect>,
     ) {
         let Some(queue) = self.queues.get_mut(&key) else {
@@ -297,11 +301,12 @@ impl WalDispatchMachine {
         };
 
         self.sends -= 1;
-        if durable {
+        if is_durable {
             self.queued -= queue.remove(&seqs);
             queue.reset_backoff();
             effects.push(DispatchEffect::Done { seqs });
         } else if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) {
+            // The owner's state changed meanwhile, so the backoff is obsolete.
             queue.reset_backoff();
         } else {
             queue.back_off_after_failure(now, 0);

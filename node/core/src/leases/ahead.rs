@@ -29,6 +29,7 @@ impl LeaseTable {
             && let Some(job) = self.next_retry(now)
         {
             if job.deliveries > 0 || self.policy.needs_isolated_delivery(&job) {
+                // Stop here, and take no fresh record either: it would overtake this job.
                 max = uncounted.len();
             } else {
                 self.reserve_waiting(job);

@@ -181,8 +181,8 @@ impl LeaseTable {
             .filter(|due| *due != UNKNOWN_DUE_TIME)
             .min();
 
-        let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
-        let oldest = self.held.values().filter_map(|held| held.since).min();
+        let last_expiry = self.expiry.last().map_or(now, |(expiry, _)| *expiry);
+        let oldest_grant = self.held.values().filter_map(|held| held.since).min();
         let behind_key = self.keys.blocked_record_count() + self.behind.len() as u64
             - self.later.count_not_due(now, self.keys.indexed_end());
 
@@ -199,21 +199,28 @@ impl LeaseTable {
             spent: self.exhausted.len() as u64,
             duplicates: 0,
             pinned_bytes: 0,
-            oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
+            oldest_lease_ms: oldest_grant.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
 
-        let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
-        let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
-        let due = (unseen + jobs as u64).saturating_sub(delayed);
-        let others = due.saturating_sub(behind_key);
+        // The unseen ranges include all future offsets, so those from `hwm` on are taken off.
+        let unseen_count = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
+        let waiting_jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
+        let due_count = (unseen_count + waiting_jobs as u64).saturating_sub(delayed);
+        let due_apart_from_keys = due_count.saturating_sub(behind_key);
+
+        // If no record can be delivered, all that are due count as blocked.
         if !self.has_record_apart_from_rate(now, hwm) {
-            backlog.blocked = due;
-            if others > 0 {
-                backlog.blocked_by = Some(self.block(others, now));
+            backlog.blocked = due_count;
+            if due_apart_from_keys > 0 {
+                backlog.blocked_by = Some(self.block(due_apart_from_keys, now));
             }
-        } else if let beyond @ 1.. = others.saturating_sub(self.rate_allowance(now) as u64) {
-            backlog.blocked += beyond;
+            return backlog;
+        }
+
+        let beyond_rate = due_apart_from_keys.saturating_sub(self.rate_allowance(now) as u64);
+        if beyond_rate > 0 {
+            backlog.blocked += beyond_rate;
             backlog.blocked_by = Some(match self.is_in_charge() {
                 true => Block::Rate,
                 false => Block::Handover,

@@ -128,18 +128,22 @@ impl LeaseTable {
             });
         }
 
-        let mut sent = Vec::new();
+        // Send the changed ranges first. What the budget does not cover stays dirty.
+        let mut sent_ranges = Vec::new();
         tracker.dirty.retain_mut(|run| {
             let from = run.from;
             let to = describe(run.from, run.to);
-            sent.extend((from.max(frontier) < to).then_some(OffsetRange { from, to }));
+            if from.max(frontier) < to {
+                sent_ranges.push(OffsetRange { from, to });
+            }
             run.from = to;
             to < run.to
         });
-        tracker.sent = (sent, tracker.scan);
+        tracker.sent = (sent_ranges, tracker.scan);
 
-        let reached = tracker.scan.map(|from| describe(from, END));
-        tracker.scan = reached.filter(|reached| *reached < END);
+        // What is left of the budget continues the scan of the whole table.
+        let scan_end = tracker.scan.map(|from| describe(from, END));
+        tracker.scan = scan_end.filter(|scan_end| *scan_end < END);
         let whole = tracker.scan.is_none() && self.uncertain_below.is_none();
         self.trackers[follower as usize] = Some(tracker);
 
@@ -234,31 +238,31 @@ impl LeaseTable {
     }
 
     /// As [`Self::unfinished_entries_from`], without the scheduled jobs and retries that are due
-    /// after `by`.
+    /// after `due_by`.
     pub(super) fn unfinished_entries_due_by(
         &self,
-        at: Offset,
-        by: MonoMs,
+        from: Offset,
+        due_by: MonoMs,
     ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
-        let held = self.held.range(at..);
+        let held = self.held.range(from..);
         let held = held.map(|(_, held)| UnfinishedEntry::Job(&held.job, held.since));
-        let waits = |job| UnfinishedEntry::Job(job, None);
+        let as_entry = |job| UnfinishedEntry::Job(job, None);
+
+        let unseen = self.unseen.ranges_from(from).map(UnfinishedEntry::Unseen);
+        let scheduled = self
+            .scheduled
+            .iter_due_from_offset(from, due_by)
+            .map(as_entry);
+        let waiting = self
+            .waiting
+            .iter_due_from_offset(from, due_by)
+            .map(as_entry);
+        let behind = self.behind.iter_from_offset(from).map(as_entry);
+        let exhausted = self.exhausted.iter_from_offset(from).map(as_entry);
 
         merge(
-            merge(
-                merge(
-                    self.unseen.ranges_from(at).map(UnfinishedEntry::Unseen),
-                    held,
-                ),
-                self.scheduled.iter_due_from_offset(at, by).map(waits),
-            ),
-            merge(
-                merge(
-                    self.waiting.iter_due_from_offset(at, by).map(waits),
-                    self.behind.iter_from_offset(at).map(waits),
-                ),
-                self.exhausted.iter_from_offset(at).map(waits),
-            ),
+            merge(merge(unseen, held), scheduled),
+            merge(merge(waiting, behind), exhausted),
         )
     }
 
@@ -269,32 +273,37 @@ impl LeaseTable {
         run: OffsetRange,
         now: MonoMs,
         budget: &mut usize,
-        out: &mut Vec<JobStateChange>,
+        changes: &mut Vec<JobStateChange>,
     ) -> Offset {
-        let mut at = run.from;
-        if at == run.to || *budget == 0 {
-            return at;
+        let mut cursor = run.from;
+        if cursor == run.to || *budget == 0 {
+            return cursor;
         }
 
-        for entry in self.unfinished_entries_from(at) {
+        for entry in self.unfinished_entries_from(cursor) {
             *budget -= 1;
+            // The records between two unfinished entries are done.
             let to = entry.offset_range().from.min(run.to);
-            out.extend((at < to).then_some(JobStateChange::Done(OffsetRange { from: at, to })));
+            if cursor < to {
+                changes.push(JobStateChange::Done(OffsetRange { from: cursor, to }));
+            }
 
-            if let (UnfinishedEntry::Job(job, since), true) = (entry, to < run.to) {
-                out.push(JobStateChange::Job(job.to_snapshot(since, now)));
+            if let UnfinishedEntry::Job(job, since) = entry
+                && to < run.to
+            {
+                changes.push(JobStateChange::Job(job.to_snapshot(since, now)));
                 if let Some(reason) = self.exhausted_reasons.get(&job.offset) {
                     *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
-                    out.push(JobStateChange::Reason(job.offset, reason.clone()));
+                    changes.push(JobStateChange::Reason(job.offset, reason.clone()));
                 }
             }
 
-            at = entry.offset_range().to.min(run.to);
-            if at == run.to || *budget == 0 {
+            cursor = entry.offset_range().to.min(run.to);
+            if cursor == run.to || *budget == 0 {
                 break;
             }
         }
 
-        at
+        cursor
     }
 }

@@ -168,19 +168,20 @@ impl LeaseTable {
 
         self.keys.end = offset.plus(1);
         let is_unseen = self.unseen.contains(offset);
-        if !is_unseen
-            && self
+        let is_unfinished = is_unseen
+            || self
                 .unfinished_entries_from(offset)
                 .next()
-                .is_none_or(|next| next.offset_range().from != offset)
-        {
+                .is_some_and(|next| next.offset_range().from == offset);
+        if !is_unfinished {
             return;
         }
 
+        // The key has an unfinished record already, so this one waits behind it.
         if let Some(key) = key
-            && let Some(queue) = self.keys.queues.get_mut(&key)
+            && let Some(key_queue) = self.keys.queues.get_mut(&key)
         {
-            queue.push_back(offset);
+            key_queue.push_back(offset);
             self.keys.behind += 1;
             // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as
             // never delivered.
@@ -194,6 +195,7 @@ impl LeaseTable {
             return;
         }
 
+        // Nothing blocks this record: it is the first of its key, or has no key.
         if let Some(key) = key {
             self.keys.queues.insert(key, VecDeque::new());
             self.keys.heads.insert(offset, key);
@@ -246,25 +248,29 @@ impl LeaseTable {
             keys.heads.remove(&head);
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
 
-            let mut popped =
+            let mut queued_offsets =
                 core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
             // An operator's command, retention or damage may have removed some of the queued
             // records.
-            let is_open = |next: &_| {
-                let is_open = self.unseen.contains(*next) || keys.followers.contains_key(next);
-                keys.dropped -= u64::from(!is_open);
-                is_open
+            let is_unfinished = |next: &_| {
+                let is_unfinished =
+                    self.unseen.contains(*next) || keys.followers.contains_key(next);
+                keys.dropped -= u64::from(!is_unfinished);
+                is_unfinished
             };
-            let Some(next) = popped.find(is_open) else {
+            let Some(next) = queued_offsets.find(is_unfinished) else {
                 keys.queues.remove(&key);
                 continue;
             };
 
             keys.heads.insert(next, key);
+            // Give back the memory of a queue that has mostly drained.
             if queue.capacity() > 4 * queue.len() + 4 {
                 queue.shrink_to(2 * queue.len());
             }
 
+            // A record that was batched behind the old head has been taken before, so it is not a
+            // fresh one.
             if keys.followers.remove(&next).is_none() {
                 self.free(next);
             } else if let Some(job) = self.behind.remove(next) {

@@ -14,43 +14,49 @@ impl LeaseTable {
         max: usize,
         now: MonoMs,
     ) -> Vec<UnfinishedJob> {
+        // Each set of jobs contributes its newest `max`; the newest of them all are picked at the
+        // end.
         let mut jobs = Vec::new();
-        let mut add = |candidates: &mut dyn Iterator<Item = (Job, Option<MonoMs>)>| {
+        let mut add_newest = |candidates: &mut dyn Iterator<Item = (Job, Option<MonoMs>)>| {
             let listed = candidates.map(|(job, since)| self.listed(&job, since, now));
-            let wanted = listed.filter(|job| state.is_none_or(|state| state == job.state));
-            jobs.extend(wanted.take(max));
+            let in_state = listed.filter(|job| state.is_none_or(|state| state == job.state));
+            jobs.extend(in_state.take(max));
         };
 
         let held = self.held.range(..below).rev();
-        add(&mut held.map(|(_, held)| (held.job, held.since)));
+        add_newest(&mut held.map(|(_, held)| (held.job, held.since)));
 
         // The due times that the state allows. An exhausted record is waiting at any.
-        let (due, exhausted_due) = match state {
+        let (due_times, exhausted_due_times) = match state {
             None => (Some(ANY_TIME), Some(ANY_TIME)),
             Some(JobState::Waiting) => (Some(MonoMs(0)..=now), Some(ANY_TIME)),
             Some(JobState::Delayed) => (Some(now.plus_ms(1)..=MonoMs(u64::MAX)), None),
             Some(JobState::InFlight) => (None, None),
         };
-        for (set, due) in [
-            (&self.scheduled, &due),
-            (&self.waiting, &due),
-            (&self.behind, &due),
-            (&self.exhausted, &exhausted_due),
+        for (set, due_times) in [
+            (&self.scheduled, &due_times),
+            (&self.waiting, &due_times),
+            (&self.behind, &due_times),
+            (&self.exhausted, &exhausted_due_times),
         ] {
-            let found = due.iter().flat_map(|due| set.iter_down_from(below, due));
-            add(&mut found.map(|job| (*job, None)));
+            let candidates_in_set = due_times
+                .iter()
+                .flat_map(|due_times| set.iter_down_from(below, due_times));
+            add_newest(&mut candidates_in_set.map(|job| (*job, None)));
         }
 
+        // A record that was never delivered has no job of its own, and is delayed only if `later`
+        // has its due time.
         if state == Some(JobState::Delayed) {
             let later = self.later.iter_down_from(below, &ANY_TIME);
             let later = later.filter(|job| self.unseen.contains(job.offset));
-            add(&mut later.map(|job| (*job, None)));
+            add_newest(&mut later.map(|job| (*job, None)));
         } else if state != Some(JobState::InFlight) {
             let unseen = self.unseen.offsets_down_from(below).map(|offset| {
-                let noted = self.later.get(offset).copied();
-                (noted.unwrap_or(Job::fresh(offset, now)), None)
+                let delayed_job = self.later.get(offset).copied();
+                (delayed_job.unwrap_or(Job::fresh(offset, now)), None)
             });
-            add(&mut { unseen });
+            add_newest(&mut { unseen });
         }
 
         jobs.sort_unstable_by_key(|job| job.offset);

@@ -120,14 +120,16 @@ impl LeaseTable {
         jobs.filter(|job| job.state == JobState::Waiting)
     }
 
+    /// As [`Self::list_unfinished_jobs`], without the scheduled jobs and retries that are due after
+    /// `due_by`.
     fn list_jobs_due_by(
         &self,
-        by: MonoMs,
+        due_by: MonoMs,
         within: OffsetRange,
         with_fresh: bool,
         now: MonoMs,
     ) -> impl Iterator<Item = UnfinishedJob> {
-        let entries = self.unfinished_entries_due_by(within.from, by);
+        let entries = self.unfinished_entries_due_by(within.from, due_by);
         let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
 
         entries.flat_map(move |entry| {
@@ -137,19 +139,25 @@ impl LeaseTable {
                     (None, run.from.max(within.from).0..run.to.min(within.to).0)
                 }
             };
-            let (fresh, noted) = match with_fresh {
+            // Either all unseen records are listed, or only those whose due times `later` has.
+            let (all_unseen, delayed_only) = match with_fresh {
                 true => (unseen, 0..0),
                 false => (0..0, unseen),
             };
 
-            let fresh = fresh.map(Offset).map(move |offset| {
-                let noted = self.later.get(offset).copied();
-                noted.unwrap_or(Job::fresh(offset, now))
+            let fresh = all_unseen.map(Offset).map(move |offset| {
+                let delayed_job = self.later.get(offset).copied();
+                delayed_job.unwrap_or(Job::fresh(offset, now))
             });
-            let later = self.later.iter_from_offset(Offset(noted.start)).copied();
-            let unseen = fresh.chain(later.take_while(move |job| job.offset.0 < noted.end));
-            job.into_iter()
-                .chain(unseen.map(move |job| self.listed(&job, None, now)))
+            let delayed = self
+                .later
+                .iter_from_offset(Offset(delayed_only.start))
+                .copied()
+                .take_while(move |job| job.offset.0 < delayed_only.end);
+            let unseen_jobs = fresh
+                .chain(delayed)
+                .map(move |job| self.listed(&job, None, now));
+            job.into_iter().chain(unseen_jobs)
         })
     }
 
@@ -187,27 +195,24 @@ impl LeaseTable {
             "another table may have the record"
         );
 
-        let job = match (self.held.get(&offset), self.waiting.get(offset)) {
-            (
-                Some(Held {
-                    job,
-                    since: Some(_),
-                }),
-                _,
-            ) => Job {
+        let lease = self.held.get(&offset).filter(|held| held.since.is_some());
+        let job = match (lease, self.waiting.get(offset)) {
+            (Some(Held { job, .. }), _) => Job {
                 deliveries: job.deliveries.saturating_sub(1),
                 ..*job
             },
             (_, Some(job)) if job.due > now => *job,
             _ if self.exhausted.get(offset).is_some() => return Err(GiveBackError::Exhausted),
             _ => {
-                let found = self
+                let unfinished_job = self
                     .list_unfinished_jobs(OffsetRange::single_offset(offset), true, now)
                     .next();
-                return Err(found.map_or(GiveBackError::Done, |job| match job.state {
-                    JobState::Delayed => GiveBackError::Scheduled,
-                    JobState::Waiting | JobState::InFlight => GiveBackError::Due,
-                }));
+                return Err(
+                    unfinished_job.map_or(GiveBackError::Done, |job| match job.state {
+                        JobState::Delayed => GiveBackError::Scheduled,
+                        JobState::Waiting | JobState::InFlight => GiveBackError::Due,
+                    }),
+                );
             }
         };
 

@@ -52,14 +52,15 @@ impl LeaseTable {
             return (Readiness::Ready, None);
         }
 
-        let dues = [&self.waiting, &self.scheduled].map(|set| set.first_due_time());
-        let now = match dues {
+        let first_due_times = [&self.waiting, &self.scheduled].map(|set| set.first_due_time());
+        // The clock is read only if there is a due time to compare it with.
+        let now = match first_due_times {
             [None, None] => MonoMs(0),
             _ => now(),
         };
 
         let is_held_back = self.unseen.first_range().is_some_and(|run| run.from < hwm)
-            || dues.iter().flatten().any(|due| *due <= now)
+            || first_due_times.iter().flatten().any(|due| *due <= now)
             || self.behind.len() + self.exhausted.len() > 0
             // A reserved record may be given back.
             || self.reserved_count() > 0
@@ -75,7 +76,11 @@ impl LeaseTable {
         } else {
             Readiness::Empty
         };
-        let next_due = dues.into_iter().flatten().filter(|due| *due > now).min();
+        let next_due = first_due_times
+            .into_iter()
+            .flatten()
+            .filter(|due| *due > now)
+            .min();
         (readiness, next_due)
     }
 }

@@ -24,23 +24,24 @@ impl LeaseTable {
             return self.reserve_for_delivery(now, hwm, max, is_empty);
         }
 
+        // Each turn reserves one record, and then those of its key that wait behind it.
         let mut offsets = Vec::new();
         while offsets.len() < max
-            && let Some(head) = self
+            && let Some(head_range) = self
                 .reserve_for_delivery(now, hwm, 1, is_empty && offsets.is_empty())
                 .pop()
         {
-            offsets.push(head.from);
+            offsets.push(head_range.from);
             if self
                 .policy
-                .needs_isolated_delivery(&self.held[&head.from].job)
+                .needs_isolated_delivery(&self.held[&head_range.from].job)
             {
                 break;
             }
 
             let room = self.fresh_room().min(self.rate_allowance(now));
             let room = room.min(max - offsets.len());
-            offsets.extend(self.reserve_followers(head.from, hwm, room, now));
+            offsets.extend(self.reserve_followers(head_range.from, hwm, room, now));
         }
 
         offsets.sort_unstable();
@@ -65,8 +66,10 @@ impl LeaseTable {
                 && !self.policy.is_at_delivery_limit(job)
                 && !self.policy.needs_isolated_delivery(job)
         };
-        let unfinished =
-            queue.filter(|at| self.keys.is_batched_behind_head(*at) || self.unseen.contains(*at));
+        let unfinished = queue.filter(|offset| {
+            self.keys.is_batched_behind_head(*offset) || self.unseen.contains(*offset)
+        });
+        // A record that came back from an earlier batch has a job; any other is fresh.
         let ready = unfinished.map_while(|offset| match self.keys.is_batched_behind_head(offset) {
             true => self.behind.get(offset).copied().filter(is_ready),
             false => {
@@ -76,15 +79,15 @@ impl LeaseTable {
         });
         let jobs: Vec<Job> = ready.take(max).collect();
 
-        let mut before = head;
+        let mut predecessor = head;
         for &job in &jobs {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
             self.later.remove(job.offset);
             self.take_job(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             self.keys
-                .add_batched_behind_head(job.offset, key, Some(before));
-            before = job.offset;
+                .add_batched_behind_head(job.offset, key, Some(predecessor));
+            predecessor = job.offset;
         }
 
         jobs.iter().map(|job| job.offset).collect()

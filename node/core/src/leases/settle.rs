@@ -87,7 +87,7 @@ impl LeaseTable {
         &mut self,
         offset: Offset,
         nonce: Nonce,
-        how: Settle,
+        operation: Settle,
         now: MonoMs,
     ) -> Result<(), StaleLease> {
         assert!(
@@ -95,22 +95,23 @@ impl LeaseTable {
             "another table may have the lease"
         );
 
-        let found = match self.held.get(&offset) {
+        let lease = match self.held.get(&offset) {
             Some(Held { job, since }) => since.map(|since| (*job, since)),
             // The lease has expired, which already counted this delivery as unanswered.
-            None if how == Settle::Abandon => None,
-            None if how == Settle::AckInTime => None,
+            None if operation == Settle::Abandon => None,
+            None if operation == Settle::AckInTime => None,
+            // An expired lease stays valid until its record is reserved for somebody else.
             None => [&self.waiting, &self.behind, &self.exhausted]
                 .into_iter()
                 .find_map(|set| Some((*set.get(offset)?, now))),
         };
 
-        let is_late = |job: &Job| how == Settle::AckInTime && job.due <= now;
-        let is_its_lease = |job: &Job| {
+        let is_late = |job: &Job| operation == Settle::AckInTime && job.due <= now;
+        let has_this_nonce = |job: &Job| {
             job.standing == Standing::Open && (job.nonce == nonce || job.nonce == uncounted(nonce))
         };
-        let valid = found.filter(|(job, _)| is_its_lease(job) && !is_late(job));
-        let (mut job, since) = valid.ok_or(StaleLease { offset })?;
+        let valid_lease = lease.filter(|(job, _)| has_this_nonce(job) && !is_late(job));
+        let (mut job, since) = valid_lease.ok_or(StaleLease { offset })?;
 
         if job.nonce != nonce {
             // The consumer received the record after all, so its request decides whether the
@@ -121,13 +122,13 @@ impl LeaseTable {
 
         self.take_job(offset);
         // A record that comes back unread has not been tried again, so its last failure stands.
-        if !matches!(how, Settle::Undeliver | Settle::Extend { .. }) {
+        if !matches!(operation, Settle::Undeliver | Settle::Extend { .. }) {
             self.forget_failure(&mut job);
         }
         self.mark_changed(OffsetRange::single_offset(offset));
 
         job.due = now;
-        match how {
+        match operation {
             Settle::Ack | Settle::AckInTime => self.finish(OffsetRange::single_offset(offset)),
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
@@ -138,7 +139,7 @@ impl LeaseTable {
                 job.silences = 0;
                 job.due = now.plus_ms(match delay_ms {
                     0 => self.policy.backoff_ms(&job),
-                    named => named,
+                    _ => delay_ms,
                 });
                 self.wait(job);
             }
@@ -163,6 +164,7 @@ impl LeaseTable {
                 job.deliveries = job.deliveries.saturating_sub(1);
                 self.wait(job);
             }
+            // The first lost connection is taken for an accident, so that delivery does not count.
             Settle::Abandon if job.silences == 0 => {
                 job.silences = 1;
                 job.deliveries = job.deliveries.saturating_sub(1);

@@ -276,25 +276,26 @@ impl WaitingJobs {
     /// Stores a chunk, after joining it with a neighbour or splitting it if its size asks for that.
     fn put_chunk(&mut self, key: Offset, mut jobs: Vec<Job>) {
         if jobs.len() < CHUNK_MIN {
-            if let Some((&next, _)) = self.chunks.range(key..).next() {
-                jobs.extend(self.take_chunk(next));
-            } else if let Some((&previous, _)) = self.chunks.last_key_value() {
-                let mut joined = self.take_chunk(previous);
+            if let Some((&next_key, _)) = self.chunks.range(key..).next() {
+                jobs.extend(self.take_chunk(next_key));
+            } else if let Some((&previous_key, _)) = self.chunks.last_key_value() {
+                let mut joined = self.take_chunk(previous_key);
                 joined.extend(jobs);
-                return self.put_chunk(previous, joined);
+                return self.put_chunk(previous_key, joined);
             }
         }
 
         if jobs.len() > CHUNK_MAX {
-            let upper = jobs.split_off(jobs.len() / 2);
-            self.put_chunk(upper[0].offset, upper);
+            let upper_half = jobs.split_off(jobs.len() / 2);
+            self.put_chunk(upper_half[0].offset, upper_half);
         }
         if jobs.capacity() > jobs.len() + jobs.len() / 8 + GROWTH {
             jobs.shrink_to_fit();
         }
 
-        let times = || jobs.iter().map(|job| job.due);
-        if let Some((first_due, last_due)) = times().min().zip(times().max()) {
+        let due_times = || jobs.iter().map(|job| job.due);
+        // An empty chunk has no due times, and is not stored.
+        if let Some((first_due, last_due)) = due_times().min().zip(due_times().max()) {
             self.len += jobs.len();
             self.by_due.insert((first_due, key));
             self.by_last_due.insert((last_due, key));

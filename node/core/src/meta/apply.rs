@@ -72,9 +72,9 @@ impl MetaState {
                 change: command,
             } => {
                 self.check_user_partition_quota(user, command)?;
-                let done = self.apply_by_kind(index, command)?;
+                let applied_index = self.apply_by_kind(index, command)?;
                 self.record_topic_creator(index, user, *at_ms);
-                Ok(done)
+                Ok(applied_index)
             }
             Command::WithQueue { queue, change } => {
                 self.apply_with_sqs_attributes(index, queue, change)
@@ -84,9 +84,9 @@ impl MetaState {
                 quota_bytes,
                 full,
             } => {
-                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+                let current_topic = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
                 // The quota may have been raised since the leader looked.
-                if *full && now.settings.quota_bytes == Some(*quota_bytes) {
+                if *full && current_topic.settings.quota_bytes == Some(*quota_bytes) {
                     self.at_quota.insert(*topic);
                 } else {
                     self.at_quota.remove(topic);

@@ -37,6 +37,8 @@ impl MetaState {
             .collect()
     }
 
+    /// Removes a dead member for good. Its partitions begin anew on other nodes, and its old copies
+    /// and inbound moves are dropped.
     pub(super) fn forget_member(
         &mut self,
         index: RaftIndex,
@@ -51,39 +53,46 @@ impl MetaState {
         if status != MemberStatus::Dead {
             return Err(Refusal::WrongStatus);
         }
-        let owners = self.heirs(id, full)?;
+        let heirs = self.heirs(id, full)?;
 
         let keys: Vec<PartitionKey> = self.assignments().map(|(key, _)| key).collect();
         for key in keys {
-            let now = self.assignment(key).expect("listed just now");
-            let touched = now.owner == *id
-                || now.target.as_ref().is_some_and(|t| t.node == *id)
-                || now.ended.iter().any(|e| e.owner == *id);
-            if !touched {
+            let current = self.assignment(key).expect("listed just now");
+            let involves_member = current.owner == *id
+                || current
+                    .target
+                    .as_ref()
+                    .is_some_and(|target| target.node == *id)
+                || current.ended.iter().any(|ended| ended.owner == *id);
+            if !involves_member {
                 continue;
             }
 
-            self.change_assignment(key, |a| {
-                a.ended.retain(|ended| ended.owner != *id);
-                if a.target.as_ref().is_some_and(|t| t.node == *id) {
-                    a.target = None;
-                    a.changed = index;
+            self.change_assignment(key, |assignment| {
+                assignment.ended.retain(|ended| ended.owner != *id);
+                if assignment
+                    .target
+                    .as_ref()
+                    .is_some_and(|target| target.node == *id)
+                {
+                    assignment.target = None;
+                    assignment.changed = index;
                 }
-                if let Some(heir) = owners.get(&key) {
-                    a.owner = heir.clone();
-                    a.epoch = a.epoch.next();
-                    a.born = a.epoch;
-                    a.target = None;
-                    a.opened = false;
-                    a.changed = index;
-                    for ended in &mut a.ended {
+                if let Some(heir) = heirs.get(&key) {
+                    assignment.owner = heir.clone();
+                    assignment.epoch = assignment.epoch.next();
+                    assignment.born = assignment.epoch;
+                    assignment.target = None;
+                    assignment.opened = false;
+                    assignment.changed = index;
+                    for ended in &mut assignment.ended {
                         ended.end = EpochEndCause::Forgotten;
                     }
                 }
             });
         }
 
-        for key in owners.keys() {
+        for key in heirs.keys() {
             self.clamp_child_start_offsets(*key, Offset(0));
         }
 
@@ -97,7 +106,7 @@ impl MetaState {
     /// with the fewest of the topic, that keeps no old copy of it (R1). Those in `full` come last.
     fn heirs(
         &self,
-        gone: &NodeId,
+        forgotten: &NodeId,
         full: &[NodeId],
     ) -> Result<BTreeMap<PartitionKey, NodeId>, Refusal> {
         let mut load: BTreeMap<&NodeId, usize> = self
@@ -106,32 +115,39 @@ impl MetaState {
             .filter(|id| self.can_receive_partitions(id))
             .map(|id| (id, 0))
             .collect();
-        let mut of_topic = BTreeMap::new();
-        for (key, a) in self.assignments() {
-            let home = a.target.as_ref().map_or(&a.owner, |t| &t.node);
-            if let Some(n) = load.get_mut(home) {
-                *n += 1;
-                *of_topic.entry((key.topic, home)).or_insert(0_usize) += 1;
+        let mut load_by_topic = BTreeMap::new();
+        for (key, assignment) in self.assignments() {
+            let future_owner = assignment
+                .target
+                .as_ref()
+                .map_or(&assignment.owner, |running| &running.node);
+            if let Some(count) = load.get_mut(future_owner) {
+                *count += 1;
+                *load_by_topic
+                    .entry((key.topic, future_owner))
+                    .or_insert(0_usize) += 1;
             }
         }
 
         let mut heirs = BTreeMap::new();
-        for (key, a) in self.partitions_owned_by(gone) {
+        for (key, assignment) in self.partitions_owned_by(forgotten) {
             // A running move is abandoned when its source is forgotten.
-            if let Some(target) = &a.target
-                && let Some(n) = load.get_mut(&target.node)
+            if let Some(target) = &assignment.target
+                && let Some(count) = load.get_mut(&target.node)
             {
-                *n -= 1;
+                *count -= 1;
             }
 
+            let has_old_copy =
+                |id: &NodeId| assignment.ended.iter().any(|ended| ended.owner == *id);
             let heir = load
-                .iter()
-                .filter(|(id, _)| !a.ended.iter().any(|ended| ended.owner == ***id))
-                .min_by_key(|(id, n)| {
-                    let here = of_topic.get(&(key.topic, **id)).copied();
-                    (full.contains(id), **n, here.unwrap_or(0), **id)
-                })
-                .map(|(id, _)| *id);
+                .keys()
+                .copied()
+                .filter(|id| !has_old_copy(id))
+                .min_by_key(|&id| {
+                    let topic_load = load_by_topic.get(&(key.topic, id)).copied().unwrap_or(0);
+                    (full.contains(id), load[id], topic_load, id)
+                });
             let Some(heir) = heir else {
                 return Err(if load.is_empty() {
                     Refusal::NoReceiver
@@ -141,7 +157,7 @@ impl MetaState {
             };
 
             *load.get_mut(heir).expect("it was found there") += 1;
-            *of_topic.entry((key.topic, heir)).or_insert(0) += 1;
+            *load_by_topic.entry((key.topic, heir)).or_insert(0) += 1;
             heirs.insert(key, heir.clone());
         }
         Ok(heirs)

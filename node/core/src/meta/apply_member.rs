@@ -50,7 +50,8 @@ impl MetaState {
                 incarnation,
                 deaths,
             } => {
-                let member = self.lively(id, *incarnation, *deaths, MemberStatus::Alive)?;
+                let member =
+                    self.member_if_unchanged(id, *incarnation, *deaths, MemberStatus::Alive)?;
                 member.status = MemberStatus::Dead;
                 member.deaths = DeathGeneration(deaths.0 + 1);
                 Ok(index)
@@ -60,7 +61,8 @@ impl MetaState {
                 incarnation,
                 deaths,
             } => {
-                let member = self.lively(id, *incarnation, *deaths, MemberStatus::Dead)?;
+                let member =
+                    self.member_if_unchanged(id, *incarnation, *deaths, MemberStatus::Dead)?;
                 member.status = MemberStatus::Alive;
                 Ok(index)
             }
@@ -83,7 +85,7 @@ impl MetaState {
 
     /// The member, if its incarnation, death count and status are still those that the command
     /// expects.
-    fn lively(
+    fn member_if_unchanged(
         &mut self,
         id: &NodeId,
         incarnation: NodeIncarnation,
@@ -113,74 +115,78 @@ impl MetaState {
     }
 
     /// Refuses a node whose release lacks a feature that the cluster uses.
-    fn check_release(&self, new: &Member) -> Result<(), Refusal> {
-        if self.allows_extras && !Feature::Extras.is_supported_by_version(&new.version) {
+    fn check_release(&self, member: &Member) -> Result<(), Refusal> {
+        if self.allows_extras && !Feature::Extras.is_supported_by_version(&member.version) {
             return Err(bad_settings_refusal(format!(
                 "this cluster's records have headers or delays, which release {} would lose; upgrade the node",
-                new.version
+                member.version
             )));
         }
 
-        if self.allows_compaction && !Feature::Compaction.is_supported_by_version(&new.version) {
+        if self.allows_compaction && !Feature::Compaction.is_supported_by_version(&member.version) {
             return Err(bad_settings_refusal(format!(
                 "this cluster has compacted segments, which release {} cannot read; upgrade the node",
-                new.version
+                member.version
             )));
         }
 
-        let knows_all_queues = Feature::Sqs.is_supported_by_version(&new.version)
-            && Feature::Redrives.is_supported_by_version(&new.version);
+        let knows_all_queues = Feature::Sqs.is_supported_by_version(&member.version)
+            && Feature::Redrives.is_supported_by_version(&member.version);
         let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
         if !knows_all_queues
             && queues.any(|queue| {
                 !queue
                     .required_cluster_feature()
-                    .is_supported_by_version(&new.version)
+                    .is_supported_by_version(&member.version)
             })
         {
             return Err(bad_settings_refusal(format!(
                 "a topic has a redrive or attributes of SQS, which release {} does not know; upgrade the node",
-                new.version
+                member.version
             )));
         }
 
-        let uses = |settings: &TopicSettings| {
+        let uses_queue_commands = |settings: &TopicSettings| {
             settings
                 .chosen()
                 .any(|setting| setting.feature() == Some(Feature::QueueCommands))
         };
-        if !Feature::QueueCommands.is_supported_by_version(&new.version)
-            && self.topics.values().any(|topic| uses(&topic.settings))
+        if !Feature::QueueCommands.is_supported_by_version(&member.version)
+            && self
+                .topics
+                .values()
+                .any(|topic| uses_queue_commands(&topic.settings))
         {
             return Err(bad_settings_refusal(format!(
                 "a topic is paused, deletes what is acked or only feeds, which release {} does not know; upgrade the node",
-                new.version
+                member.version
             )));
         }
 
         let mut topics = self.topics.values();
-        if !Feature::JobControl.is_supported_by_version(&new.version)
+        if !Feature::JobControl.is_supported_by_version(&member.version)
             && topics.any(|topic| topic.settings.dedup_until_done || topic.forgotten_ids.is_some())
         {
             return Err(bad_settings_refusal(format!(
                 "a topic has dedup_until_done or has forgotten its ids, which release {} does not know; upgrade the node",
-                new.version
+                member.version
             )));
         }
 
         let mut topics = self.topics.values();
-        if !Feature::MaxRate.is_supported_by_version(&new.version)
+        if !Feature::MaxRate.is_supported_by_version(&member.version)
             && topics.any(|topic| topic.settings.max_rate.is_some())
         {
             return Err(bad_settings_refusal(format!(
                 "a topic has a max_rate, which release {} does not know; upgrade the node",
-                new.version
+                member.version
             )));
         }
 
         Ok(())
     }
 
+    /// Adds a member, or replaces its entry by that of a new process of the same node.
     fn register(&mut self, mut new: Member) -> ApplyResult {
         let index = new.registered;
         check_member(&new)?;
@@ -207,10 +213,12 @@ impl MetaState {
         if old.past.contains(&new.incarnation) {
             return Err(Refusal::OldIncarnation);
         }
+        // A wiped disk may take over the id only while the cluster needs nothing from the old one.
         if old.disk != new.disk && !self.partition_counts(&new.id).is_empty() {
             return Err(Refusal::OtherDisk);
         }
 
+        // The death count and a drain outlive the process.
         new.deaths = old.deaths;
         new.draining = old.draining;
         new.draining_changed = old.draining_changed;
@@ -250,13 +258,13 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
         detail: format!("node id {:?} {error}", member.id.as_str()),
     })?;
 
-    for (field, text, required) in [
+    for (field, text, is_required) in [
         ("address", &member.addr, true),
         ("bulk address", &member.bulk_addr, true),
         ("admin address", &member.http_addr, false),
         ("version", &member.version, false),
     ] {
-        if text.len() > MEMBER_FIELD_MAX_BYTES || (required && text.is_empty()) {
+        if text.len() > MEMBER_FIELD_MAX_BYTES || (is_required && text.is_empty()) {
             return Err(bad_settings_refusal(format!(
                 "the {field} of node {} must have 1 to {MEMBER_FIELD_MAX_BYTES} bytes",
                 member.id

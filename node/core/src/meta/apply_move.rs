@@ -35,16 +35,16 @@ impl MetaState {
                     handoff: None,
                     manual: *manual,
                 };
-                self.change_assignment(*key, |a| a.target = Some(target));
+                self.change_assignment(*key, |assignment| assignment.target = Some(target));
                 self.changed(*key, index)
             }
             Command::ClearTarget { key, move_id, .. } => {
-                let now = self.require_assignment(*key)?;
-                if running(now, *move_id)?.handoff.is_some() {
+                let assignment = self.require_assignment(*key)?;
+                if running(assignment, *move_id)?.handoff.is_some() {
                     return Err(Refusal::HandoffRecorded);
                 }
-                self.living_owner(now)?;
-                self.change_assignment(*key, |a| a.target = None);
+                self.living_owner(assignment)?;
+                self.change_assignment(*key, |assignment| assignment.target = None);
                 self.changed(*key, index)
             }
             Command::BeginHandoff {
@@ -58,8 +58,8 @@ impl MetaState {
                 self.changed(*key, index)
             }
             Command::CancelHandoff { key, handoff_id } => {
-                let now = self.require_assignment(*key)?;
-                let current = now.target.as_ref().and_then(|t| t.handoff);
+                let assignment = self.require_assignment(*key)?;
+                let current = assignment.target.as_ref().and_then(|target| target.handoff);
                 if current != Some(*handoff_id) {
                     return Err(Refusal::OtherHandoff { current });
                 }
@@ -103,22 +103,26 @@ impl MetaState {
             unreachable!("called for SetTarget alone")
         };
 
-        let now = self.require_assignment(*key)?;
-        check_owner_and_epoch(now, owner, *epoch)?;
-        let current = now.target.as_ref().map(|t| t.move_id);
+        let assignment = self.require_assignment(*key)?;
+        check_owner_and_epoch(assignment, owner, *epoch)?;
+        let current = assignment.target.as_ref().map(|running| running.move_id);
         if current != *replaces {
             return Err(Refusal::OtherMove { current });
         }
-        if now.changed > *seen {
+        if assignment.changed > *seen {
             return Err(Refusal::ChangedSince {
-                changed: now.changed,
+                changed: assignment.changed,
             });
         }
-        if now.target.as_ref().is_some_and(|t| t.handoff.is_some()) {
+        if assignment
+            .target
+            .as_ref()
+            .is_some_and(|running| running.handoff.is_some())
+        {
             return Err(Refusal::HandoffRecorded);
         }
 
-        self.living_owner(now)?;
+        self.living_owner(assignment)?;
         if target == owner {
             return Err(Refusal::TargetIsOwner);
         }
@@ -126,7 +130,7 @@ impl MetaState {
         if !self.can_receive_partitions(target) {
             return Err(Refusal::CannotReceive);
         }
-        if now.ended.iter().any(|e| e.owner == *target) {
+        if assignment.ended.iter().any(|ended| ended.owner == *target) {
             return Err(Refusal::TargetHoldsOldCopy);
         }
         Ok(())
@@ -190,9 +194,9 @@ impl MetaState {
             unreachable!("called for ForcePromote alone")
         };
 
-        let now = self.require_assignment(*key)?;
-        check_owner_and_epoch(now, owner, *epoch)?;
-        running_to(now, *move_id, target)?;
+        let assignment = self.require_assignment(*key)?;
+        check_owner_and_epoch(assignment, owner, *epoch)?;
+        running_to(assignment, *move_id, target)?;
 
         let member = &self.members[owner];
         if member.status != MemberStatus::Dead || member.deaths != *deaths {

@@ -12,6 +12,8 @@ use alloc::sync::Arc;
 const TEXTS_MAX_BYTES: usize = 8 << 20;
 
 impl MetaState {
+    /// Applies a command that creates or alters a topic, and stores the topic's SQS attributes with
+    /// it.
     pub(super) fn apply_with_sqs_attributes(
         &mut self,
         index: RaftIndex,
@@ -22,7 +24,7 @@ impl MetaState {
             return Err(Refusal::WrongStatus);
         }
 
-        let (id, old, partitions) = match change.without_quota() {
+        let (id, old_queue, partitions) = match change.without_quota() {
             Command::CreateTopic { partitions, .. }
             | Command::CreateTopicAvoiding { partitions, .. } => (
                 self.topic_id_for_raft_index(index),
@@ -30,8 +32,12 @@ impl MetaState {
                 *partitions as usize,
             ),
             Command::AlterWithoutDeadLetter { topic, .. } => {
-                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
-                (*topic, now.queue.as_deref(), now.partitions.len())
+                let current_topic = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+                (
+                    *topic,
+                    current_topic.queue.as_deref(),
+                    current_topic.partitions.len(),
+                )
             }
             _ => {
                 return Err(bad_settings_refusal(
@@ -40,7 +46,8 @@ impl MetaState {
             }
         };
 
-        let changed = old.map_or(RaftIndex(0), |old| old.changed);
+        // The command holds only if the attributes are still at the version that its sender read.
+        let changed = old_queue.map_or(RaftIndex(0), |old_queue| old_queue.changed);
         if changed != queue.changed {
             return Err(Refusal::ChangedSince { changed });
         }
@@ -49,11 +56,9 @@ impl MetaState {
                 "dedup ids count across keys only in a topic with one partition",
             ));
         }
-        if let Some(more @ 1..) = queue
-            .attribute_and_tag_bytes()
-            .checked_sub(old.map_or(0, SqsQueueMetadata::attribute_and_tag_bytes))
-            && self.queue_text_bytes() + more > TEXTS_MAX_BYTES
-        {
+        let old_bytes = old_queue.map_or(0, SqsQueueMetadata::attribute_and_tag_bytes);
+        let added_bytes = queue.attribute_and_tag_bytes().saturating_sub(old_bytes);
+        if added_bytes > 0 && self.queue_text_bytes() + added_bytes > TEXTS_MAX_BYTES {
             return Err(bad_settings_refusal(format!(
                 "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
             )));

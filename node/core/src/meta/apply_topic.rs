@@ -59,30 +59,34 @@ impl MetaState {
                 settings,
                 change,
             } => {
-                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
-                let mut new = now.settings.clone();
+                let current = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+                let mut new_settings = current.settings.clone();
                 for setting in change {
-                    new.adopt(*setting, settings);
+                    new_settings.adopt(*setting, settings);
                 }
 
-                Self::check_settings(&now.name, &new)?;
-                check_change(now, &new)?;
+                Self::check_settings(&current.name, &new_settings)?;
+                check_change(current, &new_settings)?;
+                // `AlterWithoutDeadLetter` may keep a dead-letter topic that no longer exists.
                 if matches!(command, Command::SetTopicSettings { .. })
-                    || new.dead_letter != now.settings.dead_letter
+                    || new_settings.dead_letter != current.settings.dead_letter
                 {
-                    self.check_dead_letter_exists(&new)?;
+                    self.check_dead_letter_exists(&new_settings)?;
                 }
-                if new.dead_letter != now.settings.dead_letter {
-                    self.check_dead_letter_source_allowed(&now.name, &new)?;
+                if new_settings.dead_letter != current.settings.dead_letter {
+                    self.check_dead_letter_source_allowed(&current.name, &new_settings)?;
                 }
-                now.children
-                    .iter()
-                    .try_for_each(|child| check_retention_covers_delay(&new, child.delay_ms))?;
+                current.children.iter().try_for_each(|child| {
+                    check_retention_covers_delay(&new_settings, child.delay_ms)
+                })?;
 
-                if new.quota_bytes.is_none() || new.quota_bytes > now.settings.quota_bytes {
+                // A lifted or raised quota takes effect at once.
+                if new_settings.quota_bytes.is_none()
+                    || new_settings.quota_bytes > current.settings.quota_bytes
+                {
                     self.at_quota.remove(topic);
                 }
-                self.change_topic(*topic, |topic| topic.settings = new);
+                self.change_topic(*topic, |topic| topic.settings = new_settings);
                 Ok(index)
             }
             Command::GrowTopic {
@@ -98,10 +102,10 @@ impl MetaState {
                 Ok(index)
             }
             Command::MarkOpened { key, owner, epoch } => {
-                let now = self.require_assignment(*key)?;
-                check_owner_and_epoch(now, owner, *epoch)?;
-                if !now.opened {
-                    self.change_assignment(*key, |a| a.opened = true);
+                let current = self.require_assignment(*key)?;
+                check_owner_and_epoch(current, owner, *epoch)?;
+                if !current.opened {
+                    self.change_assignment(*key, |assignment| assignment.opened = true);
                 }
                 Ok(index)
             }
@@ -367,21 +371,23 @@ impl MetaState {
         epoch: Epoch,
         owner: &NodeId,
     ) -> ApplyResult {
-        let now = self.require_assignment(key)?;
+        let assignment = self.require_assignment(key)?;
         let not_owner = Refusal::NotOwner {
-            owner: now.owner.clone(),
-            epoch: now.epoch,
+            owner: assignment.owner.clone(),
+            epoch: assignment.epoch,
         };
-        if epoch >= now.epoch {
+        if epoch >= assignment.epoch {
             return Err(not_owner);
         }
 
-        match now.ended.iter().find(|e| e.epoch == epoch) {
+        match assignment.ended.iter().find(|entry| entry.epoch == epoch) {
             // The copy is already reclaimed, so a repeated command succeeds.
             None => Ok(index),
             Some(ended) if ended.owner != *owner => Err(not_owner),
             Some(_) => {
-                self.change_assignment(key, |a| a.ended.retain(|e| e.epoch != epoch));
+                self.change_assignment(key, |assignment| {
+                    assignment.ended.retain(|entry| entry.epoch != epoch)
+                });
                 Ok(index)
             }
         }

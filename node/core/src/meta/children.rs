@@ -60,7 +60,7 @@ impl MetaState {
                 let topic = self.topics.get(child).ok_or(Refusal::UnknownTopic)?;
                 if self
                     .attached_parent(topic)
-                    .is_none_or(|(_, now)| now.epoch != *epoch)
+                    .is_none_or(|(_, current)| current.epoch != *epoch)
                 {
                     return Err(conflict(format!("{} was detached meanwhile", topic.name)));
                 }
@@ -92,15 +92,16 @@ impl MetaState {
         Ok(())
     }
 
+    /// Returns the parent topic, if it can take this child.
     fn guard_parent(&self, attachment: &ChildAttachmentSpec) -> Result<&Topic, Refusal> {
         let parent = self
             .topics
             .get(&attachment.parent)
             .ok_or(Refusal::UnknownTopic)?;
-        if let Some((above, _)) = self.attached_parent(parent) {
+        if let Some((grandparent, _)) = self.attached_parent(parent) {
             return Err(conflict(format!(
                 "{} is a child and cannot have children; attach to {}",
-                parent.name, above.name
+                parent.name, grandparent.name
             )));
         }
         if parent.children.len() >= CHILD_TOPICS_MAX {
@@ -123,12 +124,12 @@ impl MetaState {
                 "more beginnings than the parent has partitions",
             ));
         }
-        for (tail, now) in attachment.tails.iter().zip(parent.partitions.iter()) {
+        for (tail, assignment) in attachment.tails.iter().zip(parent.partitions.iter()) {
             // A forced promotion may have truncated the parent's log below the end offset reported
             // for the attach.
-            if tail.is_some_and(|(epoch, _)| epoch != now.epoch) {
+            if tail.is_some_and(|(epoch, _)| epoch != assignment.epoch) {
                 return Err(Refusal::ChangedSince {
-                    changed: now.changed,
+                    changed: assignment.changed,
                 });
             }
         }

@@ -61,43 +61,50 @@ impl MetaState {
         Ok(())
     }
 
-    fn check_assignment(&self, key: PartitionKey, a: &Assignment) -> Result<(), String> {
-        if a.epoch < Epoch(1) {
-            return Err(format!("{key}: epoch {}", a.epoch));
+    fn check_assignment(&self, key: PartitionKey, assignment: &Assignment) -> Result<(), String> {
+        if assignment.epoch < Epoch(1) {
+            return Err(format!("{key}: epoch {}", assignment.epoch));
         }
-        if !self.members.contains_key(&a.owner) {
-            return Err(format!("{key}: owner {} is no member", a.owner));
+        if !self.members.contains_key(&assignment.owner) {
+            return Err(format!("{key}: owner {} is no member", assignment.owner));
         }
-        if a.born < Epoch(1) || a.born > a.epoch {
-            return Err(format!("{key}: born in epoch {} of {}", a.born, a.epoch));
+        if assignment.born < Epoch(1) || assignment.born > assignment.epoch {
+            return Err(format!(
+                "{key}: born in epoch {} of {}",
+                assignment.born, assignment.epoch
+            ));
         }
-        if a.changed > self.applied {
+        if assignment.changed > self.applied {
             return Err(format!("{key}: changed in the future"));
         }
 
-        if let Some(target) = &a.target {
-            if target.node == a.owner {
+        if let Some(target) = &assignment.target {
+            if target.node == assignment.owner {
                 return Err(format!("{key}: moves to its owner"));
             }
             if !self.members.contains_key(&target.node) {
                 return Err(format!("{key}: target {} is no member", target.node));
             }
-            if a.ended.iter().any(|e| e.owner == target.node) {
+            if assignment
+                .ended
+                .iter()
+                .any(|entry| entry.owner == target.node)
+            {
                 return Err(format!("{key}: target {} has an old copy", target.node));
             }
-            let handoff = target.handoff.map_or(u64::MAX, |h| h.0);
+            let handoff = target.handoff.map_or(u64::MAX, |id| id.0);
             if target.move_id.0 >= handoff {
                 return Err(format!("{key}: handoff {handoff} before its move"));
             }
         }
 
-        let mut last = Epoch(0);
-        for ended in &a.ended {
-            if ended.epoch <= last || ended.epoch >= a.epoch {
+        let mut previous_epoch = Epoch(0);
+        for ended in &assignment.ended {
+            if ended.epoch <= previous_epoch || ended.epoch >= assignment.epoch {
                 return Err(format!("{key}: ended epoch {} out of order", ended.epoch));
             }
-            last = ended.epoch;
-            if ended.owner == a.owner {
+            previous_epoch = ended.epoch;
+            if ended.owner == assignment.owner {
                 return Err(format!("{key}: the owner keeps an old copy too"));
             }
             if !self.members.contains_key(&ended.owner) {
@@ -137,9 +144,9 @@ impl MetaState {
             if new.epoch == old.epoch && old.opened && !new.opened {
                 return Err(format!("{key}: no longer opened"));
             }
-            let ended = |e: Epoch| new.ended.iter().any(|x| x.epoch == e);
-            let forgotten = new.born == new.epoch;
-            if new.epoch == old.epoch.next() && !ended(old.epoch) && !forgotten {
+            let has_ended = |epoch: Epoch| new.ended.iter().any(|entry| entry.epoch == epoch);
+            let begins_anew = new.born == new.epoch;
+            if new.epoch == old.epoch.next() && !has_ended(old.epoch) && !begins_anew {
                 return Err(format!("{key}: epoch {} left no entry", old.epoch));
             }
         }
@@ -151,7 +158,10 @@ impl MetaState {
         }
 
         for (id, old) in &self.members {
-            let deaths = next.members.get(id).map_or(old.deaths, |m| m.deaths);
+            let deaths = next
+                .members
+                .get(id)
+                .map_or(old.deaths, |member| member.deaths);
             if deaths < old.deaths || deaths > DeathGeneration(old.deaths.0 + 1) {
                 return Err(format!("member {id}: deaths {} to {deaths}", old.deaths));
             }

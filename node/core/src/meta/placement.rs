@@ -23,6 +23,7 @@ pub(super) fn choose_partition_owners(
         .keys()
         .filter(|id| state.can_receive_partitions(id))
         .collect();
+    // A node with a full disk is passed over, unless all are full.
     if receivers.iter().any(|id| !full.contains(id)) {
         receivers.retain(|id| !full.contains(id));
     }
@@ -33,12 +34,12 @@ pub(super) fn choose_partition_owners(
     let slot_of: BTreeMap<&NodeId, usize> = receivers
         .iter()
         .enumerate()
-        .map(|(i, id)| (*id, i))
+        .map(|(slot, id)| (*id, slot))
         .collect();
-    let avoid = related_slots(state, topic, count, &slot_of);
-    let quota = quotas(state, count, &slot_of, &avoid);
+    let avoided_slots = related_slots(state, topic, count, &slot_of);
+    let quota = quotas(state, count, &slot_of, &avoided_slots);
 
-    assign(&quota, &avoid)
+    assign(&quota, &avoided_slots)
         .into_iter()
         .map(|slot| receivers[slot].clone())
         .collect()
@@ -105,30 +106,36 @@ fn quotas(
 /// Gives each node its quota of partitions, placing as few as possible on the node of their parent
 /// or child.
 fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
-    let mut left = quota.to_vec();
-    let mut placed: Vec<usize> = Vec::with_capacity(avoid.len());
-    for (index, bad) in avoid.iter().enumerate() {
+    let mut quota_left = quota.to_vec();
+    let mut slots: Vec<usize> = Vec::with_capacity(avoid.len());
+    for (index, avoided_slot) in avoid.iter().enumerate() {
         // Pick the node with the most partitions still to receive; break ties from a rotating
         // start.
-        let start = index % left.len();
-        let pick = (0..left.len())
-            .map(|step| (start + step) % left.len())
-            .filter(|slot| left[*slot] > 0)
-            .min_by_key(|slot| (Some(*slot) == *bad, core::cmp::Reverse(left[*slot])))
+        let start = index % quota_left.len();
+        let chosen = (0..quota_left.len())
+            .map(|step| (start + step) % quota_left.len())
+            .filter(|slot| quota_left[*slot] > 0)
+            .min_by_key(|slot| {
+                (
+                    Some(*slot) == *avoided_slot,
+                    core::cmp::Reverse(quota_left[*slot]),
+                )
+            })
             .expect("the quotas add up to the count");
-        left[pick] -= 1;
-        placed.push(pick);
+        quota_left[chosen] -= 1;
+        slots.push(chosen);
 
-        if Some(pick) != *bad {
+        if Some(chosen) != *avoided_slot {
             continue;
         }
         // Only the parent's node had quota left: swap with an earlier partition if neither then
         // conflicts.
-        let trade = (0..index).find(|other| placed[*other] != pick && avoid[*other] != Some(pick));
-        if let Some(other) = trade {
-            placed.swap(other, index);
+        let swap_partner =
+            (0..index).find(|other| slots[*other] != chosen && avoid[*other] != Some(chosen));
+        if let Some(other) = swap_partner {
+            slots.swap(other, index);
         }
     }
 
-    placed
+    slots
 }

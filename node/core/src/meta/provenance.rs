@@ -213,9 +213,9 @@ impl MetaState {
 
         // A node whose join was lost in a quorum recovery is unknown here, yet belongs to this
         // cluster: its log decides whether it may rejoin.
-        let ours = heritage.cluster.is_some() && heritage.cluster == self.cluster;
-        let met = known || self.members.contains_key(id) || self.removed.contains_key(id);
-        if !ours && !met {
+        let is_same_cluster = heritage.cluster.is_some() && heritage.cluster == self.cluster;
+        let was_member = known || self.members.contains_key(id) || self.removed.contains_key(id);
+        if !is_same_cluster && !was_member {
             return Err(ProvenanceMismatch::NeverMember);
         }
 

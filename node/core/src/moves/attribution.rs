@@ -64,16 +64,17 @@ pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: Option<Sour
     ]
     .map(u64::from);
     // The source works ahead, so the target may have waited for only a part of its time.
-    let whole_us = (throttle_us + disk_us + socket_us).max(target.socket_us);
-    let share = |us: u64| us.saturating_mul(target.socket_us) / whole_us.max(1);
-    let (explained, explained_us) = match is_processor_bound(busy_us, disk_us + socket_us) {
-        true => (&mut times.processor_us, share(disk_us + socket_us)),
-        false => (&mut times.source_disk_us, share(disk_us)),
+    let source_total_us = (throttle_us + disk_us + socket_us).max(target.socket_us);
+    let share_of_wait = |us: u64| us.saturating_mul(target.socket_us) / source_total_us.max(1);
+    let (cause, cause_us) = match is_processor_bound(busy_us, disk_us + socket_us) {
+        true => (&mut times.processor_us, share_of_wait(disk_us + socket_us)),
+        false => (&mut times.source_disk_us, share_of_wait(disk_us)),
     };
 
-    *explained += explained_us;
-    times.throttle_us += share(throttle_us);
-    times.link_us += target.socket_us - explained_us - share(throttle_us);
+    *cause += cause_us;
+    times.throttle_us += share_of_wait(throttle_us);
+    // What the source's own times do not explain is put down to the link.
+    times.link_us += target.socket_us - cause_us - share_of_wait(throttle_us);
 }
 
 #[cfg(test)]

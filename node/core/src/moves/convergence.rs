@@ -233,7 +233,7 @@ impl CatchUpTracker {
         self.record_tail(tail);
         self.deferred = self
             .pass_max_bytes()
-            .map_or(0, |most| tail.saturating_sub(most));
+            .map_or(0, |max_bytes| tail.saturating_sub(max_bytes));
 
         // Nothing is measured before the first pass, so any data is first copied unfrozen.
         if tail == 0 || (self.passes > 0 && tail <= self.max_lag_for_freeze()) {
@@ -242,6 +242,7 @@ impl CatchUpTracker {
 
         match (self.stalled, self.stall(tail)) {
             (None, None) => CatchUpDecision::Continue,
+            // The first stall: count anew, with unkeyed records diverted to other partitions.
             (None, Some(why)) => {
                 let passes = self.passes;
                 self.restart();
@@ -253,6 +254,7 @@ impl CatchUpTracker {
                 });
                 CatchUpDecision::Steer { why }
             }
+            // The source has declined to divert, or the copy has stalled in spite of it.
             (
                 Some(Stalled {
                     why, steer: None, ..
@@ -308,36 +310,40 @@ impl CatchUpTracker {
     /// Updates the stall counters with the uncopied bytes that the latest pass left.
     fn record_tail(&mut self, tail: u64) {
         self.first.get_or_insert(tail);
-        if let Some(before) = self.previous.replace(tail) {
-            let copied = before.saturating_sub(self.deferred);
+        if let Some(previous_tail) = self.previous.replace(tail) {
+            // Bytes that the pass left out on purpose are in both tails, and count in neither.
+            let copied = previous_tail.saturating_sub(self.deferred);
             let written = tail.saturating_sub(self.deferred);
             self.copied = self.copied.saturating_add(copied);
             self.written = self.written.saturating_add(written);
 
-            let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
-            let grew = at_most(copied, written, CATCH_UP_PROGRESS_PERCENT);
+            let is_flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
+            let has_grown = at_most(copied, written, CATCH_UP_PROGRESS_PERCENT);
             // A short trial pass may fall between two write bursts, so only a full pass resets the
             // stall count.
-            let kept = self.deferred > 0 && self.stalled.is_none();
-            let count = |passes: u32, more: bool| {
-                if more || kept {
-                    passes.saturating_add(more.into())
+            let keeps_count = self.deferred > 0 && self.stalled.is_none();
+            let next_streak = |passes: u32, is_continued: bool| {
+                if is_continued {
+                    passes.saturating_add(1)
+                } else if keeps_count {
+                    passes
                 } else {
                     0
                 }
             };
-            self.flat_passes = count(self.flat_passes, flat);
-            self.growing_passes = count(self.growing_passes, grew);
-            self.probe_next = flat;
+            self.flat_passes = next_streak(self.flat_passes, is_flat);
+            self.growing_passes = next_streak(self.growing_passes, has_grown);
+            self.probe_next = is_flat;
 
-            self.unproductive_passes = self.unproductive_passes.saturating_add(flat.into());
-            let above = flat && self.is_well_above_shortest(tail);
-            self.burst_passes = self.burst_passes.saturating_add(above.into());
+            self.unproductive_passes = self.unproductive_passes.saturating_add(is_flat.into());
+            let is_burst = is_flat && self.is_well_above_shortest(tail);
+            self.burst_passes = self.burst_passes.saturating_add(is_burst.into());
         }
 
+        // A clearly shorter tail is progress, and starts the count of wasted passes anew.
         if self
             .shortest
-            .is_none_or(|best| at_most(tail, best, CATCH_UP_PROGRESS_PERCENT))
+            .is_none_or(|shortest| at_most(tail, shortest, CATCH_UP_PROGRESS_PERCENT))
         {
             self.shortest = Some(tail);
             self.unproductive_passes = 0;

@@ -34,15 +34,15 @@ impl DeadOwnerTimer {
         state: &MetaState,
         now: MonoMs,
     ) -> Option<InboundMoveInput> {
-        let dead = state
+        let current_death = state
             .assignment(key)
-            .and_then(|a| state.members.get(&a.owner))
+            .and_then(|assignment| state.members.get(&assignment.owner))
             .filter(|member| member.status == MemberStatus::Dead)
             .map(|member| member.deaths);
-        let Some(deaths) = dead else {
-            let was = self.seen.take().is_some();
+        let Some(deaths) = current_death else {
+            let was_dead = self.seen.take().is_some();
             self.notified = false;
-            return was.then_some(InboundMoveInput::OwnerAlive);
+            return was_dead.then_some(InboundMoveInput::OwnerAlive);
         };
 
         match self.seen {
@@ -53,10 +53,12 @@ impl DeadOwnerTimer {
                 self.notified = true;
                 Some(InboundMoveInput::OwnerDeadLongEnough { deaths })
             }
+            // A new death restarts the wait. If another came before, the owner was alive in
+            // between.
             _ => {
-                let first = self.seen.replace((deaths, now)).is_none();
+                let is_first_death = self.seen.replace((deaths, now)).is_none();
                 self.notified = false;
-                (!first).then_some(InboundMoveInput::OwnerAlive)
+                (!is_first_death).then_some(InboundMoveInput::OwnerAlive)
             }
         }
     }

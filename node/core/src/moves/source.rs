@@ -219,79 +219,87 @@ impl MoveSourceMachine {
 
     /// Takes one input and returns the effects to perform.
     pub fn step(&mut self, now: MonoMs, input: MoveSourceInput) -> Vec<MoveSourceEffect> {
-        let mut out = Vec::new();
+        let mut effects = Vec::new();
         match input {
             MoveSourceInput::AssignmentApplied { index, assignment } => {
-                self.assignment(now, index, assignment.as_ref(), &mut out);
+                self.assignment(now, index, assignment.as_ref(), &mut effects);
             }
             MoveSourceInput::OpenSession {
                 epoch,
                 move_id,
                 target,
-            } => self.open_session(epoch, move_id, &target, &mut out),
+            } => self.open_session(epoch, move_id, &target, &mut effects),
             MoveSourceInput::Refresh { move_id } => match self.require_copy_session(move_id) {
-                Ok(()) => out.push(MoveSourceEffect::AnswerManifest { move_id }),
-                Err(refusal) => out.push(MoveSourceEffect::AnswerRefused(refusal)),
+                Ok(()) => effects.push(MoveSourceEffect::AnswerManifest { move_id }),
+                Err(refusal) => effects.push(MoveSourceEffect::AnswerRefused(refusal)),
             },
             MoveSourceInput::Freeze {
                 move_id,
                 handoff_id,
-            } => self.freeze(now, move_id, handoff_id, &mut out),
-            MoveSourceInput::Settled { handoff_id } => self.settled(handoff_id, &mut out),
-            MoveSourceInput::RenewFreeze { handoff_id } => self.renew(now, handoff_id, &mut out),
+            } => self.freeze(now, move_id, handoff_id, &mut effects),
+            MoveSourceInput::Settled { handoff_id } => self.settled(handoff_id, &mut effects),
+            MoveSourceInput::RenewFreeze { handoff_id } => {
+                self.renew(now, handoff_id, &mut effects)
+            }
             MoveSourceInput::CloseSession { move_id } => {
                 if self.session == Some(move_id) {
-                    self.close_session(&mut out);
+                    self.close_session(&mut effects);
                 }
-                out.push(MoveSourceEffect::AnswerDone);
+                effects.push(MoveSourceEffect::AnswerDone);
             }
-            MoveSourceInput::Tick => self.tick(now, &mut out),
+            MoveSourceInput::Tick => self.tick(now, &mut effects),
         }
-        out
+        effects
     }
 
+    /// Brings the copy session and the freeze in line with a newly applied assignment.
     fn assignment(
         &mut self,
         now: MonoMs,
         index: RaftIndex,
         assignment: Option<&Assignment>,
-        out: &mut Vec<MoveSourceEffect>,
+        effects: &mut Vec<MoveSourceEffect>,
     ) {
         if index < self.applied || !self.owner {
             return;
         }
 
         self.applied = index;
-        let Some(view) = assignment.filter(|a| a.owner == self.me && a.epoch == self.copy.epoch)
+        let Some(own_assignment) =
+            assignment.filter(|a| a.owner == self.me && a.epoch == self.copy.epoch)
         else {
-            self.stop(assignment, out);
+            self.stop(assignment, effects);
             return;
         };
 
-        self.target.clone_from(&view.target);
-        let current = self.target.as_ref().map(|t| t.move_id);
-        if self.session.is_some() && self.session != current {
-            self.close_session(out);
+        self.target.clone_from(&own_assignment.target);
+        let current_move = self.target.as_ref().map(|target| target.move_id);
+        if self.session.is_some() && self.session != current_move {
+            self.close_session(effects);
         }
 
-        let recorded = self.target.as_ref().and_then(|t| t.handoff);
+        let recorded_handoff = self.target.as_ref().and_then(|target| target.handoff);
         let gate_handoff = self.handoff_progress().map(|(id, _)| id);
-        if gate_handoff != recorded {
+        // The gate follows the metadata: this is the only way in which a freeze ends here while
+        // this node is the owner.
+        if gate_handoff != recorded_handoff {
             if let Gate::Closed {
                 handoff_id, stage, ..
             } = self.gate
             {
                 if stage == Stage::Settling {
-                    out.push(MoveSourceEffect::FreezeRefused {
+                    effects.push(MoveSourceEffect::FreezeRefused {
                         handoff_id,
-                        refusal: SourceRefusal::OtherHandoff { current: recorded },
+                        refusal: SourceRefusal::OtherHandoff {
+                            current: recorded_handoff,
+                        },
                     });
                 }
-                out.push(MoveSourceEffect::Unfreeze { handoff_id });
+                effects.push(MoveSourceEffect::Unfreeze { handoff_id });
             }
 
             self.cancel_again = None;
-            self.gate = match recorded {
+            self.gate = match recorded_handoff {
                 Some(handoff_id) => Gate::Recorded {
                     handoff_id,
                     since: now,
@@ -300,16 +308,18 @@ impl MoveSourceMachine {
             };
         }
 
+        // The handoff of a Freeze that came too early may be applied by now.
         if let Some(early) = self.early.take() {
-            self.freeze(now, early.move_id, early.handoff_id, out);
+            self.freeze(now, early.move_id, early.handoff_id, effects);
         }
     }
 
-    fn stop(&mut self, assignment: Option<&Assignment>, out: &mut Vec<MoveSourceEffect>) {
+    /// Ends this node's ownership, and refuses the Freeze requests that still wait for an answer.
+    fn stop(&mut self, assignment: Option<&Assignment>, effects: &mut Vec<MoveSourceEffect>) {
         self.owner = false;
         self.target = None;
 
-        let settling = match self.gate {
+        let settling_handoff = match self.gate {
             Gate::Closed {
                 handoff_id,
                 stage: Stage::Settling,
@@ -318,8 +328,8 @@ impl MoveSourceMachine {
             _ => None,
         };
         let early = self.early.take().map(|early| early.handoff_id);
-        for handoff_id in settling.into_iter().chain(early) {
-            out.push(MoveSourceEffect::FreezeRefused {
+        for handoff_id in settling_handoff.into_iter().chain(early) {
+            effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal: SourceRefusal::NotOwner,
             });
@@ -328,10 +338,10 @@ impl MoveSourceMachine {
         self.gate = Gate::Open;
         self.cancel_again = None;
         if self.session.is_some() {
-            self.close_session(out);
+            self.close_session(effects);
         }
 
-        out.push(MoveSourceEffect::StopServing {
+        effects.push(MoveSourceEffect::StopServing {
             reason: assignment.map_or(OwnershipEndReason::TopicGone, |a| {
                 OwnershipEndReason::Flipped {
                     owner: a.owner.clone(),
@@ -341,9 +351,9 @@ impl MoveSourceMachine {
         });
     }
 
-    fn close_session(&mut self, out: &mut Vec<MoveSourceEffect>) {
+    fn close_session(&mut self, effects: &mut Vec<MoveSourceEffect>) {
         if let Some(move_id) = self.session.take() {
-            out.push(MoveSourceEffect::SessionClosed { move_id });
+            effects.push(MoveSourceEffect::SessionClosed { move_id });
         }
     }
 
@@ -382,43 +392,45 @@ impl MoveSourceMachine {
         epoch: Epoch,
         move_id: MoveId,
         target: &NodeId,
-        out: &mut Vec<MoveSourceEffect>,
+        effects: &mut Vec<MoveSourceEffect>,
     ) {
-        let checked = if epoch == self.copy.epoch {
+        let move_check = if epoch == self.copy.epoch {
             self.is_current_move(move_id)
         } else {
             Err(SourceRefusal::NotOwner)
         };
-        let named = self.target.as_ref().is_some_and(|t| t.node == *target);
-        let refusal = match checked {
-            Ok(()) if named => None,
+        let is_named_target = self.target.as_ref().is_some_and(|t| t.node == *target);
+        let refusal = match move_check {
+            Ok(()) if is_named_target => None,
             Ok(()) => Some(SourceRefusal::OtherMove {
                 current: Some(move_id),
             }),
             Err(refusal) => Some(refusal),
         };
         if let Some(refusal) = refusal {
-            out.push(MoveSourceEffect::AnswerRefused(refusal));
+            effects.push(MoveSourceEffect::AnswerRefused(refusal));
             return;
         }
 
+        // A repeated request keeps the session that is open.
         if self.session != Some(move_id) {
-            self.close_session(out);
+            self.close_session(effects);
             self.session = Some(move_id);
-            out.push(MoveSourceEffect::PinFloor { move_id });
+            effects.push(MoveSourceEffect::PinFloor { move_id });
         }
-        out.push(MoveSourceEffect::AnswerManifest { move_id });
+        effects.push(MoveSourceEffect::AnswerManifest { move_id });
     }
 
+    /// Handles the target's Freeze request, which may be a repeated one.
     fn freeze(
         &mut self,
         now: MonoMs,
         move_id: MoveId,
         handoff_id: HandoffId,
-        out: &mut Vec<MoveSourceEffect>,
+        effects: &mut Vec<MoveSourceEffect>,
     ) {
         if let Err(refusal) = self.require_copy_session(move_id) {
-            out.push(MoveSourceEffect::FreezeRefused {
+            effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal,
             });
@@ -435,7 +447,7 @@ impl MoveSourceMachine {
                     progress: now,
                     stage: Stage::Settling,
                 };
-                out.push(MoveSourceEffect::BeginSettle { handoff_id });
+                effects.push(MoveSourceEffect::BeginSettle { handoff_id });
             }
             Gate::Closed {
                 handoff_id: gate_handoff,
@@ -448,16 +460,16 @@ impl MoveSourceMachine {
                         progress,
                         stage: Stage::Settling,
                     };
-                    out.push(MoveSourceEffect::BeginSettle { handoff_id });
+                    effects.push(MoveSourceEffect::BeginSettle { handoff_id });
                 }
                 // This request is answered too once the appends in flight have finished.
                 Stage::Settling => {}
                 // Nothing was appended since the freeze, so the final manifest is the same as
                 // before.
-                Stage::Captured => out.push(MoveSourceEffect::AnswerCapture { handoff_id }),
+                Stage::Captured => effects.push(MoveSourceEffect::AnswerCapture { handoff_id }),
             },
             Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
-                self.freeze_unrecorded(now, move_id, handoff_id, out);
+                self.freeze_unrecorded(now, move_id, handoff_id, effects);
             }
         }
     }
@@ -469,24 +481,27 @@ impl MoveSourceMachine {
         now: MonoMs,
         move_id: MoveId,
         handoff_id: HandoffId,
-        out: &mut Vec<MoveSourceEffect>,
+        effects: &mut Vec<MoveSourceEffect>,
     ) {
+        // A handoff's id is its Raft index, so this one was applied here and is over.
         if handoff_id.0 <= self.applied.0 {
             let current = self.target.as_ref().and_then(|t| t.handoff);
-            out.push(MoveSourceEffect::FreezeRefused {
+            effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal: SourceRefusal::OtherHandoff { current },
             });
             return;
         }
 
-        let replaced = self.early.filter(|early| early.handoff_id != handoff_id);
+        // Only one request waits. A repeat keeps its deadline, and one for another handoff
+        // displaces it.
+        let replaced_request = self.early.filter(|early| early.handoff_id != handoff_id);
         let until = match self.early {
-            Some(early) if replaced.is_none() => early.until,
+            Some(early) if replaced_request.is_none() => early.until,
             _ => now.plus_ms(FREEZE_APPLY_WAIT_MS),
         };
-        if let Some(early) = replaced {
-            out.push(MoveSourceEffect::FreezeRefused {
+        if let Some(early) = replaced_request {
+            effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id: early.handoff_id,
                 refusal: SourceRefusal::NotYet {
                     applied: self.applied,
@@ -501,7 +516,7 @@ impl MoveSourceMachine {
         });
     }
 
-    fn settled(&mut self, handoff_id: HandoffId, out: &mut Vec<MoveSourceEffect>) {
+    fn settled(&mut self, handoff_id: HandoffId, effects: &mut Vec<MoveSourceEffect>) {
         if let Gate::Closed {
             handoff_id: gate_handoff,
             stage,
@@ -511,13 +526,13 @@ impl MoveSourceMachine {
             && *stage == Stage::Settling
         {
             *stage = Stage::Captured;
-            out.push(MoveSourceEffect::AnswerCapture { handoff_id });
+            effects.push(MoveSourceEffect::AnswerCapture { handoff_id });
         }
     }
 
-    fn renew(&mut self, now: MonoMs, handoff_id: HandoffId, out: &mut Vec<MoveSourceEffect>) {
+    fn renew(&mut self, now: MonoMs, handoff_id: HandoffId, effects: &mut Vec<MoveSourceEffect>) {
         if !self.owner {
-            out.push(MoveSourceEffect::AnswerRefused(SourceRefusal::NotOwner));
+            effects.push(MoveSourceEffect::AnswerRefused(SourceRefusal::NotOwner));
             return;
         }
         match &mut self.gate {
@@ -528,11 +543,11 @@ impl MoveSourceMachine {
             } if *gate_handoff == handoff_id => {
                 *progress = now;
                 self.cancel_again = None;
-                out.push(MoveSourceEffect::AnswerDone);
+                effects.push(MoveSourceEffect::AnswerDone);
             }
             Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
                 let current = self.target.as_ref().and_then(|t| t.handoff);
-                out.push(MoveSourceEffect::AnswerRefused(
+                effects.push(MoveSourceEffect::AnswerRefused(
                     SourceRefusal::OtherHandoff { current },
                 ));
             }
@@ -551,7 +566,9 @@ impl MoveSourceMachine {
         }
     }
 
-    fn tick(&mut self, now: MonoMs, out: &mut Vec<MoveSourceEffect>) {
+    /// Refuses an early Freeze that has waited too long, and proposes to cancel a handoff that
+    /// makes no progress.
+    fn tick(&mut self, now: MonoMs, effects: &mut Vec<MoveSourceEffect>) {
         if !self.owner {
             return;
         }
@@ -560,7 +577,7 @@ impl MoveSourceMachine {
             && now >= early.until
         {
             self.early = None;
-            out.push(MoveSourceEffect::FreezeRefused {
+            effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id: early.handoff_id,
                 refusal: SourceRefusal::NotYet {
                     applied: self.applied,
@@ -568,14 +585,14 @@ impl MoveSourceMachine {
             });
         }
 
-        if let Some((handoff_id, progress)) = self.handoff_progress()
-            && now.since(progress) >= self.freeze_ttl_ms
-            && self.cancel_again.is_none_or(|again| now >= again)
+        if let Some((handoff_id, last_progress)) = self.handoff_progress()
+            && now.since(last_progress) >= self.freeze_ttl_ms
+            && self.cancel_again.is_none_or(|retry_at| now >= retry_at)
         {
             // Whether appends are allowed does not change until the cancel or the ownership change
             // is applied here.
             self.cancel_again = Some(now.plus_ms(HANDOFF_CANCEL_RETRY_MS));
-            out.push(MoveSourceEffect::ProposeCancel { handoff_id });
+            effects.push(MoveSourceEffect::ProposeCancel { handoff_id });
         }
     }
 }

@@ -153,11 +153,12 @@ impl InboundMoveMachine {
     /// is unknown (rule R3). `assignment` is the currently applied one.
     pub fn resume_from_installed_copy(
         me: NodeId,
-        found: InstalledCopyAtStartup,
+        installed: InstalledCopyAtStartup,
         index: RaftIndex,
         assignment: Option<&Assignment>,
     ) -> Self {
-        let epoch = Epoch(found.copy.epoch.0.saturating_sub(1));
+        // The installed copy has the epoch after the source's.
+        let epoch = Epoch(installed.copy.epoch.0.saturating_sub(1));
         let placeholder = Assignment {
             owner: assignment.map_or_else(|| me.clone(), |a| a.owner.clone()),
             epoch,
@@ -168,16 +169,22 @@ impl InboundMoveMachine {
             born: Assignment::first_epoch(),
         };
 
-        let mut worker = Self::new(me, found.copy.key, found.mark.move_id, index, &placeholder);
+        let mut worker = Self::new(
+            me,
+            installed.copy.key,
+            installed.mark.move_id,
+            index,
+            &placeholder,
+        );
         worker.view = assignment.cloned();
         worker.attempt = Some(OwnershipAttempt {
-            handoff_id: found.mark.handoff_id,
+            handoff_id: installed.mark.handoff_id,
             promote: None,
             capture: None,
-            captured_end: found.end,
-            hwm: found.hwm,
+            captured_end: installed.end,
+            hwm: installed.hwm,
             freeze_asks: 0,
-            stage: if found.mark.is_captured() {
+            stage: if installed.mark.is_captured() {
                 CopyInstallStage::Captured
             } else {
                 CopyInstallStage::Installed
@@ -272,14 +279,14 @@ impl InboundMoveMachine {
 
     /// Takes one input and returns the effects to perform.
     pub fn step(&mut self, input: InboundMoveInput) -> Vec<InboundMoveEffect> {
-        let mut out = Vec::new();
+        let mut effects = Vec::new();
         if self.state == MoveWorkerState::Ended {
-            return out;
+            return effects;
         }
 
         match input {
             InboundMoveInput::AssignmentApplied { index, assignment } => {
-                self.assignment(index, assignment, &mut out);
+                self.assignment(index, assignment, &mut effects);
             }
             InboundMoveInput::OwnerDeadLongEnough { deaths } => self.dead = Some(deaths),
             InboundMoveInput::OwnerAlive => self.dead = None,
@@ -295,11 +302,11 @@ impl InboundMoveMachine {
                 self.replace_report(SourcePartitionReport::new(self.move_id, &manifest));
             }
             InboundMoveInput::RoundTripMeasured { us } => self.convergence.record_round_trip(us),
-            InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut out),
-            InboundMoveInput::Start => self.start(&mut out),
-            result => self.result(result, &mut out),
+            InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut effects),
+            InboundMoveInput::Start => self.start(&mut effects),
+            result => self.result(result, &mut effects),
         }
-        out
+        effects
     }
 
     /// Lets the high-watermark of an answer count for the gate of a forced promotion at once.
@@ -320,7 +327,7 @@ impl InboundMoveMachine {
         self.report = Some(report);
     }
 
-    fn start(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn start(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         if self.state != MoveWorkerState::New {
             return;
         }
@@ -332,11 +339,13 @@ impl InboundMoveMachine {
                     stage,
                     ..OwnershipAttempt::for_handoff(handoff_id)
                 });
-                self.begin_step(InboundMoveStep::Cancel, out);
+                self.begin_step(InboundMoveStep::Cancel, effects);
             }
-            (CopyInstallStage::Staged, None) => self.begin_step(InboundMoveStep::CheckLocal, out),
+            (CopyInstallStage::Staged, None) => {
+                self.begin_step(InboundMoveStep::CheckLocal, effects)
+            }
             (CopyInstallStage::Installed | CopyInstallStage::Captured, _) => {
-                self.begin_step(InboundMoveStep::AskFlip, out)
+                self.begin_step(InboundMoveStep::AskFlip, effects)
             }
         }
     }
@@ -381,11 +390,13 @@ impl InboundMoveMachine {
         revived || self.handoff_lost()
     }
 
+    /// Notes a newly applied assignment, and interrupts the running step if that has made it
+    /// pointless.
     fn assignment(
         &mut self,
         index: RaftIndex,
         assignment: Option<Assignment>,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         if index < self.view_index {
             return;
@@ -397,29 +408,29 @@ impl InboundMoveMachine {
             return;
         }
 
-        let stop = match self.state {
+        let should_interrupt = match self.state {
             MoveWorkerState::New | MoveWorkerState::Ended => false,
             MoveWorkerState::Busy(step) => {
-                let frozen = matches!(step, InboundMoveStep::Freeze | InboundMoveStep::Drain);
-                step.interruptible() && (self.move_is_over() || (frozen && self.handoff_lost()))
+                let is_frozen = matches!(step, InboundMoveStep::Freeze | InboundMoveStep::Drain);
+                step.interruptible() && (self.move_is_over() || (is_frozen && self.handoff_lost()))
             }
             MoveWorkerState::Pausing(step) => self.may_close_move(step),
         };
-        if stop {
+        if should_interrupt {
             self.interrupting = true;
-            out.push(InboundMoveEffect::Interrupt);
+            effects.push(InboundMoveEffect::Interrupt);
         }
     }
 
     /// Handles the result of the I/O operation that the state machine last requested.
-    fn result(&mut self, input: InboundMoveInput, out: &mut Vec<InboundMoveEffect>) {
+    fn result(&mut self, input: InboundMoveInput, effects: &mut Vec<InboundMoveEffect>) {
         self.interrupting = false;
         let step = match self.state {
             MoveWorkerState::Pausing(step) => {
                 if self.may_close_move(step) {
-                    self.close_move(out);
+                    self.close_move(effects);
                 } else {
-                    self.begin_step(step, out);
+                    self.begin_step(step, effects);
                 }
                 return;
             }
@@ -428,21 +439,21 @@ impl InboundMoveMachine {
         };
 
         if self.may_close_move(step) && step != InboundMoveStep::GiveUp {
-            self.close_move(out);
+            self.close_move(effects);
             return;
         }
 
         match step {
-            InboundMoveStep::GiveUp => self.clear_target_result(step, input, out),
+            InboundMoveStep::GiveUp => self.clear_target_result(step, input, effects),
             InboundMoveStep::CheckLocal
             | InboundMoveStep::OpenStaging
             | InboundMoveStep::SetAside
             | InboundMoveStep::Reset
-            | InboundMoveStep::Trim => self.local_result(step, input, out),
+            | InboundMoveStep::Trim => self.local_result(step, input, effects),
             InboundMoveStep::OpenSource
             | InboundMoveStep::CheckPrefixes
             | InboundMoveStep::Pass
-            | InboundMoveStep::Refresh => self.handle_catchup_result(step, input, out),
+            | InboundMoveStep::Refresh => self.handle_catchup_result(step, input, effects),
             InboundMoveStep::Prepare
             | InboundMoveStep::Begin
             | InboundMoveStep::AskHandoff
@@ -450,32 +461,33 @@ impl InboundMoveMachine {
             | InboundMoveStep::Freeze
             | InboundMoveStep::Drain
             | InboundMoveStep::Finish
-            | InboundMoveStep::Cancel => self.handle_handoff_result(step, input, out),
+            | InboundMoveStep::Cancel => self.handle_handoff_result(step, input, effects),
             InboundMoveStep::Flip
             | InboundMoveStep::AskFlip
             | InboundMoveStep::RollBack
             | InboundMoveStep::Serve
-            | InboundMoveStep::Close => self.handle_ownership_change_result(step, input, out),
+            | InboundMoveStep::Close => self.handle_ownership_change_result(step, input, effects),
         }
     }
 
+    /// Handles the result of a step that touches only this node's disk.
     fn local_result(
         &mut self,
         step: InboundMoveStep,
         input: InboundMoveInput,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         match input {
             InboundMoveInput::LocalClear => {
                 self.local_failures = 0;
-                self.begin_step(InboundMoveStep::OpenStaging, out);
+                self.begin_step(InboundMoveStep::OpenStaging, effects);
             }
             InboundMoveInput::LocalOccupied { copy } => {
                 let why = format!(
                     "this node still holds the copy of epoch {}; it is salvaged and reclaimed first",
                     copy.epoch
                 );
-                self.retry_local(InboundMoveStep::CheckLocal, why, out);
+                self.retry_local(InboundMoveStep::CheckLocal, why, effects);
             }
             InboundMoveInput::StagingReady { staged, report } => {
                 self.local_failures = 0;
@@ -487,19 +499,19 @@ impl InboundMoveMachine {
                     self.compared = false;
                     // A source report in memory is at least as new as the saved one.
                     if self.report.is_none() {
-                        self.report = report.filter(|t| t.move_id == self.move_id);
+                        self.report = report.filter(|saved| saved.move_id == self.move_id);
                     }
-                    self.begin_step(InboundMoveStep::OpenSource, out);
+                    self.begin_step(InboundMoveStep::OpenSource, effects);
                 } else {
                     if step != InboundMoveStep::Trim {
                         self.broken = false;
                         self.compared = true;
                     }
-                    self.compare_staged_with_source(out);
+                    self.compare_staged_with_source(effects);
                 }
             }
-            InboundMoveInput::Failed { why } => self.retry_local(step, why, out),
-            other => self.unexpected(step, &other, out),
+            InboundMoveInput::Failed { why } => self.retry_local(step, why, effects),
+            other => self.unexpected(step, &other, effects),
         }
     }
 
@@ -509,47 +521,47 @@ impl InboundMoveMachine {
         &mut self,
         step: InboundMoveStep,
         input: &InboundMoveInput,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         let why = format!("step {step:?} was answered with {input:?}");
-        self.retry_local(step, why, out);
+        self.retry_local(step, why, effects);
     }
 
-    fn pause(&mut self, then: InboundMoveStep, ms: u64, out: &mut Vec<InboundMoveEffect>) {
+    fn pause(&mut self, then: InboundMoveStep, ms: u64, effects: &mut Vec<InboundMoveEffect>) {
         self.state = MoveWorkerState::Pausing(then);
-        out.push(InboundMoveEffect::Wait { ms });
+        effects.push(InboundMoveEffect::Wait { ms });
     }
 
-    fn note_error(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
+    fn note_error(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
         self.progress.last_error = Some(why.clone());
-        out.push(InboundMoveEffect::Log(MoveLoggingEvent::Retrying { why }));
+        effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Retrying { why }));
     }
 
     fn retry_local(
         &mut self,
         step: InboundMoveStep,
         why: String,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
-        self.note_error(why, out);
+        self.note_error(why, effects);
         let ms = next_backoff_ms(LOCAL_FAILURE_BACKOFF_MS, &mut self.local_failures);
-        self.pause(step, ms, out);
+        self.pause(step, ms, effects);
     }
 
-    fn retry_leader(&mut self, step: InboundMoveStep, out: &mut Vec<InboundMoveEffect>) {
+    fn retry_leader(&mut self, step: InboundMoveStep, effects: &mut Vec<InboundMoveEffect>) {
         let ms = next_backoff_ms(LEADER_CALL_BACKOFF_MS, &mut self.leader_failures);
-        self.pause(step, ms, out);
+        self.pause(step, ms, effects);
     }
 
     /// Retries a few times on a full disk, then gives up the move so that the partition can go to a
     /// node with space.
-    fn no_room(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
-        self.note_error(why, out);
+    fn no_room(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
+        self.note_error(why, effects);
         if self.room_failures < DISK_FULL_RETRIES_MAX {
             let ms = next_backoff_ms(DISK_FULL_BACKOFF_MS, &mut self.room_failures);
-            self.pause(InboundMoveStep::OpenSource, ms, out);
+            self.pause(InboundMoveStep::OpenSource, ms, effects);
         } else {
-            self.begin_step(InboundMoveStep::GiveUp, out);
+            self.begin_step(InboundMoveStep::GiveUp, effects);
         }
     }
 
@@ -559,37 +571,37 @@ impl InboundMoveMachine {
         &mut self,
         step: InboundMoveStep,
         input: InboundMoveInput,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         match input {
             InboundMoveInput::Proposed(ProposeOutcome::Done { .. }) => {
                 self.outcome = MoveOutcome::NoRoom;
                 self.attempt = None;
-                self.begin_step(InboundMoveStep::Close, out);
+                self.begin_step(InboundMoveStep::Close, effects);
             }
-            InboundMoveInput::Proposed(_) if self.move_is_over() => self.close_move(out),
+            InboundMoveInput::Proposed(_) if self.move_is_over() => self.close_move(effects),
             InboundMoveInput::Proposed(_) => {
                 self.room_failures = 0;
-                self.retry_leader(InboundMoveStep::OpenSource, out);
+                self.retry_leader(InboundMoveStep::OpenSource, effects);
             }
-            other => self.unexpected(step, &other, out),
+            other => self.unexpected(step, &other, effects),
         }
     }
 
-    fn close_move(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn close_move(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.outcome = match &self.view {
             None => MoveOutcome::TopicGone,
             Some(a) if a.target.is_none() && a.epoch == self.epoch => MoveOutcome::Cancelled,
             Some(_) => MoveOutcome::Superseded,
         };
         self.attempt = None;
-        self.begin_step(InboundMoveStep::Close, out);
+        self.begin_step(InboundMoveStep::Close, effects);
     }
 
-    fn end(&mut self, outcome: MoveOutcome, out: &mut Vec<InboundMoveEffect>) {
+    fn end(&mut self, outcome: MoveOutcome, effects: &mut Vec<InboundMoveEffect>) {
         self.state = MoveWorkerState::Ended;
         self.outcome = outcome;
-        out.push(InboundMoveEffect::Done { outcome });
+        effects.push(InboundMoveEffect::Done { outcome });
     }
 }
 

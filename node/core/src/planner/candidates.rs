@@ -16,34 +16,39 @@ pub(super) fn largest_size_if_unconstrained(items: &VecDeque<MovablePartition>) 
 ///
 /// Among a topic's interchangeable partitions, the smallest is the cheapest on every target. So a
 /// node with thousands of them costs one visit per partition, not one per partition and target. The
-/// scan stops after `topics` topics if `largest` ([`largest_size_if_unconstrained`]) fits
+/// scan stops after `topics_left` topics if `largest` ([`largest_size_if_unconstrained`]) fits
 /// everywhere.
 pub(super) fn select_move_candidates(
     items: &VecDeque<MovablePartition>,
     largest: Option<u64>,
-    everywhere: Option<u64>,
-    mut topics: usize,
+    room_everywhere: Option<u64>,
+    mut topics_left: usize,
 ) -> (Vec<usize>, usize) {
-    let mut places = Vec::new();
+    let mut candidates = Vec::new();
     let mut smallest: Option<usize> = None;
-    for (place, item) in items.iter().enumerate() {
-        if smallest.is_some_and(|of| items[of].key.topic != item.key.topic) {
-            places.extend(smallest.take());
-            topics -= 1;
-            if topics == 0 && largest.is_some() && largest <= everywhere {
-                return (places, place);
+    for (index, item) in items.iter().enumerate() {
+        // A topic's partitions are adjacent, so the previous topic ends here.
+        if smallest.is_some_and(|smallest_index| items[smallest_index].key.topic != item.key.topic)
+        {
+            candidates.extend(smallest.take());
+            topics_left -= 1;
+            if topics_left == 0 && largest.is_some() && largest <= room_everywhere {
+                return (candidates, index);
             }
         }
 
-        if !item.interchangeable || everywhere.is_none_or(|room| item.bytes > room) {
-            places.push(place);
-        } else if topics > 0 && smallest.is_none_or(|of| item.bytes < items[of].bytes) {
-            smallest = Some(place);
+        // A partition with constraints, or one that may not fit, is always compared.
+        if !item.interchangeable || room_everywhere.is_none_or(|room| item.bytes > room) {
+            candidates.push(index);
+        } else if topics_left > 0
+            && smallest.is_none_or(|smallest_index| item.bytes < items[smallest_index].bytes)
+        {
+            smallest = Some(index);
         }
     }
 
-    places.extend(smallest);
-    (places, items.len())
+    candidates.extend(smallest);
+    (candidates, items.len())
 }
 
 #[cfg(test)]

@@ -59,36 +59,37 @@ fn sharing_nodes(view: &PlacementModel<'_>) -> (Vec<usize>, usize) {
 }
 
 impl Shares {
+    /// Works out each node's share; `None` if no node can receive.
     fn new(view: &PlacementModel<'_>) -> Option<Self> {
         if !view.receives.contains(&true) {
             return None;
         }
 
-        let count = view.nodes.len();
+        let node_count = view.nodes.len();
         let (mut receivers, total) = sharing_nodes(view);
         let floor = total / receivers.len().max(1);
         let ceilings = total % receivers.len().max(1);
 
         // Inbound partitions cannot leave yet. A node that they keep above the mean gets a
         // rounded-up share before fuller nodes that can shed.
-        let rank = |n: usize| {
-            let pinned = view.load[n].saturating_sub(view.movable[n].len());
-            (pinned > floor, view.load[n])
+        let rank = |node: usize| {
+            let pinned = view.load[node].saturating_sub(view.movable[node].len());
+            (pinned > floor, view.load[node])
         };
-        receivers.sort_by_key(|n| (Reverse(rank(*n)), *n));
-        let full: Vec<usize> = receivers
+        receivers.sort_by_key(|node| (Reverse(rank(*node)), *node));
+        let above_floor: Vec<usize> = receivers
             .iter()
             .copied()
-            .filter(|n| view.load[*n] > floor)
+            .filter(|node| view.load[*node] > floor)
             .collect();
 
         let mut shares = Self {
             floor,
-            has_share: vec![false; count],
-            has_ceiling: vec![false; count],
-            tied: vec![false; count],
+            has_share: vec![false; node_count],
+            has_ceiling: vec![false; node_count],
+            tied: vec![false; node_count],
             tied_down: 0,
-            spare_ceilings: ceilings.saturating_sub(full.len()),
+            spare_ceilings: ceilings.saturating_sub(above_floor.len()),
             comparisons: Cell::new(0),
             largest: view
                 .movable
@@ -96,27 +97,35 @@ impl Shares {
                 .map(largest_size_if_unconstrained)
                 .collect(),
         };
-        receivers.iter().for_each(|n| shares.has_share[*n] = true);
+        for &node in &receivers {
+            shares.has_share[node] = true;
+        }
 
-        if full.len() <= ceilings {
-            full.iter().for_each(|n| shares.has_ceiling[*n] = true);
+        if above_floor.len() <= ceilings {
+            for &node in &above_floor {
+                shares.has_ceiling[node] = true;
+            }
             return Some(shares);
         }
 
         // More nodes exceed the mean than there are rounded-up shares. The fullest nodes get those
         // shares, and ties are decided later.
-        let boundary = match ceilings {
-            0 => return Some(shares),
-            _ => rank(full[ceilings - 1]),
-        };
-        for node in full {
+        if ceilings == 0 {
+            return Some(shares);
+        }
+        let boundary = rank(above_floor[ceilings - 1]);
+        for node in above_floor {
             shares.has_ceiling[node] = rank(node) > boundary;
             shares.tied[node] = rank(node) == boundary;
         }
 
-        let certain = shares.has_ceiling.iter().filter(|k| **k).count();
-        let tied = shares.tied.iter().filter(|t| **t).count();
-        shares.tied_down = tied - (ceilings - certain);
+        let certain_count = shares
+            .has_ceiling
+            .iter()
+            .filter(|has_ceiling| **has_ceiling)
+            .count();
+        let tied_count = shares.tied.iter().filter(|is_tied| **is_tied).count();
+        shares.tied_down = tied_count - (ceilings - certain_count);
         Some(shares)
     }
 
@@ -205,8 +214,8 @@ pub(super) fn choose_rebalance_moves(
     };
 
     let mut steps = Vec::new();
-    let mut stuck = vec![false; view.nodes.len()];
-    let full = |shares: &Shares, steps: &[ChosenPartitionMove]| {
+    let mut is_stuck = vec![false; view.nodes.len()];
+    let is_pass_full = |shares: &Shares, steps: &[ChosenPartitionMove]| {
         steps.len() >= max_steps
             || (shares.comparisons.get() >= COMPARISONS_MAX && !steps.is_empty())
     };
@@ -215,49 +224,51 @@ pub(super) fn choose_rebalance_moves(
     // all slots of a pass. Draining nodes go first, because they have the least choice.
     loop {
         let mut sources: Vec<usize> = (0..view.nodes.len())
-            .filter(|n| !stuck[*n] && shares.surplus(view, *n) > 0)
+            .filter(|node| !is_stuck[*node] && shares.surplus(view, *node) > 0)
             .collect();
-        if sources.is_empty() || full(&shares, &steps) {
+        if sources.is_empty() || is_pass_full(&shares, &steps) {
             break;
         }
 
-        sources.sort_by_key(|n| view.receives[*n]);
+        sources.sort_by_key(|node| view.receives[*node]);
         if drains_first && !view.receives[sources[0]] {
-            sources.retain(|n| !view.receives[*n]);
+            sources.retain(|node| !view.receives[*node]);
         }
         for source in sources {
-            if full(&shares, &steps) {
+            if is_pass_full(&shares, &steps) {
                 break;
             }
-            stuck[source] = !shed_one(view, &mut shares, &mut steps, source);
+            is_stuck[source] = !shed_one(view, &mut shares, &mut steps, source);
         }
     }
 
-    while shares.tied_down > 0 && !full(&shares, &steps) {
+    // Only some of the tied nodes can keep the rounded-up share. Those with the cheapest moves give
+    // it up.
+    while shares.tied_down > 0 && !is_pass_full(&shares, &steps) {
         let ceiling = shares.floor + 1;
         let sources: Vec<usize> = (0..view.nodes.len())
-            .filter(|n| shares.tied[*n] && view.load[*n] == ceiling)
+            .filter(|node| shares.tied[*node] && view.load[*node] == ceiling)
             .collect();
-        let Some((place, target)) = best(view, &shares, &sources) else {
+        let Some((item_index, target)) = best(view, &shares, &sources) else {
             break;
         };
-        shares.tied[place.0] = false;
+        shares.tied[item_index.0] = false;
         shares.tied_down -= 1;
-        steps.push(take(view, &mut shares, place, target));
+        steps.push(take(view, &mut shares, item_index, target));
     }
 
-    let mut more = remaining_moves(view, &shares, &stuck);
-    if full(&shares, &steps) {
-        more.0 += shares.tied_down;
+    let mut remaining = remaining_moves(view, &shares, &is_stuck);
+    if is_pass_full(&shares, &steps) {
+        remaining.0 += shares.tied_down;
     }
-    note_stuck(view, &shares, &stuck, unplaceable);
+    note_stuck(view, &shares, &is_stuck, unplaceable);
     swap_targets(view, &mut steps);
 
-    let may_block_drain = (0..view.nodes.len()).any(|n| stuck[n] && !view.receives[n])
+    let may_block_drain = (0..view.nodes.len()).any(|node| is_stuck[node] && !view.receives[node])
         && steps.iter().any(|step| view.receives[step.item.owner]);
     ChosenRebalanceMoves {
         steps,
-        more,
+        more: remaining,
         may_block_drain,
     }
 }
@@ -289,25 +300,26 @@ fn shed_one(
     steps: &mut Vec<ChosenPartitionMove>,
     source: usize,
 ) -> bool {
-    let found = best(view, shares, &[source]);
-    if found.is_none() && !view.receives[source] {
-        if redirect_step(view, shares, steps, source, true) {
-            return true;
-        }
-
-        // A node that has not reported yet, as after a change of leader, may have space within its
-        // share.
-        let all_reported = (0..view.nodes.len())
-            .all(|node| !view.receives[node] || view.free_space_is_known(node));
-        return all_reported
-            && (overfill(view, shares, steps, source)
-                || redirect_step(view, shares, steps, source, false));
+    if let Some((item_index, target)) = best(view, shares, &[source]) {
+        steps.push(take(view, shares, item_index, target));
+        return true;
+    }
+    if view.receives[source] {
+        return false;
     }
 
-    if let Some((place, target)) = found {
-        steps.push(take(view, shares, place, target));
+    // A draining node has to become empty, so try harder: first within the shares, then beyond.
+    if redirect_step(view, shares, steps, source, true) {
+        return true;
     }
-    found.is_some()
+
+    // A node that has not reported yet, as after a change of leader, may have space within its
+    // share.
+    let all_reported =
+        (0..view.nodes.len()).all(|node| !view.receives[node] || view.free_space_is_known(node));
+    all_reported
+        && (overfill(view, shares, steps, source)
+            || redirect_step(view, shares, steps, source, false))
 }
 
 /// The cheapest partition move out of `sources`. For a draining source, [`Tightness`] ranks first.
@@ -317,54 +329,60 @@ fn best(
     sources: &[usize],
 ) -> Option<(ItemIndex, usize)> {
     let targets: Vec<usize> = (0..view.nodes.len())
-        .filter(|n| shares.is_below_share(view, *n))
+        .filter(|node| shares.is_below_share(view, *node))
         .collect();
     // The partition size that fits on every target; `None` if one has not reported.
-    let everywhere = targets
+    let room_everywhere = targets
         .iter()
         .map(|target| view.free_bytes_by_node_index(*target))
-        .min();
-    let everywhere = everywhere?;
+        .min()?;
 
-    let mut found: Option<((Tightness, Cost), ItemIndex, usize)> = None;
+    let mut best_move: Option<((Tightness, Cost), ItemIndex, usize)> = None;
     for source in sources {
         let items = &view.movable[*source];
-        let topics = if view.receives[*source] {
+        let topics_max = if view.receives[*source] {
             usize::MAX
         } else {
             DRAINED_TOPICS_MAX
         };
-        let (places, scanned) =
-            select_move_candidates(items, shares.largest[*source], everywhere, topics);
-        let pairs = places.len().saturating_mul(targets.len());
-        shares.count_comparisons(pairs.saturating_add(scanned / SCANNED_PER_COMPARISON));
+        let (candidates, scanned) =
+            select_move_candidates(items, shares.largest[*source], room_everywhere, topics_max);
+        let pair_count = candidates.len().saturating_mul(targets.len());
+        shares.count_comparisons(pair_count.saturating_add(scanned / SCANNED_PER_COMPARISON));
 
-        for place in places {
-            let item = &items[place];
-            let options: Vec<usize> = targets
+        for index in candidates {
+            let item = &items[index];
+            let fitting_targets: Vec<usize> = targets
                 .iter()
                 .copied()
                 .filter(|target| view.partition_fits_on_node(item, *target))
                 .collect();
-            let tightness = if view.receives[*source] || options.len() == targets.len() {
+            let tightness = if view.receives[*source] || fitting_targets.len() == targets.len() {
                 (targets.len(), Reverse(0))
             } else {
-                (options.len(), Reverse(item.bytes))
+                (fitting_targets.len(), Reverse(item.bytes))
             };
 
-            if found.as_ref().is_some_and(|(of, ..)| of.0 < tightness) {
+            // No cost can make up for a worse tightness.
+            if best_move
+                .as_ref()
+                .is_some_and(|((best_tightness, _), ..)| *best_tightness < tightness)
+            {
                 continue;
             }
-            for target in options {
-                let cost = (tightness, cost(view, item, target));
-                if found.as_ref().is_none_or(|(least, ..)| cost < *least) {
-                    found = Some((cost, (*source, place), target));
+            for target in fitting_targets {
+                let rank = (tightness, cost(view, item, target));
+                if best_move
+                    .as_ref()
+                    .is_none_or(|(best_rank, ..)| rank < *best_rank)
+                {
+                    best_move = Some((rank, (*source, index), target));
                 }
             }
         }
     }
 
-    found.map(|(_, place, target)| (place, target))
+    best_move.map(|(_, item_index, target)| (item_index, target))
 }
 
 fn cost(view: &PlacementModel<'_>, item: &MovablePartition, target: usize) -> Cost {
@@ -388,29 +406,29 @@ fn redirect_step(
     source: usize,
     within_share: bool,
 ) -> bool {
-    let places = view.movable[source].len().min(REDIRECT_MAX);
-    shares.count_comparisons(places.saturating_mul(steps.len()));
-    for place in 0..places {
-        let item = &view.movable[source][place];
-        let found = steps.iter().enumerate().find_map(|(at, step)| {
+    let item_count = view.movable[source].len().min(REDIRECT_MAX);
+    shares.count_comparisons(item_count.saturating_mul(steps.len()));
+    for item_index in 0..item_count {
+        let item = &view.movable[source][item_index];
+        let redirection = steps.iter().enumerate().find_map(|(step_index, step)| {
             if !view.fits_after_freeing_bytes(item, step.target, step.item.bytes) {
                 return None;
             }
-            let others = (0..view.nodes.len()).filter(|other| {
-                *other != step.target
-                    && (!within_share || shares.is_below_share(view, *other))
-                    && view.partition_fits_on_node(&step.item, *other)
+            let new_targets = (0..view.nodes.len()).filter(|new_target| {
+                *new_target != step.target
+                    && (!within_share || shares.is_below_share(view, *new_target))
+                    && view.partition_fits_on_node(&step.item, *new_target)
             });
-            let other = others.min_by_key(|other| view.load[*other])?;
-            Some((at, other))
+            let new_target = new_targets.min_by_key(|new_target| view.load[*new_target])?;
+            Some((step_index, new_target))
         });
 
-        if let Some((at, other)) = found {
-            let target = steps[at].target;
-            view.simulate_move(&steps[at].item, target, other);
-            steps[at].target = other;
-            shares.filled(view, other);
-            steps.push(take(view, shares, (source, place), target));
+        if let Some((step_index, new_target)) = redirection {
+            let target = steps[step_index].target;
+            view.simulate_move(&steps[step_index].item, target, new_target);
+            steps[step_index].target = new_target;
+            shares.filled(view, new_target);
+            steps.push(take(view, shares, (source, item_index), target));
             return true;
         }
     }
@@ -424,42 +442,40 @@ fn overfill(
     steps: &mut Vec<ChosenPartitionMove>,
     source: usize,
 ) -> bool {
-    let current: &PlacementModel<'_> = view;
-    let pairs = current.movable[source]
-        .len()
-        .saturating_mul(current.nodes.len());
+    let pairs = view.movable[source].len().saturating_mul(view.nodes.len());
     shares.count_comparisons(pairs);
 
-    let items = current.movable[source].iter().enumerate();
-    let found = items.flat_map(|(place, item)| {
-        let fits = (0..current.nodes.len())
-            .filter(move |target| current.partition_fits_on_node(item, *target));
-        fits.map(move |target| {
-            (
-                current.load[target],
-                cost(current, item, target),
-                place,
-                target,
-            )
-        })
-    });
+    // The least loaded target wins, and of its moves the cheapest.
+    let mut best_move = None;
+    for (item_index, item) in view.movable[source].iter().enumerate() {
+        for target in 0..view.nodes.len() {
+            if !view.partition_fits_on_node(item, target) {
+                continue;
+            }
+            let rank = (view.load[target], cost(view, item, target));
+            if best_move.is_none_or(|(best_rank, _, _)| rank < best_rank) {
+                best_move = Some((rank, item_index, target));
+            }
+        }
+    }
 
-    let Some((_, _, place, target)) = found.min() else {
+    let Some((_, item_index, target)) = best_move else {
         return false;
     };
-    steps.push(take(view, shares, (source, place), target));
+    steps.push(take(view, shares, (source, item_index), target));
     true
 }
 
+/// Moves a partition to `target` in the model, and returns that step.
 fn take(
     view: &mut PlacementModel<'_>,
     shares: &mut Shares,
-    (source, place): ItemIndex,
+    (source, item_index): ItemIndex,
     target: usize,
 ) -> ChosenPartitionMove {
     // Preserve the order, so that each topic's partitions stay together.
     let item = view.movable[source]
-        .remove(place)
+        .remove(item_index)
         .expect("it was found there");
     view.simulate_move(&item, source, target);
     shares.filled(view, target);
@@ -546,16 +562,17 @@ impl Unplaced {
                 node,
                 partitions: self.room,
                 largest: self.largest,
-                roomiest: roomiest.map(|(room, at)| (view.nodes[at].clone(), room)),
+                roomiest: roomiest.map(|(room, node_index)| (view.nodes[node_index].clone(), room)),
             });
         }
     }
 }
 
+/// Adds notes to the plan that say why the partitions of stuck nodes cannot move.
 fn note_stuck(
     view: &mut PlacementModel<'_>,
     shares: &Shares,
-    stuck: &[bool],
+    is_stuck: &[bool],
     unplaceable: Vec<MovablePartition>,
 ) {
     let mut unplaced: Vec<Unplaced> = Vec::new();
@@ -565,7 +582,7 @@ fn note_stuck(
         unplaced[item.owner].add(item.bytes, obstacle);
     }
 
-    for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
+    for node in (0..view.nodes.len()).filter(|node| is_stuck[*node]) {
         // Only movable partitions count: an inbound partition cannot leave yet, but does not lack a
         // target.
         let mut items: Vec<&MovablePartition> = view.movable[node].iter().collect();
@@ -588,25 +605,27 @@ fn note_stuck(
 fn swap_targets(view: &mut PlacementModel<'_>, steps: &mut [ChosenPartitionMove]) {
     for first in 0..steps.len() {
         for second in 0..steps.len() {
-            let a = steps[first].target;
-            let b = steps[second].target;
-            let meets = view.related_partitions_on(steps[first].item.key, a);
-            if meets == 0 {
+            let first_target = steps[first].target;
+            let second_target = steps[second].target;
+            let first_conflicts = view.related_partitions_on(steps[first].item.key, first_target);
+            if first_conflicts == 0 {
                 break;
             }
 
-            if a == b
-                || !view.partition_fits_on_node(&steps[first].item, b)
-                || !view.partition_fits_on_node(&steps[second].item, a)
+            if first_target == second_target
+                || !view.partition_fits_on_node(&steps[first].item, second_target)
+                || !view.partition_fits_on_node(&steps[second].item, first_target)
             {
                 continue;
             }
 
-            let before = meets + view.related_partitions_on(steps[second].item.key, b);
+            // Try the swap, and undo it unless it helps.
+            let conflicts_before =
+                first_conflicts + view.related_partitions_on(steps[second].item.key, second_target);
             swap(view, steps, first, second);
-            let after = view.related_partitions_on(steps[first].item.key, b)
-                + view.related_partitions_on(steps[second].item.key, a);
-            if after >= before {
+            let conflicts_after = view.related_partitions_on(steps[first].item.key, second_target)
+                + view.related_partitions_on(steps[second].item.key, first_target);
+            if conflicts_after >= conflicts_before {
                 swap(view, steps, first, second);
             }
         }

@@ -129,7 +129,11 @@ impl fmt::Display for NodeRemovalObstacle {
             Self::NoReceiver => f.write_str(
                 "no other living member takes partitions: start a node or cancel a decommission",
             ),
-            Self::Owned(n) => write!(f, "owns {}", count_with_noun(n, "partition", "partitions")),
+            Self::Owned(count) => write!(
+                f,
+                "owns {}",
+                count_with_noun(count, "partition", "partitions")
+            ),
             Self::Paused => f.write_str("is not drained while rebalancing is paused: resume it"),
             Self::NoRoom {
                 partitions,
@@ -143,10 +147,10 @@ impl fmt::Display for NodeRemovalObstacle {
                     count_with_noun(partitions, "partition", "partitions"),
                     HumanReadableBytes(*largest)
                 )?;
-                if let Some((at, room)) = roomiest {
+                if let Some((roomiest_node, room)) = roomiest {
                     write!(
                         f,
-                        ", the most room is {} on {at}",
+                        ", the most room is {} on {roomiest_node}",
                         HumanReadableBytes(*room)
                     )?;
                 }
@@ -157,20 +161,20 @@ impl fmt::Display for NodeRemovalObstacle {
                 "has {} waiting for {target}, whose disk hangs",
                 count_with_noun(partitions, "partition", "partitions")
             ),
-            Self::NoPlace(n) => write!(
+            Self::NoPlace(count) => write!(
                 f,
                 "has {} of which every other node still keeps an old copy",
-                count_with_noun(n, "partition", "partitions")
+                count_with_noun(count, "partition", "partitions")
             ),
-            Self::SizesUnreported(n) => write!(
+            Self::SizesUnreported(count) => write!(
                 f,
                 "has {} waiting until sizes and free space are reported to the leader",
-                count_with_noun(n, "partition", "partitions")
+                count_with_noun(count, "partition", "partitions")
             ),
-            Self::Inbound(n) => write!(
+            Self::Inbound(count) => write!(
                 f,
                 "{} moving to it",
-                count_with_noun(n, "partition is", "partitions are")
+                count_with_noun(count, "partition is", "partitions are")
             ),
             Self::InboundFromDead { node, moves } => write!(
                 f,
@@ -178,16 +182,16 @@ impl fmt::Display for NodeRemovalObstacle {
                  or give it up",
                 count_with_noun(moves, "partition is", "partitions are")
             ),
-            Self::EndedCopies(n) => write!(
+            Self::EndedCopies(count) => write!(
                 f,
                 "{} not reclaimed yet",
-                count_with_noun(n, "old copy is", "old copies are")
+                count_with_noun(count, "old copy is", "old copies are")
             ),
             Self::Unreported => f.write_str("has not yet reported what it holds"),
-            Self::Undispatched(n) => write!(
+            Self::Undispatched(count) => write!(
                 f,
                 "{} not delivered yet",
-                count_with_noun(n, "accepted record is", "accepted records are")
+                count_with_noun(count, "accepted record is", "accepted records are")
             ),
             Self::WaitingFor { node, records } => write!(
                 f,
@@ -195,10 +199,10 @@ impl fmt::Display for NodeRemovalObstacle {
                  give it up",
                 count_with_noun(records, "accepted record waits", "accepted records wait")
             ),
-            Self::HeldCopies(n) => write!(
+            Self::HeldCopies(count) => write!(
                 f,
                 "{} still on its disk",
-                count_with_noun(n, "old copy is", "old copies are")
+                count_with_noun(count, "old copy is", "old copies are")
             ),
             Self::Leader => f.write_str("leads; leadership is being moved away"),
             Self::LearnerFirst(id) => write!(f, "learner {id} is being made a voter first"),
@@ -230,84 +234,87 @@ pub fn list_node_removal_obstacles(
         return [NodeRemovalObstacle::NotMember].into();
     };
 
-    let mut holds = Vec::new();
+    let mut obstacles = Vec::new();
     if !member.draining {
-        holds.push(NodeRemovalObstacle::NotDraining);
+        obstacles.push(NodeRemovalObstacle::NotDraining);
     }
     if member.status == MemberStatus::Dead {
-        holds.push(NodeRemovalObstacle::Dead);
+        obstacles.push(NodeRemovalObstacle::Dead);
     }
 
-    let holdings = state.partition_counts(node);
-    if holdings.owned > 0 {
-        let others = state.members.keys().filter(|id| *id != node);
-        if !others
-            .into_iter()
-            .any(|id| state.can_receive_partitions(id))
-        {
-            holds.push(NodeRemovalObstacle::NoReceiver);
+    let counts = state.partition_counts(node);
+    if counts.owned > 0 {
+        let mut others = state.members.keys().filter(|id| *id != node);
+        if !others.any(|id| state.can_receive_partitions(id)) {
+            obstacles.push(NodeRemovalObstacle::NoReceiver);
         }
-        holds.push(NodeRemovalObstacle::Owned(holdings.owned));
+        obstacles.push(NodeRemovalObstacle::Owned(counts.owned));
         if state.rebalance_paused {
-            holds.push(NodeRemovalObstacle::Paused);
+            obstacles.push(NodeRemovalObstacle::Paused);
         }
         let notes = plan.map_or(&[][..], |plan| &plan.notes);
-        holds.extend(notes.iter().filter_map(|note| hold_for_note(node, note)));
+        obstacles.extend(
+            notes
+                .iter()
+                .filter_map(|note| obstacle_for_note(node, note)),
+        );
     }
 
     let from_dead = inbound_from_dead(state, node);
-    let living = holdings.inbound - from_dead.values().sum::<usize>();
-    if living > 0 {
-        holds.push(NodeRemovalObstacle::Inbound(living));
+    let from_living = counts.inbound - from_dead.values().sum::<usize>();
+    if from_living > 0 {
+        obstacles.push(NodeRemovalObstacle::Inbound(from_living));
     }
     let from_dead = from_dead.into_iter();
-    holds.extend(
+    obstacles.extend(
         from_dead.map(|(node, moves)| NodeRemovalObstacle::InboundFromDead { node, moves }),
     );
 
-    if holdings.ended > 0 {
-        holds.push(NodeRemovalObstacle::EndedCopies(holdings.ended));
+    if counts.ended > 0 {
+        obstacles.push(NodeRemovalObstacle::EndedCopies(counts.ended));
     }
 
     match report {
-        Some(report) => report_holds(state, report, &mut holds),
-        None if member.status == MemberStatus::Alive => holds.push(NodeRemovalObstacle::Unreported),
+        Some(report) => add_reported_obstacles(state, report, &mut obstacles),
+        None if member.status == MemberStatus::Alive => {
+            obstacles.push(NodeRemovalObstacle::Unreported)
+        }
         None => {}
     }
 
-    raft_holds(state, node, raft, &mut holds);
-    holds
+    add_raft_obstacles(state, node, raft, &mut obstacles);
+    obstacles
 }
 
 /// Converts a plan note about `node`'s unplaced partitions to an obstacle to the node's removal.
-fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> {
+fn obstacle_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> {
     match note {
         PlanNote::NoRoom {
-            node: of,
+            node: subject,
             partitions,
             largest,
             roomiest,
-        } if of == node => Some(NodeRemovalObstacle::NoRoom {
+        } if subject == node => Some(NodeRemovalObstacle::NoRoom {
             partitions: *partitions,
             largest: *largest,
             roomiest: roomiest.clone(),
         }),
         PlanNote::AwaitsDisk {
-            node: of,
+            node: subject,
             partitions,
             target,
-        } if of == node => Some(NodeRemovalObstacle::AwaitsDisk {
+        } if subject == node => Some(NodeRemovalObstacle::AwaitsDisk {
             partitions: *partitions,
             target: target.clone(),
         }),
         PlanNote::NoPlace {
-            node: of,
+            node: subject,
             partitions,
-        } if of == node => Some(NodeRemovalObstacle::NoPlace(*partitions)),
+        } if subject == node => Some(NodeRemovalObstacle::NoPlace(*partitions)),
         PlanNote::Unreported {
-            node: of,
+            node: subject,
             partitions,
-        } if of == node => Some(NodeRemovalObstacle::SizesUnreported(*partitions)),
+        } if subject == node => Some(NodeRemovalObstacle::SizesUnreported(*partitions)),
         _ => None,
     }
 }
@@ -324,23 +331,26 @@ fn inbound_from_dead(state: &MetaState, node: &NodeId) -> BTreeMap<NodeId, usize
     found
 }
 
-fn report_holds(
+/// Adds the obstacles that the node's own report shows.
+fn add_reported_obstacles(
     state: &MetaState,
     report: &RemainingDataReport,
-    holds: &mut Vec<NodeRemovalObstacle>,
+    obstacles: &mut Vec<NodeRemovalObstacle>,
 ) {
-    let waiting = report.waiting_for.iter();
-    let waiting = waiting.filter(|(id, _)| state.members.contains_key(id) && !state.is_alive(id));
-    let waiting: Vec<(&NodeId, &u64)> = waiting.collect();
-    let stuck: u64 = waiting.iter().map(|(_, records)| **records).sum();
+    // Records that wait for a dead member are listed apart, since waiting will not deliver them.
+    let dead_owners = report.waiting_for.iter();
+    let dead_owners =
+        dead_owners.filter(|(id, _)| state.members.contains_key(id) && !state.is_alive(id));
+    let dead_owners: Vec<(&NodeId, &u64)> = dead_owners.collect();
+    let records_for_dead: u64 = dead_owners.iter().map(|(_, records)| **records).sum();
 
-    if report.undispatched > stuck {
-        holds.push(NodeRemovalObstacle::Undispatched(
-            report.undispatched - stuck,
+    if report.undispatched > records_for_dead {
+        obstacles.push(NodeRemovalObstacle::Undispatched(
+            report.undispatched - records_for_dead,
         ));
     }
-    holds.extend(
-        waiting
+    obstacles.extend(
+        dead_owners
             .iter()
             .map(|(node, records)| NodeRemovalObstacle::WaitingFor {
                 node: (*node).clone(),
@@ -349,18 +359,19 @@ fn report_holds(
     );
 
     if report.held_copies > 0 {
-        holds.push(NodeRemovalObstacle::HeldCopies(report.held_copies));
+        obstacles.push(NodeRemovalObstacle::HeldCopies(report.held_copies));
     }
 }
 
-fn raft_holds(
+/// Adds the obstacles that the node's part in Raft causes.
+fn add_raft_obstacles(
     state: &MetaState,
     node: &NodeId,
     raft: RaftMembershipView<'_>,
-    holds: &mut Vec<NodeRemovalObstacle>,
+    obstacles: &mut Vec<NodeRemovalObstacle>,
 ) {
     if raft.leader == node {
-        holds.push(NodeRemovalObstacle::Leader);
+        obstacles.push(NodeRemovalObstacle::Leader);
     }
 
     if !raft.voters.contains(node) {
@@ -372,8 +383,8 @@ fn raft_holds(
             .iter()
             .find(|id| state.can_receive_partitions(id))
         {
-            Some(learner) => holds.push(NodeRemovalObstacle::LearnerFirst(learner.clone())),
-            None => holds.push(NodeRemovalObstacle::MinVoters {
+            Some(learner) => obstacles.push(NodeRemovalObstacle::LearnerFirst(learner.clone())),
+            None => obstacles.push(NodeRemovalObstacle::MinVoters {
                 voters: raft.voters.len(),
                 min: raft.min_voters,
             }),
@@ -381,11 +392,11 @@ fn raft_holds(
         return;
     }
 
-    let left = raft.voters.iter().filter(|id| *id != node);
-    let alive = left.filter(|id| state.is_alive(id)).count();
+    let other_voters = raft.voters.iter().filter(|id| *id != node);
+    let alive = other_voters.filter(|id| state.is_alive(id)).count();
     let needed = (raft.voters.len() - 1) / 2 + 1;
     if alive < needed {
-        holds.push(NodeRemovalObstacle::Quorum { alive, needed });
+        obstacles.push(NodeRemovalObstacle::Quorum { alive, needed });
     }
 }
 
@@ -466,30 +477,36 @@ pub fn blockers_needing_operator(
     holds: &[NodeRemovalObstacle],
     raft: RaftMembershipView<'_>,
 ) -> Vec<BlockerNeedingOperator> {
-    let staying = holds.iter().filter(|hold| hold.needs_operator()).cloned();
-    let mut blocks: Vec<BlockerNeedingOperator> =
-        staying.map(BlockerNeedingOperator::Hold).collect();
+    let lasting_obstacles = holds.iter().filter(|hold| hold.needs_operator()).cloned();
+    let mut blockers: Vec<BlockerNeedingOperator> = lasting_obstacles
+        .map(BlockerNeedingOperator::Hold)
+        .collect();
 
     let is_min_voters =
         |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::MinVoters { .. });
-    let drains = |id: &&NodeId| state.members.get(*id).is_some_and(|member| member.draining);
-    let others = raft.voters.iter().filter(|id| *id != node).filter(drains);
+    let is_draining = |id: &&NodeId| state.members.get(*id).is_some_and(|member| member.draining);
+    let others = raft
+        .voters
+        .iter()
+        .filter(|id| *id != node)
+        .filter(is_draining);
     let others: Vec<NodeId> = others.cloned().collect();
     if others.is_empty() || !raft.voters.contains(node) || holds.iter().any(is_min_voters) {
-        return blocks;
+        return blockers;
     }
 
-    let ready = raft
+    // A learner that is alive and not draining can take a voter's place.
+    let ready_learners = raft
         .learners
         .iter()
         .filter(|id| state.can_receive_partitions(id));
-    let left = (raft.voters.len() + ready.count()).saturating_sub(others.len() + 1);
+    let left = (raft.voters.len() + ready_learners.count()).saturating_sub(others.len() + 1);
     if left < raft.min_voters {
-        blocks.push(BlockerNeedingOperator::OtherDrains {
+        blockers.push(BlockerNeedingOperator::OtherDrains {
             others,
             left,
             min: raft.min_voters,
         });
     }
-    blocks
+    blockers
 }

@@ -251,6 +251,7 @@ pub fn plan_with_step_limit(
         // Balancing moves are normally planned together with drains, so that they can use the
         // concurrency that drains leave.
         let mut chosen = choose::choose_rebalance_moves(&mut view, max_steps, false);
+        // Plan again with the drains first, so that they get the disk space that they need.
         if chosen.may_block_drain {
             view = PlacementModel::new(state, disks);
             chosen = choose::choose_rebalance_moves(&mut view, max_steps, true);
@@ -306,9 +307,10 @@ fn emit(
             reason: step.reason,
             bytes: step.item.bytes,
         };
-        match !step.item.withheld && planned.take_slot(&mut plan.slots) {
-            true => plan.steps.push(planned),
-            false => plan.later.push(planned),
+        if !step.item.withheld && planned.take_slot(&mut plan.slots) {
+            plan.steps.push(planned);
+        } else {
+            plan.later.push(planned);
         }
     }
 }

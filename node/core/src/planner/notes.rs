@@ -183,8 +183,12 @@ impl fmt::Display for PlanNote {
                     HumanReadableBytes(*largest)
                 )?;
                 match roomiest {
-                    Some((at, room)) => {
-                        write!(f, "the most room is {} on {at}", HumanReadableBytes(*room))
+                    Some((roomiest_node, room)) => {
+                        write!(
+                            f,
+                            "the most room is {} on {roomiest_node}",
+                            HumanReadableBytes(*room)
+                        )
                     }
                     None => f.write_str("and there is no other node"),
                 }

@@ -51,12 +51,12 @@ impl DrainTotals {
         plan: &RebalancePlan,
         sizes: &BTreeMap<PartitionKey, u64>,
     ) -> Self {
-        let drains =
+        let is_draining =
             |id: &NodeId| id == node || state.members.get(id).is_some_and(|member| member.draining);
         let leaving = state
             .assignments()
-            .filter(|(_, assignment)| drains(&assignment.owner));
-        let leaving =
+            .filter(|(_, assignment)| is_draining(&assignment.owner));
+        let leaving_sizes =
             leaving.map(
                 |(key, assignment)| match partition_log_was_created(assignment) {
                     true => sizes.get(&key).copied(),
@@ -65,10 +65,10 @@ impl DrainTotals {
             );
 
         let steps = plan.steps.iter().chain(&plan.later);
-        let balancing = steps.filter(|step| !drains(&step.owner));
+        let balancing = steps.filter(|step| !is_draining(&step.owner));
 
         let mut totals = Self::default();
-        for size in leaving.chain(balancing.map(|step| Some(step.bytes))) {
+        for size in leaving_sizes.chain(balancing.map(|step| Some(step.bytes))) {
             totals.partitions += 1;
             totals.bytes = totals.bytes.saturating_add(size.unwrap_or(0));
             totals.unknown_sizes += usize::from(size.is_none());

@@ -60,22 +60,23 @@ pub fn judge_placement(
         // The planner has counted the room for its own moves, but its plan may be older than the
         // reports.
         let is_in_doubt = *manual || disks.condition(target) != DiskCondition::Good;
-        let refusal = is_in_doubt.then(|| refuse_unfit_target(state, disks, *key, target));
-
-        return refusal
-            .flatten()
-            .map_or(PlacementVerdict::Propose, PlacementVerdict::Refuse);
+        if is_in_doubt && let Some(refusal) = refuse_unfit_target(state, disks, *key, target) {
+            return PlacementVerdict::Refuse(refusal);
+        }
+        return PlacementVerdict::Propose;
     }
 
+    // Any other command picks its owners when it is applied, so it is told to avoid the nodes whose
+    // disks are worse than the best.
     let members = state.members.keys();
     let receivers = members.filter(|id| state.can_receive_partitions(id));
-    let best = receivers.clone().map(|id| disks.condition(id)).min();
-    if best == Some(DiskCondition::Hung) {
+    let best_condition = receivers.clone().map(|id| disks.condition(id)).min();
+    if best_condition == Some(DiskCondition::Hung) {
         return PlacementVerdict::AllDisksHang;
     }
 
-    let worse = receivers.filter(|id| Some(disks.condition(id)) > best);
-    let avoided: Vec<NodeId> = worse.cloned().collect();
+    let worse_receivers = receivers.filter(|id| Some(disks.condition(id)) > best_condition);
+    let avoided: Vec<NodeId> = worse_receivers.cloned().collect();
     if avoided.is_empty() {
         return PlacementVerdict::Propose;
     }

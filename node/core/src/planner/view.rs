@@ -87,29 +87,29 @@ pub(super) struct PlacementModel<'a> {
 impl<'a> PlacementModel<'a> {
     pub(super) fn new(state: &'a MetaState, disks: Option<ReportedDiskUsage<'a>>) -> Self {
         let nodes: Vec<&NodeId> = state.members.keys().collect();
-        let count = nodes.len();
-        let room = |id: &&NodeId| match disks {
+        let node_count = nodes.len();
+        let room_of = |id: &&NodeId| match disks {
             None => Some(u64::MAX),
             Some(disks) => {
                 let free = disks.free.get(*id)?;
                 Some(free.saturating_sub(MOVE_MIN_FREE_DISK_BYTES))
             }
         };
-        let condition =
+        let condition_of =
             |id: &&NodeId| disks.map_or(DiskCondition::Good, |disks| disks.condition(id));
 
         let mut view = Self {
-            condition: nodes.iter().map(condition).collect(),
+            condition: nodes.iter().map(condition_of).collect(),
             applied: state.applied,
             receives: nodes
                 .iter()
                 .map(|id| state.can_receive_partitions(id))
                 .collect(),
-            room: nodes.iter().map(room).collect(),
+            room: nodes.iter().map(room_of).collect(),
             disks,
             nodes,
-            load: vec![0; count],
-            movable: vec![VecDeque::new(); count],
+            load: vec![0; node_count],
+            movable: vec![VecDeque::new(); node_count],
             holders: Vec::new(),
             home: BTreeMap::new(),
             of_topic: BTreeMap::new(),
@@ -125,41 +125,41 @@ impl<'a> PlacementModel<'a> {
         }
         view.families(state);
 
-        let mut dead_owned = vec![0; count];
-        let mut dead_moving = vec![0; count];
+        let mut dead_owned = vec![0; node_count];
+        let mut dead_moving = vec![0; node_count];
         for (key, assignment) in state.assignments() {
             let size = view.partition_size_bytes(key, assignment);
             let bytes = size.unwrap_or(0);
             let owner = view.index(&assignment.owner);
-            let alive = state.is_alive(&assignment.owner);
+            let is_owner_alive = state.is_alive(&assignment.owner);
             match &assignment.target {
-                None if alive => view.may_move(key, assignment, owner, bytes, None),
+                None if is_owner_alive => view.may_move(key, assignment, owner, bytes, None),
                 None => {
                     dead_owned[owner] += 1;
                     view.count_at(key, owner, bytes, false);
                 }
-                Some(target) if alive => {
+                Some(target) if is_owner_alive => {
                     view.running(state, key, assignment, target, bytes);
                     if size.is_none() && !view.has_reported(&assignment.owner) {
                         // Without the size, the target's remaining room is unknown too. But if the
                         // owner has reported other sizes, this log does not open: the move is
                         // stalled and should not block other moves to its target.
-                        let to = view.index(&target.node);
-                        view.room[to] = None;
+                        let target_node = view.index(&target.node);
+                        view.room[target_node] = None;
                     }
                 }
                 Some(target) => {
                     dead_moving[owner] += 1;
                     // The move waits for its source (R14 leaves it alone). It uses no bandwidth, so
                     // it holds no slot.
-                    let to = view.index(&target.node);
-                    view.count_at(key, to, bytes, true);
+                    let target_node = view.index(&target.node);
+                    view.count_at(key, target_node, bytes, true);
                     view.dead_handoff(key, target, CancelReason::OwnerDead);
                 }
             }
         }
 
-        for node in 0..count {
+        for node in 0..node_count {
             view.note_node(node, dead_owned[node], dead_moving[node]);
         }
         view
@@ -253,9 +253,9 @@ impl<'a> PlacementModel<'a> {
         bytes: u64,
     ) {
         let owner = self.index(&assignment.owner);
-        let to = self.index(&target.node);
+        let target_node = self.index(&target.node);
         // A target whose disk has filled up ends the move itself. One that hangs cannot.
-        if self.receives[to] && !self.is_hung(to) {
+        if self.receives[target_node] && !self.is_hung(target_node) {
             let holder = MoveInSlot {
                 owner: assignment.owner.clone(),
                 target: target.node.clone(),
@@ -264,11 +264,11 @@ impl<'a> PlacementModel<'a> {
                     .unwrap_or(u64::MAX),
             };
             self.holders.push((key, holder));
-            self.count_at(key, to, bytes, true);
+            self.count_at(key, target_node, bytes, true);
             return;
         }
 
-        let reason = if self.receives[to] {
+        let reason = if self.receives[target_node] {
             CancelReason::TargetHangs
         } else if state
             .members
@@ -293,10 +293,13 @@ impl<'a> PlacementModel<'a> {
             return;
         }
 
+        // The move is stale, so the partition is planned anew from its owner.
         self.stale.push((key, target.clone(), reason));
         self.may_move(key, assignment, owner, bytes, Some(target));
     }
 
+    /// Counts a partition at its owner, and lists it as movable. `stale` is its running move, which
+    /// a new one would replace.
     fn may_move(
         &mut self,
         key: PartitionKey,
@@ -312,13 +315,16 @@ impl<'a> PlacementModel<'a> {
             .collect::<Vec<usize>>();
         let full = self.disks.into_iter().flat_map(|disks| {
             // The set is sorted by partition, then node, so a partition's pairs are adjacent.
-            let of = (key, NodeId(String::new()))..;
-            disks.full.range(of).take_while(move |(of, _)| *of == key)
+            let from_key = (key, NodeId(String::new()))..;
+            disks
+                .full
+                .range(from_key)
+                .take_while(move |(other_key, _)| *other_key == key)
         });
         let full = full.filter_map(|(_, id)| self.nodes.binary_search(&id).ok());
         let full: Vec<usize> = full.collect();
 
-        let related = self.parent.contains_key(&key) || self.children.contains_key(&key);
+        let has_relatives = self.parent.contains_key(&key) || self.children.contains_key(&key);
         let size_known = self.partition_size_bytes(key, assignment).is_some();
 
         self.count_at(key, owner, bytes, false);
@@ -326,13 +332,13 @@ impl<'a> PlacementModel<'a> {
             key,
             owner,
             epoch: assignment.epoch,
-            replaces: stale.map(|t| t.move_id),
-            withheld: stale.is_some_and(|t| t.handoff.is_some()),
+            replaces: stale.map(|target| target.move_id),
+            withheld: stale.is_some_and(|target| target.handoff.is_some()),
             bytes,
             size_known,
             interchangeable: size_known
                 && stale.is_none()
-                && !related
+                && !has_relatives
                 && barred.is_empty()
                 && full.is_empty(),
             barred,
@@ -411,8 +417,8 @@ impl<'a> PlacementModel<'a> {
             return PlacementObstacle::NoPlace;
         }
 
-        let unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
-        if !item.size_known || eligible.iter().any(unreported) {
+        let is_unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
+        if !item.size_known || eligible.iter().any(is_unreported) {
             return PlacementObstacle::Unreported;
         }
         if let Some(hung) = eligible.iter().find(|node| self.is_hung(**node)) {

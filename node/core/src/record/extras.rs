@@ -52,6 +52,7 @@ impl Extras {
         out: &mut Vec<u8>,
     ) {
         let start = out.len();
+        // The first byte has the flags, and the second the number of headers.
         out.extend([0, 0]);
 
         if let Some(at) = fields.at {
@@ -78,6 +79,7 @@ impl Extras {
             put_sized(value, out);
         }
 
+        // Empty extras take no bytes.
         if out[start..] == [0, 0] {
             out.truncate(start);
         }

@@ -90,44 +90,48 @@ impl ExtrasRef<'_> {
             return Err(InvalidExtras::DedupId(id.len()));
         }
 
-        let mut producers = (0, 0);
-        let mut own = (0, 0);
+        // The number of headers so far, and their bytes.
+        let mut producer_usage = (0, 0);
+        let mut reserved_usage = (0, 0);
         for (index, (name, value)) in self.raw_headers().enumerate() {
-            let shown = || String::from_utf8_lossy(&name[..name.len().min(NAME_MAX_BYTES)]).into();
+            let printable_name =
+                || String::from_utf8_lossy(&name[..name.len().min(NAME_MAX_BYTES)]).into();
             let is_text = name.iter().all(u8::is_ascii_graphic)
                 || str::from_utf8(name).is_ok_and(|name| !name.contains(char::is_control));
             if !is_text || !(1..=NAME_MAX_BYTES).contains(&name.len()) {
-                return Err(InvalidExtras::Name(shown()));
+                return Err(InvalidExtras::Name(printable_name()));
             }
 
             // Match the reserved prefix in any letter case: people and case-folding tools would
             // take such a header for Narad's.
-            let start = name.get(..RESERVED_HEADER_PREFIX.len()).unwrap_or_default();
-            let (used, (count_max, bytes_max)) = match sender {
-                _ if !start.eq_ignore_ascii_case(RESERVED_HEADER_PREFIX.as_bytes()) => {
-                    (&mut producers, HEADERS_MAX)
+            let prefix = name.get(..RESERVED_HEADER_PREFIX.len()).unwrap_or_default();
+            let ((count, bytes), (count_max, bytes_max)) = match sender {
+                _ if !prefix.eq_ignore_ascii_case(RESERVED_HEADER_PREFIX.as_bytes()) => {
+                    (&mut producer_usage, HEADERS_MAX)
                 }
-                Sender::Forwarder if start == RESERVED_HEADER_PREFIX.as_bytes() => {
-                    (&mut own, OWN_HEADERS_MAX)
+                Sender::Forwarder if prefix == RESERVED_HEADER_PREFIX.as_bytes() => {
+                    (&mut reserved_usage, OWN_HEADERS_MAX)
                 }
                 Sender::Forwarder | Sender::Producer => {
-                    return Err(InvalidExtras::Reserved(shown()));
+                    return Err(InvalidExtras::Reserved(printable_name()));
                 }
             };
 
-            *used = (used.0 + 1, used.1 + name.len() + value.len());
-            if used.0 > count_max {
+            *count += 1;
+            *bytes += name.len() + value.len();
+            if *count > count_max {
                 return Err(InvalidExtras::Count { limit: count_max });
-            } else if used.1 > bytes_max {
+            }
+            if *bytes > bytes_max {
                 return Err(InvalidExtras::Size {
-                    bytes: used.1,
+                    bytes: *bytes,
                     limit: bytes_max,
                 });
             }
 
             let mut earlier = self.raw_headers().take(index);
             if earlier.any(|(other, _)| other == name) {
-                return Err(InvalidExtras::Twice(shown()));
+                return Err(InvalidExtras::Twice(printable_name()));
             }
         }
 

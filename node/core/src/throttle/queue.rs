@@ -148,6 +148,7 @@ impl CopyIoDepthTuner {
             return false;
         };
 
+        // The higher depth has paid off, and stays.
         if reached >= trial.needed_bytes_per_s {
             self.longer_backoff = Backoff::new(DEPTH_INCREASE_BACKOFF_WINDOWS);
             if trial.below_floor {
@@ -164,12 +165,12 @@ impl CopyIoDepthTuner {
             // Copies are guaranteed half of their peak rate, and a disk with a high cost per
             // request needs far larger requests. A disk that was only briefly slow does not, and
             // may have recovered by the second step.
-            let longer = if trial.extended {
+            let longer_bytes = if trial.extended {
                 self.bytes * 4
             } else {
                 add_third(self.bytes)
             };
-            self.set_sufficient_depth(longer.min(BUSY_COPY_IN_FLIGHT_MAX_BYTES));
+            self.set_sufficient_depth(longer_bytes.min(BUSY_COPY_IN_FLIGHT_MAX_BYTES));
             self.trial = Some(Trial {
                 extended: true,
                 ..trial
@@ -177,13 +178,15 @@ impl CopyIoDepthTuner {
             return true;
         }
 
+        // The higher depth has gained too little, so return to the one before.
         self.bytes = trial.from_bytes;
         self.sufficient_bytes = self.sufficient_bytes.min(trial.from_bytes);
-        self.back_off_longer(if trial.below_floor {
+        let plateau_bytes = if trial.below_floor {
             trial.from_bytes
         } else {
             0
-        });
+        };
+        self.back_off_longer(plateau_bytes);
         true
     }
 

@@ -25,7 +25,7 @@ impl InboundMoveMachine {
         &mut self,
         step: InboundMoveStep,
         input: InboundMoveInput,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         match input {
             InboundMoveInput::SourceOpened {
@@ -40,63 +40,68 @@ impl InboundMoveMachine {
                 self.follows = false;
                 self.convergence.restart();
                 self.progress.tails.clear();
-                self.compare_staged_with_source(out);
+                self.compare_staged_with_source(effects);
             }
             InboundMoveInput::Refreshed {
                 manifest,
                 write_bytes_per_s,
             } if step == InboundMoveStep::Refresh => {
                 self.convergence.record_steering_declined();
-                self.refreshed(manifest, write_bytes_per_s, out);
+                self.refreshed(manifest, write_bytes_per_s, effects);
             }
             InboundMoveInput::Steered {
                 manifest,
                 write_bytes_per_s,
             } if step == InboundMoveStep::Refresh => {
-                self.refreshed(manifest, write_bytes_per_s, out)
+                self.refreshed(manifest, write_bytes_per_s, effects)
             }
             InboundMoveInput::PrefixesChecked { matching }
                 if step == InboundMoveStep::CheckPrefixes =>
             {
-                self.prefixes(&matching, out);
+                self.prefixes(&matching, effects);
             }
             InboundMoveInput::Copied {
                 staged,
                 bytes,
                 elapsed_us,
-            } if step == InboundMoveStep::Pass => self.pass_done(staged, bytes, elapsed_us, out),
+            } if step == InboundMoveStep::Pass => {
+                self.pass_done(staged, bytes, elapsed_us, effects)
+            }
             InboundMoveInput::CopyFailed { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
-                self.retry_source_or_promote(why, out);
+                self.retry_source_or_promote(why, effects);
             }
             InboundMoveInput::NoRoom { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
-                self.no_room(why, out);
+                self.no_room(why, effects);
             }
             // The local disk failed, so reopen the staging directory to learn what it holds.
             InboundMoveInput::Failed { why } if step == InboundMoveStep::Pass => {
-                self.retry_local(InboundMoveStep::OpenStaging, why, out);
+                self.retry_local(InboundMoveStep::OpenStaging, why, effects);
             }
-            InboundMoveInput::SourceUnreachable { why } => self.retry_source_or_promote(why, out),
+            InboundMoveInput::SourceUnreachable { why } => {
+                self.retry_source_or_promote(why, effects)
+            }
+            // The source no longer has the session, as after its restart.
             InboundMoveInput::SourceRefused(SourceRefusal::NoSession)
                 if step != InboundMoveStep::OpenSource =>
             {
-                self.begin_step(InboundMoveStep::OpenSource, out);
+                self.begin_step(InboundMoveStep::OpenSource, effects);
             }
             // The source applies a new move slightly after the target, so the first refusals are
             // not errors.
             InboundMoveInput::SourceRefused(SourceRefusal::NotYet { .. })
                 if self.source_failures < UNLOGGED_SOURCE_REFUSALS_MAX =>
             {
-                let ms = next_backoff_ms(MOVE_SOURCE_BACKOFF_MS, &mut self.source_failures);
-                self.pause(InboundMoveStep::OpenSource, ms, out);
+                let backoff_ms = next_backoff_ms(MOVE_SOURCE_BACKOFF_MS, &mut self.source_failures);
+                self.pause(InboundMoveStep::OpenSource, backoff_ms, effects);
             }
             InboundMoveInput::SourceRefused(refusal) => {
-                self.retry_source_or_promote(describe_source_refusal(&refusal), out);
+                self.retry_source_or_promote(describe_source_refusal(&refusal), effects);
             }
             // The operation was interrupted, but the move continues.
-            InboundMoveInput::Interrupted => self.begin_step(InboundMoveStep::OpenSource, out),
-            other => self.unexpected(step, &other, out),
+            InboundMoveInput::Interrupted => self.begin_step(InboundMoveStep::OpenSource, effects),
+            other => self.unexpected(step, &other, effects),
         }
     }
 
@@ -104,13 +109,13 @@ impl InboundMoveMachine {
         &mut self,
         manifest: Manifest,
         write_bytes_per_s: u64,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         self.progress.write_bytes_per_s = write_bytes_per_s;
         self.hear(manifest.hwm);
         self.manifest = manifest;
         self.source_failures = 0;
-        self.compare_staged_with_source(out);
+        self.compare_staged_with_source(effects);
     }
 
     /// The staged segments without those that were followed beyond the manifest, which can say
@@ -122,63 +127,63 @@ impl InboundMoveMachine {
     }
 
     /// Compares the staged bytes with a fresh manifest, and decides whether to extend them.
-    pub(super) fn compare_staged_with_source(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    pub(super) fn compare_staged_with_source(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         if self.broken {
-            self.reset(out);
+            self.reset(effects);
             return;
         }
         match staged::compare_with_source_manifest(&self.manifest, &self.staged_within_manifest()) {
             StagedCopyComparison::Diverged if self.compared => {
                 let why = "the staged copy differs from the source; it is copied again";
-                self.note_error(why.into(), out);
-                self.reset(out);
+                self.note_error(why.into(), effects);
+                self.reset(effects);
             }
             StagedCopyComparison::Diverged => self.set_aside(
                 staged::lost_or_changed_at_source(&self.manifest, &self.staged),
-                out,
+                effects,
             ),
-            StagedCopyComparison::Stale => self.begin_step(InboundMoveStep::Trim, out),
+            StagedCopyComparison::Stale => self.begin_step(InboundMoveStep::Trim, effects),
             StagedCopyComparison::Prefix { ask } if ask > 0 && !self.compared => {
-                self.begin_step(InboundMoveStep::CheckPrefixes, out);
+                self.begin_step(InboundMoveStep::CheckPrefixes, effects);
             }
-            StagedCopyComparison::Prefix { .. } => self.accept_manifest(out),
+            StagedCopyComparison::Prefix { .. } => self.accept_manifest(effects),
         }
     }
 
     /// Restarts the partition copy from its first byte.
-    fn reset(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn reset(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.decayed =
             staged::lost_or_changed_at_source(&self.manifest, &self.staged_within_manifest());
         self.report = None;
-        self.begin_step(InboundMoveStep::Reset, out);
+        self.begin_step(InboundMoveStep::Reset, effects);
     }
 
-    fn set_aside(&mut self, decayed: Vec<SegmentId>, out: &mut Vec<InboundMoveEffect>) {
+    fn set_aside(&mut self, decayed: Vec<SegmentId>, effects: &mut Vec<InboundMoveEffect>) {
         self.decayed = decayed;
         let why = "what an earlier copy staged is not the source's; it is kept aside";
-        self.note_error(why.into(), out);
+        self.note_error(why.into(), effects);
         self.report = None;
-        self.begin_step(InboundMoveStep::SetAside, out);
+        self.begin_step(InboundMoveStep::SetAside, effects);
     }
 
-    fn prefixes(&mut self, matching: &[SegmentId], out: &mut Vec<InboundMoveEffect>) {
+    fn prefixes(&mut self, matching: &[SegmentId], effects: &mut Vec<InboundMoveEffect>) {
         let asked = staged::prefixes_to_verify(&self.manifest, &self.staged);
         let mut others = asked
             .iter()
             .filter(|s| !matching.contains(&s.id))
             .peekable();
         if others.peek().is_none() {
-            self.accept_manifest(out);
+            self.accept_manifest(effects);
         } else {
             let sealed = others.filter(|s| staged::is_sealed_at_source(&self.manifest, s.id));
             let decayed = sealed.map(|s| s.id).collect();
-            self.set_aside(decayed, out);
+            self.set_aside(decayed, effects);
         }
     }
 
     /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides
     /// whether to copy another pass.
-    fn accept_manifest(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn accept_manifest(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.compared = true;
         self.replace_report(SourcePartitionReport::new(self.move_id, &self.manifest));
         let partition_bytes = self.manifest.total_bytes();
@@ -186,48 +191,48 @@ impl InboundMoveMachine {
 
         let tail = staged::bytes_left_to_copy(&self.manifest, &self.staged);
         self.progress.tails.push(tail);
-        self.log_pass(tail, out);
+        self.log_pass(tail, effects);
         match self.convergence.decide_copy_or_freeze(tail) {
-            CatchUpDecision::Continue => self.begin_step(InboundMoveStep::Pass, out),
+            CatchUpDecision::Continue => self.begin_step(InboundMoveStep::Pass, effects),
             CatchUpDecision::Steer { why } => {
                 // The source's response reports the count of uncopied bytes again, so avoid listing
                 // it twice.
                 self.progress.tails.pop();
-                out.push(InboundMoveEffect::Log(MoveLoggingEvent::Stalled {
+                effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Stalled {
                     tail,
                     why,
                 }));
-                self.begin_step(InboundMoveStep::Refresh, out);
+                self.begin_step(InboundMoveStep::Refresh, effects);
             }
             CatchUpDecision::Converged => {
                 self.ending = Some(Ok(()));
                 let lag_bound = self.convergence.max_lag_for_freeze();
-                out.push(InboundMoveEffect::Log(MoveLoggingEvent::Converged {
+                effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Converged {
                     tail,
                     lag_bound,
                 }));
-                self.prepare(out);
+                self.prepare(effects);
             }
             CatchUpDecision::NotConverged { why } => {
                 self.ending = Some(Err(why));
                 self.progress.stall = Some(why);
-                out.push(InboundMoveEffect::Log(MoveLoggingEvent::NotConverged {
+                effects.push(InboundMoveEffect::Log(MoveLoggingEvent::NotConverged {
                     tail,
                     why,
                 }));
-                self.prepare(out);
+                self.prepare(effects);
             }
         }
     }
 
-    fn prepare(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn prepare(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.attempt = None;
-        self.begin_step(InboundMoveStep::Prepare, out);
+        self.begin_step(InboundMoveStep::Prepare, effects);
     }
 
-    fn log_pass(&mut self, tail: u64, out: &mut Vec<InboundMoveEffect>) {
+    fn log_pass(&mut self, tail: u64, effects: &mut Vec<InboundMoveEffect>) {
         if let Some((bytes, elapsed_us)) = self.last_pass.take() {
-            out.push(InboundMoveEffect::Log(MoveLoggingEvent::Pass {
+            effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Pass {
                 pass: self.convergence.copy_pass_count(),
                 bytes,
                 elapsed_us,
@@ -241,7 +246,7 @@ impl InboundMoveMachine {
         staged: Vec<SegmentState>,
         bytes: u64,
         elapsed_us: u64,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         self.staged = staged;
         self.source_failures = 0;
@@ -256,58 +261,62 @@ impl InboundMoveMachine {
             == StagedCopyComparison::Diverged
         {
             let why = "a copied segment's digest is not the source's; it is copied again";
-            self.note_error(why.into(), out);
-            self.reset(out);
+            self.note_error(why.into(), effects);
+            self.reset(effects);
             return;
         }
 
-        self.begin_step(InboundMoveStep::Refresh, out);
+        self.begin_step(InboundMoveStep::Refresh, effects);
     }
 
     /// Handles a failed or refused call to the source: promotes if allowed, else retries.
     pub(super) fn retry_source_or_promote(
         &mut self,
         why: String,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
-        self.note_error(why, out);
-        if self.try_forced_promotion(out) {
+        self.note_error(why, effects);
+        if self.try_forced_promotion(effects) {
             return;
         }
         let ms = next_backoff_ms(MOVE_SOURCE_BACKOFF_MS, &mut self.source_failures);
-        self.pause(InboundMoveStep::OpenSource, ms, out);
+        self.pause(InboundMoveStep::OpenSource, ms, effects);
     }
 
     /// Begins a forced promotion if the target's conditions hold: the owner has been dead long
     /// enough, this move has reached the source, and the staged copy reaches every high-watermark
     /// that the source has reported.
-    pub(super) fn try_forced_promotion(&mut self, out: &mut Vec<InboundMoveEffect>) -> bool {
+    pub(super) fn try_forced_promotion(&mut self, effects: &mut Vec<InboundMoveEffect>) -> bool {
         let Some(deaths) = self.dead else {
             return false;
         };
         if self.broken {
             let why = "the owner is dead and the staged copy is known to differ from what it had";
-            self.note_error(why.into(), out);
+            self.note_error(why.into(), effects);
             return false;
         }
-        let Some(report) = self.report.as_ref().filter(|r| r.move_id == self.move_id) else {
+        let Some(report) = self
+            .report
+            .as_ref()
+            .filter(|report| report.move_id == self.move_id)
+        else {
             return false;
         };
 
-        let covered = staged::contiguous_end_offset(report.manifest.start, &self.staged);
-        let promoted_hwm = covered.and_then(|end| report.promoted_hwm(end));
-        let Some((staged_end, told_hwm)) = covered.zip(promoted_hwm) else {
+        let contiguous_end = staged::contiguous_end_offset(report.manifest.start, &self.staged);
+        let promoted_hwm = contiguous_end.and_then(|end| report.promoted_hwm(end));
+        let Some((staged_end, told_hwm)) = contiguous_end.zip(promoted_hwm) else {
             let why = format!(
                 "the owner is dead and the staged copy does not reach the high-watermark {} \
                  that it had reported; waiting for it to come back",
                 report.gate()
             );
-            self.note_error(why, out);
+            self.note_error(why, effects);
             return false;
         };
 
         let capture = report.capture_for_promotion(&self.staged, told_hwm);
-        out.push(InboundMoveEffect::Log(MoveLoggingEvent::Promoting {
+        effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Promoting {
             deaths,
             staged_end,
             told_hwm,
@@ -321,7 +330,7 @@ impl InboundMoveMachine {
             freeze_asks: 0,
             stage: CopyInstallStage::Staged,
         });
-        self.begin_step(InboundMoveStep::Prepare, out);
+        self.begin_step(InboundMoveStep::Prepare, effects);
         true
     }
 }

@@ -87,46 +87,47 @@ impl InboundMoveMachine {
         &mut self,
         step: InboundMoveStep,
         input: InboundMoveInput,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         match (step, input) {
             (InboundMoveStep::Prepare, InboundMoveInput::InstallPrepared) => {
                 self.local_failures = 0;
                 if self.attempt_lost() {
-                    self.abandon_attempt("the owner lives again".into(), out);
+                    self.abandon_attempt("the owner lives again".into(), effects);
                 } else if self.attempt.is_some() {
-                    self.install(out);
+                    // Only a forced promotion has an attempt this early, and it needs no handoff.
+                    self.install(effects);
                 } else {
-                    self.begin_step(InboundMoveStep::Begin, out);
+                    self.begin_step(InboundMoveStep::Begin, effects);
                 }
             }
             (InboundMoveStep::Prepare, InboundMoveInput::WaitedForPermit) => {
-                self.permit_wait_ended(out)
+                self.permit_wait_ended(effects)
             }
             (InboundMoveStep::Begin, InboundMoveInput::Proposed(outcome)) => {
-                self.begun(outcome, out)
+                self.begun(outcome, effects)
             }
             (InboundMoveStep::AskHandoff, InboundMoveInput::Barrier(confirmed)) => {
-                self.handoff_asked(confirmed, out);
+                self.handoff_asked(confirmed, effects);
             }
-            (InboundMoveStep::Install, InboundMoveInput::Installed) => self.installed(out),
+            (InboundMoveStep::Install, InboundMoveInput::Installed) => self.installed(effects),
             (InboundMoveStep::Freeze, InboundMoveInput::Frozen { capture }) => {
-                self.frozen(capture, out)
+                self.frozen(capture, effects)
             }
             (
                 InboundMoveStep::Freeze,
                 InboundMoveInput::SourceRefused(SourceRefusal::NotYet { .. }),
             ) => {
-                self.freeze_too_early(out);
+                self.freeze_too_early(effects);
             }
             (InboundMoveStep::Freeze, InboundMoveInput::SourceRefused(refusal)) => {
-                self.abandon_attempt(describe_source_refusal(&refusal), out);
+                self.abandon_attempt(describe_source_refusal(&refusal), effects);
             }
             (InboundMoveStep::Freeze, InboundMoveInput::SourceUnreachable { why }) => {
-                self.abandon_attempt(why, out)
+                self.abandon_attempt(why, effects)
             }
             (InboundMoveStep::Drain, InboundMoveInput::Copied { staged, .. }) => {
-                self.drained(staged, out)
+                self.drained(staged, effects)
             }
             (
                 InboundMoveStep::Drain,
@@ -134,68 +135,68 @@ impl InboundMoveMachine {
                 | InboundMoveInput::NoRoom { staged, why },
             ) => {
                 self.staged = staged;
-                self.abandon_attempt(why, out);
+                self.abandon_attempt(why, effects);
             }
             (InboundMoveStep::Freeze | InboundMoveStep::Drain, InboundMoveInput::Interrupted) => {
-                self.abandon_attempt("the handoff was cancelled".into(), out);
+                self.abandon_attempt("the handoff was cancelled".into(), effects);
             }
-            (InboundMoveStep::Finish, InboundMoveInput::Finished) => self.finished(out),
+            (InboundMoveStep::Finish, InboundMoveInput::Finished) => self.finished(effects),
             (InboundMoveStep::Finish, InboundMoveInput::Mismatch { why }) => {
                 self.broken = true;
                 self.report = None;
-                self.abandon_attempt(why, out);
+                self.abandon_attempt(why, effects);
             }
             (
                 InboundMoveStep::Install | InboundMoveStep::Drain | InboundMoveStep::Finish,
                 InboundMoveInput::Failed { why },
             ) => {
-                self.abandon_attempt(why, out);
+                self.abandon_attempt(why, effects);
             }
-            (InboundMoveStep::Cancel, InboundMoveInput::Proposed(_)) => self.cancelled(out),
+            (InboundMoveStep::Cancel, InboundMoveInput::Proposed(_)) => self.cancelled(effects),
             (InboundMoveStep::Prepare, InboundMoveInput::Failed { why }) => {
                 self.attempt = None;
                 self.ending = None;
-                self.retry_local(InboundMoveStep::OpenStaging, why, out);
+                self.retry_local(InboundMoveStep::OpenStaging, why, effects);
             }
-            (_, other) => self.unexpected(step, &other, out),
+            (_, other) => self.unexpected(step, &other, effects),
         }
     }
 
     /// Asks the source again how much is left to copy, since the log may have grown during the wait
     /// for a handoff permit. That is pointless if the source is dead or the catch-up did not
     /// converge.
-    fn permit_wait_ended(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn permit_wait_ended(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
-            self.begin_step(InboundMoveStep::Prepare, out);
+            self.begin_step(InboundMoveStep::Prepare, effects);
         } else {
             self.convergence.record_pause();
-            self.begin_step(InboundMoveStep::Refresh, out);
+            self.begin_step(InboundMoveStep::Refresh, effects);
         }
     }
 
-    fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<InboundMoveEffect>) {
+    fn begun(&mut self, outcome: ProposeOutcome, effects: &mut Vec<InboundMoveEffect>) {
         match outcome {
-            ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), out),
+            ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), effects),
             // The outcome is unknown, or an earlier proposal with a lost answer recorded the
             // handoff, or the move is over. A Raft read barrier shows which.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
-                self.begin_step(InboundMoveStep::AskHandoff, out);
+                self.begin_step(InboundMoveStep::AskHandoff, effects);
             }
             ProposeOutcome::NotProposed => {
                 self.note_error(
                     "no leader could be reached to record the handoff".into(),
-                    out,
+                    effects,
                 );
-                self.retry_leader(InboundMoveStep::Begin, out);
+                self.retry_leader(InboundMoveStep::Begin, effects);
             }
         }
     }
 
-    fn recorded(&mut self, handoff_id: HandoffId, out: &mut Vec<InboundMoveEffect>) {
+    fn recorded(&mut self, handoff_id: HandoffId, effects: &mut Vec<InboundMoveEffect>) {
         self.leader_failures = 0;
         self.progress.handoffs = self.progress.handoffs.saturating_add(1);
         self.attempt = Some(OwnershipAttempt::for_handoff(handoff_id));
-        self.install(out);
+        self.install(effects);
     }
 
     fn set_stage(&mut self, stage: CopyInstallStage) {
@@ -206,22 +207,22 @@ impl InboundMoveMachine {
 
     /// Marks the copy as installed first, because a rename that reports failure may have happened.
     /// The rollback checks.
-    fn install(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn install(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.set_stage(CopyInstallStage::Installed);
-        self.begin_step(InboundMoveStep::Install, out);
+        self.begin_step(InboundMoveStep::Install, effects);
     }
 
-    fn installed(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn installed(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         if self.move_is_over() || self.attempt_lost() {
-            self.abandon_attempt("the permission to flip is over".into(), out);
+            self.abandon_attempt("the permission to flip is over".into(), effects);
         } else if self.build_install_mark().handoff_id.is_some() {
-            self.begin_step(InboundMoveStep::Freeze, out);
+            self.begin_step(InboundMoveStep::Freeze, effects);
         } else {
-            self.begin_step(InboundMoveStep::Finish, out);
+            self.begin_step(InboundMoveStep::Finish, effects);
         }
     }
 
-    fn finished(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn finished(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.set_stage(CopyInstallStage::Captured);
         // No ownership change was proposed, yet this node may own the copy: it may have inherited
         // the partition from a forgotten owner, which ends the epoch as an ownership change would.
@@ -232,58 +233,58 @@ impl InboundMoveMachine {
             } else {
                 InboundMoveStep::Flip
             },
-            out,
+            effects,
         );
     }
 
     fn handoff_asked(
         &mut self,
         confirmed: Option<ConfirmedAssignment>,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         let Some(confirmed) = confirmed else {
-            self.retry_leader(InboundMoveStep::AskHandoff, out);
+            self.retry_leader(InboundMoveStep::AskHandoff, effects);
             return;
         };
 
         let target = confirmed
             .assignment
             .as_ref()
-            .filter(|a| a.epoch == self.epoch)
-            .and_then(|a| a.target.as_ref())
-            .filter(|t| t.node == self.me && t.move_id == self.move_id);
-        match target.map(|t| t.handoff) {
+            .filter(|assignment| assignment.epoch == self.epoch)
+            .and_then(|assignment| assignment.target.as_ref())
+            .filter(|running| running.node == self.me && running.move_id == self.move_id);
+        match target.map(|running| running.handoff) {
             // Only this worker begins handoffs of this move.
-            Some(Some(handoff_id)) => self.recorded(handoff_id, out),
+            Some(Some(handoff_id)) => self.recorded(handoff_id, effects),
             // The handoff is not recorded yet, or was refused because a node is dead. Time has
             // passed, so the tail is copied again first. If the lost proposal still arrives, the
             // next one is refused and leads back here.
             Some(None) => {
-                self.note_error("the handoff was not recorded".into(), out);
+                self.note_error("the handoff was not recorded".into(), effects);
                 // An owner that the leader considers dead never gets a handoff, even if it answers
                 // this node.
-                if !self.try_forced_promotion(out) {
-                    self.retry_leader(InboundMoveStep::OpenSource, out);
+                if !self.try_forced_promotion(effects) {
+                    self.retry_leader(InboundMoveStep::OpenSource, effects);
                 }
             }
             // The move is over; the applied metadata will show it here.
-            None => self.retry_leader(InboundMoveStep::AskHandoff, out),
+            None => self.retry_leader(InboundMoveStep::AskHandoff, effects),
         }
     }
 
-    fn freeze_too_early(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn freeze_too_early(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         let asks = self.attempt.as_mut().map_or(u32::MAX, |attempt| {
             attempt.freeze_asks += 1;
             attempt.freeze_asks
         });
         if asks >= FREEZE_REQUEST_ATTEMPTS_MAX || self.handoff_lost() {
-            self.abandon_attempt("the source has not applied the handoff".into(), out);
+            self.abandon_attempt("the source has not applied the handoff".into(), effects);
         } else {
-            self.pause(InboundMoveStep::Freeze, FREEZE_RETRY_MS, out);
+            self.pause(InboundMoveStep::Freeze, FREEZE_RETRY_MS, effects);
         }
     }
 
-    fn frozen(&mut self, capture: Manifest, out: &mut Vec<InboundMoveEffect>) {
+    fn frozen(&mut self, capture: Manifest, effects: &mut Vec<InboundMoveEffect>) {
         self.manifest = capture.clone();
         self.hear(capture.hwm);
         self.replace_report(SourcePartitionReport::new(self.move_id, &capture));
@@ -293,61 +294,63 @@ impl InboundMoveMachine {
             attempt.hwm = capture.hwm;
             attempt.capture = Some(capture);
         }
-        self.begin_step(InboundMoveStep::Drain, out);
+        self.begin_step(InboundMoveStep::Drain, effects);
     }
 
-    fn drained(&mut self, staged: Vec<SegmentState>, out: &mut Vec<InboundMoveEffect>) {
+    fn drained(&mut self, staged: Vec<SegmentState>, effects: &mut Vec<InboundMoveEffect>) {
         self.staged = staged;
         // Followed bytes beyond the capture show that the source appends again. The copy itself is
         // sound.
         if self.staged_within_manifest().len() < self.staged.len() {
-            self.abandon_attempt("the handoff is over at the source".into(), out);
+            self.abandon_attempt("the handoff is over at the source".into(), effects);
         } else {
-            self.begin_step(InboundMoveStep::Finish, out);
+            self.begin_step(InboundMoveStep::Finish, effects);
         }
     }
 
     /// Abandons this attempt: cancels its handoff, if any, and restarts the catch-up.
-    fn abandon_attempt(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
-        self.note_error(why, out);
+    fn abandon_attempt(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
+        self.note_error(why, effects);
         if self
             .attempt
             .as_ref()
             .is_some_and(|a| a.handoff_id.is_some())
         {
-            self.begin_step(InboundMoveStep::Cancel, out);
+            self.begin_step(InboundMoveStep::Cancel, effects);
         } else {
-            self.cancelled(out);
+            self.cancelled(effects);
         }
     }
 
     /// Continues after the cancel was proposed; if it was lost, the owner's timeout cancels the
     /// handoff. Backs off, so that repeated failures do not keep freezing the partition.
-    fn cancelled(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn cancelled(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         if self.copy_install_stage() != CopyInstallStage::Staged {
-            self.begin_step(InboundMoveStep::AskFlip, out);
+            self.begin_step(InboundMoveStep::AskFlip, effects);
             return;
         }
         self.attempt = None;
         self.ending = None;
         if !self.staging_open {
-            self.begin_step(InboundMoveStep::CheckLocal, out);
+            self.begin_step(InboundMoveStep::CheckLocal, effects);
             return;
         }
         let ms = next_backoff_ms(FAILED_HANDOFF_BACKOFF_MS, &mut self.handoff_failures);
-        self.pause(InboundMoveStep::OpenSource, ms, out);
+        self.pause(InboundMoveStep::OpenSource, ms, effects);
     }
 
     pub(super) fn handle_ownership_change_result(
         &mut self,
         step: InboundMoveStep,
         input: InboundMoveInput,
-        out: &mut Vec<InboundMoveEffect>,
+        effects: &mut Vec<InboundMoveEffect>,
     ) {
         match (step, input) {
             (InboundMoveStep::Flip, InboundMoveInput::Proposed(ProposeOutcome::Done { .. })) => {
-                self.begin_step(InboundMoveStep::Serve, out);
+                self.begin_step(InboundMoveStep::Serve, effects);
             }
+            // Only a read barrier shows for certain whether the flip, or an earlier one, has
+            // applied.
             (
                 InboundMoveStep::Flip,
                 InboundMoveInput::Proposed(
@@ -355,25 +358,25 @@ impl InboundMoveMachine {
                     | ProposeOutcome::Unknown
                     | ProposeOutcome::NotProposed,
                 ),
-            ) => self.begin_step(InboundMoveStep::AskFlip, out),
+            ) => self.begin_step(InboundMoveStep::AskFlip, effects),
             (InboundMoveStep::AskFlip, InboundMoveInput::Barrier(None)) => {
                 self.note_error(
                     "no leader could be reached to learn about the flip".into(),
-                    out,
+                    effects,
                 );
-                self.retry_leader(InboundMoveStep::AskFlip, out);
+                self.retry_leader(InboundMoveStep::AskFlip, effects);
             }
             (InboundMoveStep::AskFlip, InboundMoveInput::Barrier(Some(confirmed))) => {
-                self.flip_asked(&confirmed, out);
+                self.flip_asked(&confirmed, effects);
             }
-            (InboundMoveStep::RollBack, InboundMoveInput::RolledBack) => self.rolled_back(out),
+            (InboundMoveStep::RollBack, InboundMoveInput::RolledBack) => self.rolled_back(effects),
             (InboundMoveStep::Serve, InboundMoveInput::Serving) => {
                 self.outcome = MoveOutcome::Flipped;
-                self.begin_step(InboundMoveStep::Close, out);
+                self.begin_step(InboundMoveStep::Close, effects);
             }
             (InboundMoveStep::Close, _) => {
                 let outcome = self.outcome;
-                self.end(outcome, out);
+                self.end(outcome, effects);
             }
             (InboundMoveStep::RollBack, InboundMoveInput::Failed { why }) => {
                 // A copy inherited from a forgotten node cannot be rolled back, so re-read the
@@ -383,18 +386,22 @@ impl InboundMoveMachine {
                 } else {
                     step
                 };
-                self.retry_local(step, why, out);
+                self.retry_local(step, why, effects);
             }
             (InboundMoveStep::Serve, InboundMoveInput::Failed { why }) => {
                 // The partition may have moved on meanwhile, so check with the Raft leader before
                 // serving again.
-                self.retry_local(InboundMoveStep::AskFlip, why, out);
+                self.retry_local(InboundMoveStep::AskFlip, why, effects);
             }
-            (_, other) => self.unexpected(step, &other, out),
+            (_, other) => self.unexpected(step, &other, effects),
         }
     }
 
-    fn flip_asked(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<InboundMoveEffect>) {
+    fn flip_asked(
+        &mut self,
+        confirmed: &ConfirmedAssignment,
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
         let mark = match self.copy_install_stage() {
             CopyInstallStage::Captured => self.build_install_mark(),
             CopyInstallStage::Staged | CopyInstallStage::Installed => {
@@ -402,31 +409,35 @@ impl InboundMoveMachine {
             }
         };
         match ownership_change_outcome(confirmed, &self.me, self.next_epoch_copy_id(), mark) {
-            OwnershipChangeOutcome::Flipped => self.begin_step(InboundMoveStep::Serve, out),
+            OwnershipChangeOutcome::Flipped => self.begin_step(InboundMoveStep::Serve, effects),
             OwnershipChangeOutcome::FlippedAndEnded => {
                 self.outcome = MoveOutcome::FlippedAndEnded;
-                self.begin_step(InboundMoveStep::Close, out);
+                self.begin_step(InboundMoveStep::Close, effects);
             }
             OwnershipChangeOutcome::Refused | OwnershipChangeOutcome::TopicGone => {
                 self.view.clone_from(&confirmed.assignment);
-                self.begin_step(InboundMoveStep::RollBack, out);
+                self.begin_step(InboundMoveStep::RollBack, effects);
             }
-            OwnershipChangeOutcome::Open => self.flip_again(confirmed, out),
+            OwnershipChangeOutcome::Open => self.flip_again(confirmed, effects),
         }
     }
 
     /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it
     /// apply only once.
-    fn flip_again(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<InboundMoveEffect>) {
-        if let Some(view) = &confirmed.assignment {
-            self.from.clone_from(&view.owner);
+    fn flip_again(
+        &mut self,
+        confirmed: &ConfirmedAssignment,
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
+        if let Some(assignment) = &confirmed.assignment {
+            self.from.clone_from(&assignment.owner);
         }
 
-        let dead = confirmed
+        let current_death = confirmed
             .owner
             .filter(|liveness| liveness.status == MemberStatus::Dead)
             .map(|liveness| liveness.deaths);
-        let waited_out = self.dead;
+        let waited_out_death = self.dead;
         let Some(attempt) = &mut self.attempt else {
             return;
         };
@@ -434,31 +445,31 @@ impl InboundMoveMachine {
         if attempt.handoff_id.is_none() {
             // The copy was found installed, or the owner has died again. A forced promotion must
             // carry the owner's current death count, and wait the full delay first.
-            if dead.is_none() || dead != waited_out {
+            if current_death.is_none() || current_death != waited_out_death {
                 self.note_error(
                     "waiting until the owner has been dead for long enough".into(),
-                    out,
+                    effects,
                 );
-                self.retry_leader(InboundMoveStep::AskFlip, out);
+                self.retry_leader(InboundMoveStep::AskFlip, effects);
                 return;
             }
-            attempt.promote = dead;
+            attempt.promote = current_death;
         }
 
-        self.retry_leader(InboundMoveStep::Flip, out);
+        self.retry_leader(InboundMoveStep::Flip, effects);
     }
 
-    fn rolled_back(&mut self, out: &mut Vec<InboundMoveEffect>) {
+    fn rolled_back(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.local_failures = 0;
         self.attempt = None;
         self.ending = None;
         self.compared = false;
         self.staged.clear();
         if self.move_is_over() {
-            self.close_move(out);
+            self.close_move(effects);
             return;
         }
         let ms = next_backoff_ms(FAILED_HANDOFF_BACKOFF_MS, &mut self.handoff_failures);
-        self.pause(InboundMoveStep::OpenStaging, ms, out);
+        self.pause(InboundMoveStep::OpenStaging, ms, effects);
     }
 }

@@ -184,10 +184,14 @@ impl InboundMoveMachine {
             && step != InboundMoveStep::Close
     }
 
-    pub(super) fn begin_step(&mut self, step: InboundMoveStep, out: &mut Vec<InboundMoveEffect>) {
+    pub(super) fn begin_step(
+        &mut self,
+        step: InboundMoveStep,
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
         self.state = MoveWorkerState::Busy(step);
         let effect = self.effect_for_step(step);
-        out.push(effect);
+        effects.push(effect);
     }
 
     pub(super) fn effect_for_step(&self, step: InboundMoveStep) -> InboundMoveEffect {

@@ -49,18 +49,18 @@ pub fn ownership_change_outcome(
     copy: CopyId,
     mark: InstallMark,
 ) -> OwnershipChangeOutcome {
-    let Some(view) = &confirmed.assignment else {
+    let Some(assignment) = &confirmed.assignment else {
         return OwnershipChangeOutcome::TopicGone;
     };
 
-    if view.epoch == copy.epoch && view.owner == *me {
-        return if crate::reclaim::owner_may_open_copy(view, Some(mark)) {
+    if assignment.epoch == copy.epoch && assignment.owner == *me {
+        return if crate::reclaim::owner_may_open_copy(assignment, Some(mark)) {
             OwnershipChangeOutcome::Flipped
         } else {
             OwnershipChangeOutcome::Refused
         };
     }
-    if view
+    if assignment
         .ended
         .iter()
         .any(|ended| ended.epoch == copy.epoch && ended.owner == *me)
@@ -68,17 +68,19 @@ pub fn ownership_change_outcome(
         return OwnershipChangeOutcome::FlippedAndEnded;
     }
 
-    if view.epoch.next() != copy.epoch {
+    // The flip can still apply only from the epoch before the copy's, and while its move runs.
+    if assignment.epoch.next() != copy.epoch {
         return OwnershipChangeOutcome::Refused;
     }
-    let Some(target) = view
+    let Some(target) = assignment
         .target
         .as_ref()
-        .filter(|t| t.move_id == mark.move_id && t.node == *me)
+        .filter(|target| target.move_id == mark.move_id && target.node == *me)
     else {
         return OwnershipChangeOutcome::Refused;
     };
 
+    // An ordinary flip is valid only for the handoff under which the copy was installed.
     if mark.handoff_id.is_some() {
         return if target.handoff == mark.handoff_id {
             OwnershipChangeOutcome::Open
