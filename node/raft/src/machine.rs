@@ -128,33 +128,34 @@ impl RaftStateMachine<TypeConfig> for MachineAdaptor {
     {
         let mut answers = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
-            let id = entry.log_id;
+            let log_id = entry.log_id;
             let mut answer = Applied::default();
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => {
-                    let applied =
-                        self.machine
-                            .borrow_mut()
-                            .apply(id.index, term_of(&id), &proposal.0);
-                    match applied {
+                    let outcome = self.machine.borrow_mut().apply(
+                        log_id.index,
+                        term_of(&log_id),
+                        &proposal.0,
+                    );
+                    match outcome {
                         Ok(bytes) => answer = Applied(bytes),
                         Err(why) => {
-                            // What came before it counts.
+                            // The entries before this one are applied, so readers must see them.
                             self.publish();
-                            return Err(io::Error::other(format!("entry {}: {why}", id.index)));
+                            return Err(io::Error::other(format!("entry {}: {why}", log_id.index)));
                         }
                     }
                 }
                 EntryPayload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(id), membership);
+                    self.membership = StoredMembership::new(Some(log_id), membership);
                     self.machine
                         .borrow_mut()
                         .membership_changed(&MembershipView::from(&self.membership));
                 }
             }
 
-            self.last_applied = Some(id);
+            self.last_applied = Some(log_id);
             answers.extend(responder.map(|responder| (responder, answer)));
         }
 
@@ -182,8 +183,8 @@ impl RaftStateMachine<TypeConfig> for MachineAdaptor {
         // Durable before it is visible: Raft purges the log behind it.
         self.file.save(meta, &snapshot).await?;
 
-        let restored = self.machine.borrow_mut().restore(&snapshot);
-        restored
+        let outcome = self.machine.borrow_mut().restore(&snapshot);
+        outcome
             .map_err(|why| io::Error::other(format!("the snapshot cannot be restored: {why}")))?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

@@ -223,14 +223,15 @@ impl RaftNode {
             return Err(TransferError::NotVoter(to.to_owned()));
         }
 
-        let until = std::time::Instant::now() + limit;
+        let deadline = std::time::Instant::now() + limit;
         let mut watch = self.watch();
+        // Wait until the new leader has the whole log, which it needs to win the election.
         while self.lag(to) != Some(0) {
-            let more = GlommioRuntime::timeout_at(until, watch.changed()).await;
+            let progress = GlommioRuntime::timeout_at(deadline, watch.changed()).await;
             if !self.is_leader() {
                 return Err(TransferError::NotLeader);
             }
-            if more != Ok(true) {
+            if progress != Ok(true) {
                 return Err(TransferError::Behind {
                     id: to.to_owned(),
                     lag: self.lag(to),
@@ -238,24 +239,24 @@ impl RaftNode {
             }
         }
 
-        let told = self
+        let trigger_outcome = self
             .raft()
             .trigger()
             .transfer_leader(RaftNodeId::from(to))
             .await;
-        told.map_err(|error| TransferError::Fatal(error.to_string()))?;
+        trigger_outcome.map_err(|error| TransferError::Fatal(error.to_string()))?;
 
-        let taking = async {
-            let mut known = self.id().to_owned();
-            while let Some((leader, _)) = self.wait_leader_change(Some(&known)).await {
+        let takeover = async {
+            let mut known_leader = self.id().to_owned();
+            while let Some((leader, _)) = self.wait_leader_change(Some(&known_leader)).await {
                 if leader == to {
                     return true;
                 }
-                known = leader;
+                known_leader = leader;
             }
             false
         };
-        match GlommioRuntime::timeout_at(until, taking).await {
+        match GlommioRuntime::timeout_at(deadline, takeover).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(TransferError::Fatal(
                 self.fatal()

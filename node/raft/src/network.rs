@@ -174,7 +174,7 @@ impl PeerClient {
         } = &*self.shared;
         let addr = book.of(&self.target).unwrap_or_else(|| self.addr.clone());
         let call = transport.call(&self.target.0, &addr, RaftMessage { kind, body }, deadline);
-        // The transport is told the deadline; this keeps the promise if it does not.
+        // The timeout is enforced here too, in case the transport does not keep to it.
         let answer = GlommioRuntime::timeout(deadline, call)
             .await
             .unwrap_or(Err(TransportError::Timeout));
@@ -207,12 +207,12 @@ impl PeerClient {
     ) -> Call<A> {
         let client = self.clone();
         let call = GlommioRuntime::spawn(async move {
-            let sent = Instant::now();
+            let sent_at = Instant::now();
             let answer = client
                 .send(kind, body, action, client.shared.deadline)
                 .await;
             match &answer {
-                Ok(_) => client.warn_if_slow(Some(sent.elapsed())),
+                Ok(_) => client.warn_if_slow(Some(sent_at.elapsed())),
                 Err(RPCError::Timeout(_)) => client.warn_if_slow(None),
                 Err(_) => {}
             }
@@ -251,9 +251,9 @@ impl PeerClient {
         };
 
         loop {
-            let at = header.offset as usize;
-            let piece = &data[at..data.len().min(at + SNAPSHOT_CHUNK_BYTES)];
-            let body = encode_chunk(&header, piece);
+            let start = header.offset as usize;
+            let chunk = &data[start..data.len().min(start + SNAPSHOT_CHUNK_BYTES)];
+            let body = encode_chunk(&header, chunk);
             let answer = self
                 .send(
                     RaftMessageKind::SnapshotChunk,
@@ -263,13 +263,17 @@ impl PeerClient {
                 )
                 .await?;
 
-            match from_bytes(&answer)
-                .map_err(|error| RPCError::Network(NetworkError::new(&error)))?
-            {
+            let reply = from_bytes(&answer)
+                .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+            match reply {
                 ChunkReply::Done(response) => return Ok(Some(response)),
-                ChunkReply::Next(next) if next > header.offset && next <= header.total => {
-                    header.offset = next
+                ChunkReply::Next(next_offset)
+                    if next_offset > header.offset && next_offset <= header.total =>
+                {
+                    header.offset = next_offset
                 }
+                // An offset that does not advance, or lies beyond the end, counts as a lost session
+                // too.
                 ChunkReply::Next(_) | ChunkReply::Restart => return Ok(None),
             }
         }

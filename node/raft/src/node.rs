@@ -243,9 +243,9 @@ impl RaftNode {
         transport: Rc<dyn RaftTransport>,
     ) -> Result<RaftNode, StartError> {
         let config = Arc::new(options.config()?);
-        let opened = store::open(&options.dir, &options.node_id).await?;
+        let store = store::open(&options.dir, &options.node_id).await?;
         let (progress, applied) = watch::channel(None);
-        let adaptor = MachineAdaptor::new(machine.clone(), opened.snapshot, progress);
+        let adaptor = MachineAdaptor::new(machine.clone(), store.snapshot, progress);
 
         let id = RaftNodeId(options.node_id.clone());
         let book = AddressBook::default();
@@ -258,8 +258,8 @@ impl RaftNode {
             answers.clone(),
         );
 
-        let log = opened.log.clone();
-        let raft = Raft::new(id, config, network, opened.log, adaptor).await;
+        let log = store.log.clone();
+        let raft = Raft::new(id, config, network, store.log, adaptor).await;
         let raft = raft.map_err(|error| StartError::Raft {
             dir: options.dir.clone(),
             why: error.to_string(),
@@ -404,10 +404,11 @@ impl RaftNode {
             return Err(ProposeError::TooLarge(proposal.len()));
         }
         let room = self.inner.log.admit(proposal.len()).await;
+        // The room in the log stays reserved until this call returns.
         let _room = room.map_err(|error| ProposeError::NoRoom(error.to_string()))?;
 
-        let writing = self.inner.raft.client_write(Proposal(proposal));
-        let Ok(outcome) = GlommioRuntime::timeout(limit, writing).await else {
+        let write = self.inner.raft.client_write(Proposal(proposal));
+        let Ok(outcome) = GlommioRuntime::timeout(limit, write).await else {
             return Err(ProposeError::Unknown(format!(
                 "no majority answered within {} ms",
                 limit.as_millis()
@@ -415,7 +416,7 @@ impl RaftNode {
         };
 
         match outcome {
-            Ok(done) => Ok((done.log_id.index, done.data.0)),
+            Ok(response) => Ok((response.log_id.index, response.data.0)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(ProposeError::NotLeader {
                     leader: leader_at(forward),

@@ -64,6 +64,7 @@ impl RaftNode {
                 )?;
 
                 let turn = self.inner.append_turn.lock().await;
+                // A heartbeat writes no entries, so it needs no room in the log.
                 let room = match request.entries.is_empty() {
                     true => None,
                     false => Some(self.inner.log.admit(body.len()).await),
@@ -78,30 +79,36 @@ impl RaftNode {
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
             }
-            RaftMessageKind::Vote => Ok(to_bytes(
-                &raft.vote(from_bytes(&body)?).await.map_err(stopped)?,
-            )),
-            RaftMessageKind::PreVote => Ok(to_bytes(
-                &raft.pre_vote(from_bytes(&body)?).await.map_err(stopped)?,
-            )),
-            RaftMessageKind::TransferLeader => Ok(to_bytes(
-                &raft
+            RaftMessageKind::Vote => {
+                let answer = raft.vote(from_bytes(&body)?).await.map_err(stopped)?;
+                Ok(to_bytes(&answer))
+            }
+            RaftMessageKind::PreVote => {
+                let answer = raft.pre_vote(from_bytes(&body)?).await.map_err(stopped)?;
+                Ok(to_bytes(&answer))
+            }
+            RaftMessageKind::TransferLeader => {
+                let answer = raft
                     .handle_transfer_leader(from_bytes(&body)?)
                     .await
-                    .map_err(stopped)?,
-            )),
+                    .map_err(stopped)?;
+                Ok(to_bytes(&answer))
+            }
             RaftMessageKind::SnapshotChunk => {
                 let (header, data) = decode_chunk(&body)?;
                 Ok(to_bytes(&self.take_chunk(header, data).await?))
             }
-            RaftMessageKind::ReadIndex => Ok(to_bytes(&match self.leader_read_index().await {
-                Ok(index) => ReadIndexReply::Index(index),
-                Err(BarrierError::NotLeader { leader }) => ReadIndexReply::NotLeader(leader),
-                Err(BarrierError::Unconfirmed(why)) => ReadIndexReply::Unconfirmed(why),
-                Err(error @ (BarrierError::NotApplied { .. } | BarrierError::Stopped(_))) => {
-                    return Err(stopped(error));
-                }
-            })),
+            RaftMessageKind::ReadIndex => {
+                let reply = match self.leader_read_index().await {
+                    Ok(index) => ReadIndexReply::Index(index),
+                    Err(BarrierError::NotLeader { leader }) => ReadIndexReply::NotLeader(leader),
+                    Err(BarrierError::Unconfirmed(why)) => ReadIndexReply::Unconfirmed(why),
+                    Err(error @ (BarrierError::NotApplied { .. } | BarrierError::Stopped(_))) => {
+                        return Err(stopped(error));
+                    }
+                };
+                Ok(to_bytes(&reply))
+            }
         }
     }
 
@@ -110,27 +117,27 @@ impl RaftNode {
     fn check_committed(
         &self,
         vote: &Vote,
-        theirs: impl Iterator<Item = LogId>,
+        leader_log_ids: impl Iterator<Item = LogId>,
     ) -> Result<(), Unfit> {
         if let Some(unfit) = &*self.inner.unfit.borrow() {
             return Err(unfit.clone());
         }
 
-        let (known, committed) = {
+        let (own_vote, committed) = {
             let metrics = self.raft().metrics();
             let metrics = metrics.borrow_watched();
             (metrics.vote.clone(), metrics.local_committed)
         };
-        // A former leader: it is told so, and what it had may be anything.
-        let Some(committed) = committed.filter(|_| known <= *vote) else {
+        // A former leader's log may hold anything, and Raft refuses it for its vote anyway.
+        let Some(committed) = committed.filter(|_| own_vote <= *vote) else {
             return Ok(());
         };
 
-        for id in theirs.take_while(|id| id.index <= committed.index) {
-            let ours = self.inner.log.log_id_at(id.index);
-            // Terms never fall along a log, which tells about entries too that are purged here.
-            let later = term_of(&id) > term_of(&committed);
-            if later || ours.is_some_and(|ours| ours != id) {
+        for id in leader_log_ids.take_while(|id| id.index <= committed.index) {
+            let own_id = self.inner.log.log_id_at(id.index);
+            // Terms never fall along a log, so this check also covers entries that are purged here.
+            let has_later_term = term_of(&id) > term_of(&committed);
+            if has_later_term || own_id.is_some_and(|own_id| own_id != id) {
                 return Err(self.unfit(Unfit::Diverged(format!(
                     "the leader's log has term {} at index {}, where this node has a committed entry of another term \
                      (it knows entries up to term {}, index {} to be committed)",
@@ -154,15 +161,19 @@ impl RaftNode {
         slot.get_or_insert(unfit).clone()
     }
 
+    /// Adds a chunk to the arriving snapshot, and installs that once it is whole.
     async fn take_chunk(
         &self,
         header: ChunkHeader,
         data: &[u8],
     ) -> Result<ChunkReply, RaftHandleError> {
-        let known = self.raft().metrics().borrow_watched().vote.clone();
-        if known > header.vote {
+        let own_vote = self.raft().metrics().borrow_watched().vote.clone();
+        // The sender is a former leader, and learns that from the newer vote.
+        if own_vote > header.vote {
             self.arriving().take();
-            return Ok(ChunkReply::Done(SnapshotResponse::<TypeConfig>::new(known)));
+            return Ok(ChunkReply::Done(SnapshotResponse::<TypeConfig>::new(
+                own_vote,
+            )));
         }
 
         {
@@ -180,24 +191,25 @@ impl RaftNode {
                 return Ok(ChunkReply::Restart);
             };
 
-            let have = arriving.data.len() as u64;
-            if header.offset > have {
+            let expected_offset = arriving.data.len() as u64;
+            if header.offset > expected_offset {
                 return Ok(ChunkReply::Restart);
             }
-            if header.offset == have {
+            // A repeated chunk adds nothing.
+            if header.offset == expected_offset {
                 arriving.data.extend_from_slice(data);
             }
 
-            let have = arriving.data.len() as u64;
-            if have < header.total {
-                return Ok(ChunkReply::Next(have));
+            let received_bytes = arriving.data.len() as u64;
+            if received_bytes < header.total {
+                return Ok(ChunkReply::Next(received_bytes));
             }
         }
 
-        let Some(arrived) = self.arriving().take() else {
+        let Some(whole) = self.arriving().take() else {
             return Ok(ChunkReply::Restart);
         };
-        let found = crc32c::crc32c(&arrived.data);
+        let found = crc32c::crc32c(&whole.data);
         if found != header.crc {
             return Err(RaftHandleError::DamagedSnapshot {
                 found,
@@ -208,15 +220,12 @@ impl RaftNode {
         self.check_committed(&header.vote, header.meta.last_log_id.into_iter())?;
         let applied = self.raft().metrics().borrow_watched().last_applied;
         let applied = applied.map_or((0, 0), |id| (term_of(&id), id.index));
-        let checked = self
-            .machine()
-            .borrow()
-            .check_snapshot(&arrived.data, applied);
-        checked.map_err(|unfit| self.unfit(unfit))?;
+        let verdict = self.machine().borrow().check_snapshot(&whole.data, applied);
+        verdict.map_err(|unfit| self.unfit(unfit))?;
 
         let snapshot = Snapshot {
             meta: header.meta,
-            snapshot: arrived.data,
+            snapshot: whole.data,
         };
         let response = self
             .raft()

@@ -160,36 +160,37 @@ pub async fn replace_by_snapshot(
     rewrite: impl FnOnce(&Standing, &Contents) -> Result<Vec<u8>, String>,
 ) -> Result<(), RescueError> {
     let mut opened = store::open(dir, node_id).await?;
-    let done = async {
-        let before = read(&mut opened).await?;
-        if !before.members.contains(node_id) {
+    let outcome = async {
+        let standing = read(&mut opened).await?;
+        if !standing.members.contains(node_id) {
             return Err(RescueError::NotMember(node_id.to_owned()));
         }
 
         let contents = read_contents(&mut opened).await?;
-        let snapshot = rewrite(&before, &contents).map_err(RescueError::Unreadable)?;
+        let snapshot = rewrite(&standing, &contents).map_err(RescueError::Unreadable)?;
 
-        // The original has used the next terms, and another restore of this copy may have: equal
-        // ones would hide from a learner that its entries are others.
+        // The original cluster, or another restore of this copy, may have used the next terms. A
+        // random leap keeps a learner from taking their entries for this cluster's.
         let terms_ahead = rand::random_range(1 << 16..1 << 30);
-        let term = vote_for_self(&mut opened, node_id, &before, terms_ahead).await?;
-        let last = LogId::new_term_index(term, before.last_index + 1);
+        let term = vote_for_self(&mut opened, node_id, &standing, terms_ahead).await?;
+        let last_log_id = LogId::new_term_index(term, standing.last_index + 1);
         // The address follows with the node's registration.
         let membership = alone(node_id, RaftPeer::default());
         let meta = SnapshotMeta {
-            last_log_id: Some(last),
-            last_membership: StoredMembership::new(Some(last), membership),
+            last_log_id: Some(last_log_id),
+            last_membership: StoredMembership::new(Some(last_log_id), membership),
         };
 
         // The snapshot is durable before the purge: recovery refuses a log that is purged beyond
         // its snapshot.
         opened.snapshot.save(&meta, &snapshot).await?;
-        Ok(opened.log.purge(last).await?)
+        Ok(opened.log.purge(last_log_id).await?)
     }
     .await;
 
+    // The log is closed whether or not the rewrite has succeeded.
     opened.log.close().await?;
-    done
+    outcome
 }
 
 fn alone(node_id: &str, peer: RaftPeer) -> Membership<RaftNodeId, RaftPeer> {
@@ -213,33 +214,34 @@ async fn vote_for_self(
     Ok(term)
 }
 
+/// Appends the two entries that make this node the only voter: the note, and the membership.
 async fn add_entries(
     opened: &mut store::Opened,
     node_id: &str,
-    before: Standing,
+    standing: Standing,
     note: impl FnOnce(&Standing) -> Vec<u8>,
 ) -> Result<Standing, RescueError> {
-    let peer = before
+    let peer = standing
         .members
         .peer(node_id)
         .ok_or_else(|| RescueError::NotMember(node_id.to_owned()))?
         .clone();
 
-    let term = vote_for_self(opened, node_id, &before, 1).await?;
-    let at = |index| LogId::new_term_index(term, index);
+    let term = vote_for_self(opened, node_id, &standing, 1).await?;
+    let log_id = |index| LogId::new_term_index(term, index);
     // The note comes first, so a node that has applied any new entry knows of the replacement.
     let note = Entry::new(
-        at(before.last_index + 1),
-        EntryPayload::Normal(Proposal(note(&before))),
+        log_id(standing.last_index + 1),
+        EntryPayload::Normal(Proposal(note(&standing))),
     );
-    let membership = Entry::new_membership(at(before.last_index + 2), alone(node_id, peer));
+    let membership = Entry::new_membership(log_id(standing.last_index + 2), alone(node_id, peer));
 
     opened
         .log
         .blocking_append([note, membership])
         .await
         .map_err(std::io::Error::other)?;
-    Ok(before)
+    Ok(standing)
 }
 
 /// Makes a directory with an empty log whose node has voted for `leader` in `term`, so that it

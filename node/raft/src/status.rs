@@ -210,16 +210,19 @@ impl RaftNode {
     /// A read barrier on any node: the leader confirms itself after this call began, and what was
     /// committed then is applied here on return. Looks for the leader again until `limit` is over.
     pub async fn barrier(&self, limit: Duration) -> Result<u64, BarrierError> {
-        let until = Instant::now() + limit;
-        let mut hint = None;
+        let deadline = Instant::now() + limit;
+        let mut leader_hint = None;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let asked =
-                GlommioRuntime::timeout(left, self.index_from_leader(hint.take(), left)).await;
-            let error = match asked {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let outcome = GlommioRuntime::timeout(
+                time_left,
+                self.index_from_leader(leader_hint.take(), time_left),
+            )
+            .await;
+            let error = match outcome {
                 Ok(Ok(index)) => {
                     return self
-                        .wait_applied(index, until.saturating_duration_since(Instant::now()))
+                        .wait_applied(index, deadline.saturating_duration_since(Instant::now()))
                         .await;
                 }
                 Ok(Err(error @ BarrierError::Stopped(_))) => return Err(error),
@@ -228,15 +231,16 @@ impl RaftNode {
             };
 
             if let BarrierError::NotLeader { leader } = &error {
-                hint = leader.clone();
+                leader_hint = leader.clone();
             }
-            if Instant::now() + LEADER_RETRY >= until {
+            if Instant::now() + LEADER_RETRY >= deadline {
                 return Err(error);
             }
             GlommioRuntime::sleep(LEADER_RETRY).await;
         }
     }
 
+    /// Asks the leader, which may be this node, for the index that a barrier must wait for.
     async fn index_from_leader(
         &self,
         hint: Option<LeaderAt>,
@@ -261,9 +265,9 @@ impl RaftNode {
             }
         })?;
 
-        match from_bytes(&answer)
-            .map_err(|error| BarrierError::Unconfirmed(format!("{id} at {addr}: {error}")))?
-        {
+        let reply = from_bytes(&answer)
+            .map_err(|error| BarrierError::Unconfirmed(format!("{id} at {addr}: {error}")))?;
+        match reply {
             ReadIndexReply::Index(index) => Ok(index),
             ReadIndexReply::NotLeader(leader) => Err(BarrierError::NotLeader { leader }),
             ReadIndexReply::Unconfirmed(why) => Err(BarrierError::Unconfirmed(why)),

@@ -44,11 +44,15 @@ impl PeerAnswers {
     ) {
         let at = Instant::now();
         let mut peers = self.peers.borrow_mut();
-        match peers.get_mut(peer).filter(|known| known.vote == *vote) {
-            Some(known) => {
-                known.confirmed = known.confirmed.max(confirmed);
-                known.at = at;
+        match peers
+            .get_mut(peer)
+            .filter(|previous| previous.vote == *vote)
+        {
+            Some(previous) => {
+                previous.confirmed = previous.confirmed.max(confirmed);
+                previous.at = at;
             }
+            // What the peer confirmed under another vote does not carry over.
             None => {
                 let vote = vote.clone();
                 peers.insert(

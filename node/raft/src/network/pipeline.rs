@@ -91,10 +91,11 @@ impl Append {
                 "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets no \
                  entries until it is started once with --restored"
             );
-            let lost = format!("{node} lost Raft entries that it had confirmed");
-            return Err(RPCError::Unreachable(Unreachable::from_string(lost)));
+            let message = format!("{node} lost Raft entries that it had confirmed");
+            return Err(RPCError::Unreachable(Unreachable::from_string(message)));
         }
 
+        // Raft must not take the entries that were left out of the message for accepted.
         let answer = match answer {
             Response::Success if self.shortened => {
                 Response::PartialSuccess(last_log_id(&self.request))
@@ -104,7 +105,7 @@ impl Append {
 
         let confirmed = match answer {
             Response::Success => last_log_id(&self.request),
-            Response::PartialSuccess(upto) => upto,
+            Response::PartialSuccess(last_accepted) => last_accepted,
             Response::Conflict => None,
             Response::HigherVote(_) => return Ok(answer),
         };
@@ -142,6 +143,7 @@ struct Pipeline<'a, S> {
 }
 
 impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
+    /// Sends requests as they come, until the oldest append in flight is answered.
     async fn next_answer(&mut self) -> Option<Rpc<StreamAppendResult<TypeConfig>>> {
         loop {
             let answer = match self.next_event().await? {
@@ -150,12 +152,14 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
                     self.send(request);
                     continue;
                 }
+                // Raft has no more requests, but those in flight are still answered.
                 Either::Right(None) => {
                     self.requests = None;
                     continue;
                 }
             };
 
+            // This append may only have overtaken an earlier one, which is no real conflict.
             if matches!(answer, Ok(Response::Conflict)) && self.in_flight[0].overlaps {
                 self.send_again();
                 continue;
@@ -170,6 +174,7 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
                     self.nearby_until = append.sent + NEARBY_MEMORY;
                 }
             } else {
+                // Raft gets no answer after the first that is no full success.
                 self.requests = None;
                 self.in_flight.clear();
             }

@@ -38,28 +38,29 @@ impl SlowLinks {
     pub(super) fn record(
         &mut self,
         peer: &RaftNodeId,
-        took: Option<Duration>,
+        round_trip: Option<Duration>,
         now: Instant,
     ) -> Option<String> {
-        if took.is_some_and(|took| took < self.heartbeat) {
+        if round_trip.is_some_and(|round_trip| round_trip < self.heartbeat) {
             self.late.remove(peer);
             return None;
         }
 
-        let late = self.late.entry(peer.clone()).or_insert(LateCalls {
+        let late_calls = self.late.entry(peer.clone()).or_insert(LateCalls {
             since: now,
             count: 0,
             fastest: None,
         });
-        late.count += 1;
-        late.fastest = late.fastest.into_iter().chain(took).min();
-        if late.count < SLOW_LINK_CALLS || now - late.since < 2 * self.election_min {
+        late_calls.count += 1;
+        late_calls.fastest = late_calls.fastest.into_iter().chain(round_trip).min();
+        // A few late calls, or a short spell of them, do not show a slow link.
+        if late_calls.count < SLOW_LINK_CALLS || now - late_calls.since < 2 * self.election_min {
             return None;
         }
 
         let fastest = self.late.remove(peer)?.fastest;
         self.warned
-            .retain(|_, at| now - *at < SLOW_LINK_WARNING_PAUSE);
+            .retain(|_, warned_at| now - *warned_at < SLOW_LINK_WARNING_PAUSE);
         if self.warned.contains_key(peer) {
             return None;
         }

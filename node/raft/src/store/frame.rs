@@ -186,32 +186,34 @@ pub(super) fn scan(
     header: SegmentHeader,
     mut visit: impl FnMut(usize, Frame<'_>),
 ) -> (usize, ScanEnd) {
-    let mut at = HEADER_BYTES;
+    let mut offset = HEADER_BYTES;
     let mut index = Some(header.first_index);
     while let Some(frame) =
-        frame_at(bytes, at, header.segment_id).filter(|frame| Some(frame.index) == index)
+        frame_at(bytes, offset, header.segment_id).filter(|frame| Some(frame.index) == index)
     {
-        let next = at + frame_bytes(frame.payload.len());
-        visit(at, frame);
-        at = next;
+        let next_offset = offset + frame_bytes(frame.payload.len());
+        visit(offset, frame);
+        offset = next_offset;
         index = index.and_then(|index| index.checked_add(1));
     }
 
-    let rest = bytes.get(at..).unwrap_or_default();
+    let rest = bytes.get(offset..).unwrap_or_default();
     if rest.iter().all(|byte| *byte == 0) {
-        return (at, ScanEnd::Clean);
+        return (offset, ScanEnd::Clean);
     }
 
-    let mut probe = at + FRAME_ALIGN;
+    // Something follows that is not the next frame. It is a torn write, unless a later frame shows
+    // that this place was durable once.
+    let mut probe = offset + FRAME_ALIGN;
     while probe < bytes.len() {
         if let Some(frame) = frame_at(bytes, probe, header.segment_id)
-            && frame.durable_end > at as u64
+            && frame.durable_end > offset as u64
         {
-            return (at, ScanEnd::Hole { witness: probe });
+            return (offset, ScanEnd::Hole { witness: probe });
         }
         probe += FRAME_ALIGN;
     }
-    (at, ScanEnd::Torn)
+    (offset, ScanEnd::Torn)
 }
 
 #[cfg(test)]

@@ -28,32 +28,33 @@ fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
     let crc = header_crc(&out[..HEADER_BYTES]);
     put(&mut out, 12, crc);
 
-    let word = |out: &[u8], at: usize| {
-        out[at..]
+    let u64_at = |out: &[u8], offset: usize| {
+        out[offset..]
             .first_chunk()
             .map_or(0, |b| u64::from_le_bytes(*b))
     };
-    let first_index = word(&out, 16);
-    let id = word(&out, 24);
-    let mut at = HEADER_BYTES;
+    let first_index = u64_at(&out, 16);
+    let segment_id = u64_at(&out, 24);
+    let mut offset = HEADER_BYTES;
     let mut index = first_index;
-    while at + FRAME_HEADER_BYTES <= out.len() {
-        let len = word(&out, at) as u32;
-        let from = at + FRAME_HEADER_BYTES;
-        let Some(payload) = out.get(from..from.saturating_add(len as usize)) else {
-            at += FRAME_ALIGN;
+    while offset + FRAME_HEADER_BYTES <= out.len() {
+        let len = u64_at(&out, offset) as u32;
+        let payload_start = offset + FRAME_HEADER_BYTES;
+        let Some(payload) = out.get(payload_start..payload_start.saturating_add(len as usize))
+        else {
+            offset += FRAME_ALIGN;
             continue;
         };
         if len == 0 {
-            at += FRAME_ALIGN;
+            offset += FRAME_ALIGN;
             continue;
         }
 
         let payload = payload.to_vec();
-        out[at + 8..at + 16].copy_from_slice(&index.to_le_bytes());
-        let crc = frame_crc(id, len, &out[at + 8..from], &payload);
-        put(&mut out, at + 4, crc);
-        at += frame_bytes(payload.len());
+        out[offset + 8..offset + 16].copy_from_slice(&index.to_le_bytes());
+        let crc = frame_crc(segment_id, len, &out[offset + 8..payload_start], &payload);
+        put(&mut out, offset + 4, crc);
+        offset += frame_bytes(payload.len());
         index = index.wrapping_add(1);
     }
     out
@@ -65,28 +66,34 @@ fn check_segment(bytes: &[u8]) {
     };
     assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
 
-    let mut behind = HEADER_BYTES;
-    let mut next = Some(header.first_index);
-    let (end, how) = scan(bytes, header, |at, frame| {
-        assert_eq!((at, Some(frame.index)), (behind, next));
-        next = frame.index.checked_add(1);
+    let mut expected_offset = HEADER_BYTES;
+    let mut expected_index = Some(header.first_index);
+    let (end, scan_end) = scan(bytes, header, |offset, frame| {
+        assert_eq!(
+            (offset, Some(frame.index)),
+            (expected_offset, expected_index)
+        );
+        expected_index = frame.index.checked_add(1);
 
-        let mut again = Vec::new();
+        let mut rewritten = Vec::new();
         push_frame(
-            &mut again,
+            &mut rewritten,
             header.segment_id,
             frame.index,
             frame.durable_end,
             frame.payload,
         );
         // The padding behind a payload is in no checksum, and may be cut off at the end.
-        let whole = FRAME_HEADER_BYTES + frame.payload.len();
-        assert_eq!(bytes.get(at..at + whole), Some(&again[..whole]));
-        behind = at + again.len();
+        let unpadded_len = FRAME_HEADER_BYTES + frame.payload.len();
+        assert_eq!(
+            bytes.get(offset..offset + unpadded_len),
+            Some(&rewritten[..unpadded_len])
+        );
+        expected_offset = offset + rewritten.len();
     });
 
-    assert_eq!(end, behind);
-    match how {
+    assert_eq!(end, expected_offset);
+    match scan_end {
         ScanEnd::Clean => assert!(bytes.iter().skip(end).all(|b| *b == 0)),
         ScanEnd::Torn => assert!(end < bytes.len()),
         ScanEnd::Hole { witness } => assert!(end < witness && witness < bytes.len()),

@@ -54,22 +54,22 @@ impl LogStore {
     /// Takes over what recovery found and opens the files for writing.
     pub(super) async fn new(
         dir: &Path,
-        found: Recovered,
+        recovered: Recovered,
         closing: Closing,
     ) -> Result<LogStore, StoreError> {
         let mut memory = Memory {
-            purged: found.purged,
-            vote: found.vote,
-            committed: found.committed,
+            purged: recovered.purged,
+            vote: recovered.vote,
+            committed: recovered.committed,
             ..Memory::default()
         };
-        for Located {
-            entry,
-            segment,
-            offset,
-            len,
-        } in found.entries
-        {
+        for located in recovered.entries {
+            let Located {
+                entry,
+                segment,
+                offset,
+                len,
+            } = located;
             memory.cached_bytes += len as usize;
             let place = Some(Place { segment, offset });
             memory.records.push_back(Record {
@@ -85,13 +85,13 @@ impl LogStore {
         memory.evict();
 
         let disk = Disk {
-            segments: Segments::open(dir, found.segments, closing.clone()).await?,
-            purged: SlotFile::open(&dir.join("purged"), found.purged_sequence).await?,
-            vote: SlotFile::open(&dir.join("vote"), found.vote_sequence).await?,
+            segments: Segments::open(dir, recovered.segments, closing.clone()).await?,
+            purged: SlotFile::open(&dir.join("purged"), recovered.purged_sequence).await?,
+            vote: SlotFile::open(&dir.join("vote"), recovered.vote_sequence).await?,
         };
         let committed = Mark {
-            file: SlotFile::open(&dir.join("committed"), found.committed_sequence).await?,
-            written: found.committed,
+            file: SlotFile::open(&dir.join("committed"), recovered.committed_sequence).await?,
+            written: recovered.committed,
         };
 
         Ok(LogStore {
@@ -154,6 +154,7 @@ impl LogStore {
         }
     }
 
+    /// Tells the batches how their write has ended. A failure stops the log.
     fn confirm(
         &self,
         batches: Vec<Batch>,
@@ -249,7 +250,7 @@ impl LogStore {
             Bound::Unbounded => u64::MAX,
         };
 
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut bytes = 0;
         let mut index = from.max(self.memory.borrow().first());
         while index < to {
@@ -261,17 +262,17 @@ impl LogStore {
                 (record.entry.clone(), record.json_len as usize, record.place)
             };
             bytes += len;
-            if bytes > max_bytes && !found.is_empty() {
+            if bytes > max_bytes && !entries.is_empty() {
                 break;
             }
 
-            found.push(match (entry, place) {
+            entries.push(match (entry, place) {
                 (Some(entry), _) => entry,
                 (None, Some(place)) => match self.read_entry(index, place, len).await? {
                     Some(entry) => entry,
                     // Purged meanwhile: start over behind the purge mark.
                     None => {
-                        found.clear();
+                        entries.clear();
                         bytes = 0;
                         index = self.memory.borrow().first();
                         continue;
@@ -281,7 +282,7 @@ impl LogStore {
             });
             index += 1;
         }
-        Ok(found)
+        Ok(entries)
     }
 
     /// `None` if the entry was removed before it could be read.
@@ -314,7 +315,8 @@ impl LogStore {
         let memory = self.memory.borrow();
         memory.check()?;
 
-        let mut next = (!memory.records.is_empty()).then(|| memory.next());
+        // An empty log may begin at any index.
+        let mut next_index = (!memory.records.is_empty()).then(|| memory.next());
         let mut records = Vec::new();
         let mut jsons = Vec::new();
         for entry in entries {
@@ -330,14 +332,16 @@ impl LogStore {
                     max,
                 });
             }
-            if let Some(wanted) = next.filter(|wanted| *wanted != id.index) {
+            if let Some(expected) = next_index
+                && expected != id.index
+            {
                 return Err(StoreError::Hole {
-                    last: wanted - 1,
+                    last: expected - 1,
                     got: id.index,
                 });
             }
 
-            next = Some(id.index + 1);
+            next_index = Some(id.index + 1);
             records.push(Record {
                 id,
                 json_len: json.len() as u32,
@@ -349,7 +353,8 @@ impl LogStore {
         Ok((records, jsons))
     }
 
-    /// On an error nothing was appended.
+    /// Adds entries to the log in memory, and tells `done` once they are synced. On an error
+    /// nothing was appended.
     pub(super) fn append_entries(
         &self,
         entries: impl IntoIterator<Item = Entry>,
@@ -379,9 +384,11 @@ impl LogStore {
         Ok(())
     }
 
+    /// Removes all entries after `keep`, from memory and from the disk.
     pub(super) async fn truncate(&self, keep: Option<LogId>) -> Result<(), StoreError> {
         let from = keep.map_or(0, |id| id.index + 1);
         let mut disk = self.disk.lock().await;
+        // Waiting appends are written first, so that every entry has a place on the disk.
         self.flush_locked(&mut disk).await?;
 
         let place = {
@@ -403,10 +410,11 @@ impl LogStore {
             place
         };
 
-        let cut = disk.segments.cut(place).await;
-        self.or_stop(cut)
+        let outcome = disk.segments.cut(place).await;
+        self.or_stop(outcome)
     }
 
+    /// Removes all entries up to and including `upto`.
     pub(super) async fn purge_to(&self, upto: LogId) -> Result<(), StoreError> {
         let mut disk = self.disk.lock().await;
         self.flush_locked(&mut disk).await?;
@@ -420,12 +428,12 @@ impl LogStore {
             return Ok(());
         }
 
-        // The mark first: segments behind it may then be there or not.
-        let marked = disk.purged.save_synced(&upto).await;
-        self.or_stop(marked)?;
+        // The mark is saved first, so that recovery accepts the log with or without the segments.
+        let mark_outcome = disk.purged.save_synced(&upto).await;
+        self.or_stop(mark_outcome)?;
 
         let keep_from = upto.index + 1;
-        let empty = {
+        let is_log_empty = {
             let mut memory = self.memory.borrow_mut();
             while memory
                 .records
@@ -441,8 +449,8 @@ impl LogStore {
             memory.records.is_empty()
         };
 
-        let removed = disk.segments.remove_below(keep_from, empty).await;
-        self.or_stop(removed)
+        let outcome = disk.segments.remove_below(keep_from, is_log_empty).await;
+        self.or_stop(outcome)
     }
 
     pub(super) async fn save_vote_synced(&self, vote: &Vote) -> Result<(), StoreError> {
@@ -467,24 +475,25 @@ impl LogStore {
             memory.check()?;
             let synced_next = memory.synced_next;
             if id.index >= synced_next {
-                match synced_next
+                let last_synced = synced_next
                     .checked_sub(1)
-                    .and_then(|last| memory.record(last))
-                {
-                    Some(record) => id = record.id,
-                    None => return Ok(()),
-                }
+                    .and_then(|index| memory.record(index));
+                let Some(record) = last_synced else {
+                    return Ok(());
+                };
+                id = record.id;
             }
 
             if memory
                 .committed
                 .as_ref()
-                .is_some_and(|known| known.index >= id.index)
+                .is_some_and(|saved| saved.index >= id.index)
             {
                 return Ok(());
             }
 
             memory.committed = Some(id);
+            // A task writes the mark already, and will write this newer one too.
             if std::mem::replace(&mut memory.marking, true) {
                 return Ok(());
             }

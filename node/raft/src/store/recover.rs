@@ -117,7 +117,7 @@ pub(super) fn recover(dir: &Path, node_id: &str) -> Result<Recovered, StoreError
         None
     });
 
-    let mut found = Recovered {
+    let mut recovered = Recovered {
         segments: Vec::new(),
         entries: Vec::new(),
         vote_sequence: vote.as_ref().map_or(0, |slot| slot.sequence),
@@ -129,9 +129,9 @@ pub(super) fn recover(dir: &Path, node_id: &str) -> Result<Recovered, StoreError
         snapshot: snapshot::check(dir)?,
     };
 
-    read_segments(dir, &mut found)?;
-    check_whole(dir, &found)?;
-    Ok(found)
+    read_segments(dir, &mut recovered)?;
+    check_whole(dir, &recovered)?;
+    Ok(recovered)
 }
 
 fn read_segments(dir: &Path, found: &mut Recovered) -> Result<(), StoreError> {
@@ -156,16 +156,18 @@ fn remove(path: &Path) -> Result<(), StoreError> {
     sync_parent(path)
 }
 
+/// Adds one segment and its entries from `keep_from` on to `recovered`. `next_first` is the first
+/// index of the next segment; `None` for the last.
 fn read_segment(
-    found: &mut Recovered,
-    first: u64,
+    recovered: &mut Recovered,
+    first_index: u64,
     path: &Path,
     next_first: Option<u64>,
     keep_from: u64,
 ) -> Result<(), StoreError> {
     let bytes = narad_storage::read_durable(path).map_err(StoreError::io(path, "read"))?;
     let header = match SegmentHeader::decode(&bytes) {
-        Ok(header) if header.first_index == first => header,
+        Ok(header) if header.first_index == first_index => header,
         Ok(_) => {
             return Err(StoreError::corrupt(
                 path,
@@ -189,68 +191,73 @@ fn read_segment(
         Err(HeaderError::Damaged(problem)) => return Err(StoreError::corrupt(path, 0, problem)),
     };
 
-    let before = found.entries.len();
-    let mut unreadable = None;
-    let (end, how) = frame::scan(
+    let earlier_entries = recovered.entries.len();
+    let mut bad_entry = None;
+    let (end, scan_end) = frame::scan(
         &bytes,
         header,
         |offset, frame| match serde_json::from_slice::<Entry>(frame.payload) {
             Ok(entry) if entry.log_id.index == frame.index => {
                 let offset = offset as u64;
                 let len = frame.payload.trim_ascii_end().len() as u32;
-                found.entries.push(Located {
+                recovered.entries.push(Located {
                     entry,
-                    segment: first,
+                    segment: first_index,
                     offset,
                     len,
                 });
             }
             Ok(_) => {
-                unreadable = Some((
+                bad_entry = Some((
                     offset,
                     "the entry names another index than its frame".to_owned(),
                 ))
             }
-            Err(error) => unreadable = Some((offset, format!("the entry does not parse: {error}"))),
+            Err(error) => bad_entry = Some((offset, format!("the entry does not parse: {error}"))),
         },
     );
-    if let Some((offset, problem)) = unreadable {
+    if let Some((offset, problem)) = bad_entry {
         return Err(StoreError::corrupt(path, offset as u64, problem));
     }
 
-    let last = first.saturating_add((found.entries.len() - before) as u64);
+    let end_index = first_index.saturating_add((recovered.entries.len() - earlier_entries) as u64);
     let mut capacity = bytes.len() as u64;
-    match (how, next_first) {
+    match (scan_end, next_first) {
         (ScanEnd::Hole { witness }, _) => {
             return Err(StoreError::corrupt(
                 path,
                 end as u64,
                 format!(
-                    "no readable entry {last}, but the entry at byte {witness} was written after it was durable"
+                    "no readable entry {end_index}, but the entry at byte {witness} was written after it was durable"
                 ),
             ));
         }
-        (_, Some(next)) if next != last => {
+        (_, Some(next)) if next != end_index => {
             return Err(StoreError::corrupt(
                 path,
                 end as u64,
-                format!("entries end before {last}, the next segment starts at {next}"),
+                format!("entries end before {end_index}, the next segment starts at {next}"),
             ));
         }
+        // Only the last segment is appended to, so only its torn tail is cut off.
         (ScanEnd::Torn, None) => {
-            cut(path, end as u64, last)?;
+            cut(path, end as u64, end_index)?;
             capacity = end as u64;
         }
         (ScanEnd::Clean | ScanEnd::Torn, _) => {}
     }
 
-    let purged_here = (keep_from.saturating_sub(first) as usize).min(found.entries.len() - before);
-    found.entries.drain(before..before + purged_here);
-    if last <= keep_from && next_first.is_none() && keep_from > first {
+    let purged_count = (keep_from.saturating_sub(first_index) as usize)
+        .min(recovered.entries.len() - earlier_entries);
+    recovered
+        .entries
+        .drain(earlier_entries..earlier_entries + purged_count);
+    // The last segment holds nothing but purged entries.
+    if end_index <= keep_from && next_first.is_none() && keep_from > first_index {
         return remove(path);
     }
 
-    found.segments.push(FoundSegment {
+    recovered.segments.push(FoundSegment {
         path: path.to_owned(),
         header,
         end: end as u64,
@@ -279,12 +286,12 @@ fn cut(path: &Path, end: u64, next_index: u64) -> Result<(), StoreError> {
 
 /// The log as a whole: it follows the purge mark, reaches the commit mark, and has a vote behind
 /// it.
-fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
-    let keep_from = found
+fn check_whole(dir: &Path, recovered: &Recovered) -> Result<(), StoreError> {
+    let keep_from = recovered
         .purged
         .as_ref()
         .map_or(0, |id| id.index.saturating_add(1));
-    if let Some(first) = found.segments.first()
+    if let Some(first) = recovered.segments.first()
         && first.header.first_index > keep_from
     {
         return Err(StoreError::corrupt(
@@ -297,12 +304,12 @@ fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
         ));
     }
 
-    let snapshot_end = found
+    let snapshot_end = recovered
         .snapshot
         .as_ref()
         .and_then(|meta| meta.last_log_id.as_ref())
         .map(|id| id.index);
-    if let Some(purged) = &found.purged
+    if let Some(purged) = &recovered.purged
         && snapshot_end.is_none_or(|end| end < purged.index)
     {
         let problem = format!(
@@ -312,28 +319,29 @@ fn check_whole(dir: &Path, found: &Recovered) -> Result<(), StoreError> {
         return Err(StoreError::corrupt(&dir.join("snapshot"), 0, problem));
     }
 
-    let next = found.entries.last().map_or(keep_from, |located| {
+    let next_index = recovered.entries.last().map_or(keep_from, |located| {
         located.entry.log_id.index.saturating_add(1)
     });
-    if let Some(committed) = &found.committed
-        && committed.index >= next
+    if let Some(committed) = &recovered.committed
+        && committed.index >= next_index
     {
-        let path = found
+        let path = recovered
             .segments
             .last()
             .map_or_else(|| dir.join("committed"), |segment| segment.path.clone());
-        let end = found.segments.last().map_or(0, |segment| segment.end);
+        let end = recovered.segments.last().map_or(0, |segment| segment.end);
         return Err(StoreError::corrupt(
             &path,
             end,
             format!(
-                "the log ends before {next}, but {} was durable and committed",
+                "the log ends before {next_index}, but {} was durable and committed",
                 committed.index
             ),
         ));
     }
 
-    if found.vote.is_none() && next > 1 {
+    // Only the founding entry, at index 0, is written without a vote.
+    if recovered.vote.is_none() && next_index > 1 {
         return Err(StoreError::corrupt(
             &dir.join("vote"),
             0,

@@ -92,12 +92,11 @@ async fn new_segment(dir: &Path, room: &Room, first_index: u64) -> Result<Segmen
     room.take_spare(&path).await?;
     let file = open_file(&path).await?;
 
-    // Zeros to the end: a sync behind an append then writes the appended block and nothing else.
-    // Into space that is only reserved, each one would have the file system record as well what is
-    // written by now.
-    let mut whole = header.encode().to_vec();
-    whole.resize(SEGMENT_BYTES as usize, 0);
-    write_all(&file, &path, whole, 0).await?;
+    // The file is filled with zeros, so that the sync of an append writes only the appended block.
+    // In space that is merely reserved, the file system would also have to record it as written.
+    let mut contents = header.encode().to_vec();
+    contents.resize(SEGMENT_BYTES as usize, 0);
+    write_all(&file, &path, contents, 0).await?;
     file.fdatasync()
         .await
         .map_err(StoreError::io(&path, "sync"))?;
@@ -117,24 +116,21 @@ impl Segments {
     /// Opens the files that recovery kept.
     pub(super) async fn open(
         dir: &Path,
-        found: Vec<FoundSegment>,
+        found_segments: Vec<FoundSegment>,
         closing: Closing,
     ) -> Result<Segments, StoreError> {
         let mut list = VecDeque::new();
-        let last = found.len().saturating_sub(1);
-        for (
-            number,
-            FoundSegment {
+        let last = found_segments.len().saturating_sub(1);
+        for (number, found) in found_segments.into_iter().enumerate() {
+            let FoundSegment {
                 path,
                 header,
                 end,
                 capacity,
-            },
-        ) in found.into_iter().enumerate()
-        {
+            } = found;
             let file = open_file(&path).await?;
             if number == last && capacity < SEGMENT_BYTES {
-                // Only faster: a full disk must not keep a node from starting.
+                // Allocating only speeds appends up, so a full disk does not stop the start.
                 if let Err(error) = file.pre_allocate(SEGMENT_BYTES, false).await {
                     tracing::warn!(%error, file = %path.display(), "the last log segment could not be allocated");
                 }
@@ -215,10 +211,14 @@ impl Segments {
         let mut entries = entries.peekable();
 
         while let Some((index, json)) = entries.next() {
-            let full = |segment: &Segment, group: &Vec<u8>| {
+            let is_full = |segment: &Segment, group: &Vec<u8>| {
                 segment.end + (group.len() + frame::frame_bytes(json.len())) as u64 > SEGMENT_BYTES
             };
-            if self.list.back().is_none_or(|segment| full(segment, &group)) {
+            if self
+                .list
+                .back()
+                .is_none_or(|segment| is_full(segment, &group))
+            {
                 self.write_group(&mut group).await?;
                 self.create(*index).await?;
             }
@@ -233,6 +233,7 @@ impl Segments {
                 },
             ));
 
+            // The last frame fills its page, so that the next append rewrites no confirmed entry.
             let is_last = entries.peek().is_none();
             let padded = is_last.then(|| frame::padded(json, offset as usize));
             frame::push_frame(

@@ -44,30 +44,31 @@ impl Header {
     }
 
     fn decode(path: &Path, bytes: &[u8]) -> Result<Header, StoreError> {
-        let bad = |problem: &str| Err(StoreError::corrupt(path, 0, problem));
+        let corrupt = |problem: &str| Err(StoreError::corrupt(path, 0, problem));
         if bytes.len() < HEADER_BYTES || bytes[..8] != MAGIC {
-            return bad("no snapshot header");
+            return corrupt("no snapshot header");
         }
 
-        let word =
-            |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        if word(8) > VERSION {
+        let u32_at = |offset: usize| {
+            u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+        };
+        if u32_at(8) > VERSION {
             return Err(StoreError::NewerFormat {
                 path: path.to_owned(),
-                found: word(8),
+                found: u32_at(8),
                 supported: VERSION,
             });
         }
-        if word(12) != header_crc(&bytes[..HEADER_BYTES]) {
-            return bad("the snapshot header's checksum is wrong");
+        if u32_at(12) != header_crc(&bytes[..HEADER_BYTES]) {
+            return corrupt("the snapshot header's checksum is wrong");
         }
 
         let data_len = u64::from_le_bytes(bytes[24..32].try_into().expect("eight bytes"));
         Ok(Header {
-            meta_len: word(16),
-            meta_crc: word(20),
+            meta_len: u32_at(16),
+            meta_crc: u32_at(20),
             data_len,
-            data_crc: word(32),
+            data_crc: u32_at(32),
         })
     }
 }
@@ -79,8 +80,8 @@ fn header_crc(header: &[u8]) -> u32 {
 fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
     let header = Header::decode(path, bytes)?;
     let meta_end = HEADER_BYTES + header.meta_len as usize;
-    let whole = (meta_end as u64).checked_add(header.data_len);
-    if whole != Some(bytes.len() as u64) {
+    let expected_len = (meta_end as u64).checked_add(header.data_len);
+    if expected_len != Some(bytes.len() as u64) {
         return Err(StoreError::corrupt(
             path,
             bytes.len() as u64,
@@ -191,7 +192,7 @@ impl SnapshotFile {
     ) -> LocalBoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             let path = self.dir.join("snapshot");
-            let unfinished = self.dir.join("snapshot.tmp");
+            let temporary_path = self.dir.join("snapshot.tmp");
             let bytes = data.len() as u64;
             if bytes > MAX_SNAPSHOT_BYTES {
                 return Err(StoreError::TooLarge {
@@ -202,7 +203,7 @@ impl SnapshotFile {
                 });
             }
 
-            let _alone = self.busy.lock().await;
+            let _guard = self.busy.lock().await;
             if self
                 .current
                 .borrow()
@@ -221,11 +222,12 @@ impl SnapshotFile {
             };
             let head = [&header.encode()[..], &json].concat();
 
+            // The rename replaces the old snapshot only once the new one is whole.
             wait_for_room(&self.closing, async || {
-                write_file(&unfinished, &head, data).await
+                write_file(&temporary_path, &head, data).await
             })
             .await?;
-            glommio::io::rename(&unfinished, &path)
+            glommio::io::rename(&temporary_path, &path)
                 .await
                 .map_err(StoreError::io(&path, "rename"))?;
             sync_dir(&self.dir).await?;
@@ -237,7 +239,7 @@ impl SnapshotFile {
 
     /// Reads and checks the snapshot on disk.
     pub async fn load(&self) -> Result<Option<Snapshot>, StoreError> {
-        let _alone = self.busy.lock().await;
+        let _guard = self.busy.lock().await;
         if self.current.borrow().is_none() {
             return Ok(None);
         }
