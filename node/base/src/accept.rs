@@ -90,41 +90,42 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream, Rc<ConnectionMemorySlot>) -> F,
 ) {
-    let mut in_reserve = 0u64;
+    let mut reserve_connections = 0u64;
     for accepts in 1u64.. {
         if accepts.is_multiple_of(ACCEPTS_IN_ROUND) {
             next_round().await;
         }
 
-        match narad_wire::runtime::wakers::bounded(listener.accept()).await {
-            Ok(stream) => {
-                let Ok(from) = stream.peer_addr() else {
-                    continue;
-                };
-
-                let is_in_reserve = files::is_in_descriptor_reserve(&stream);
-                let memory_slot = ShardMemory::for_current_shard(ctx).register_connection();
-                memory_slot.is_in_reserve.set(is_in_reserve);
-
-                let serving = Box::pin(serve(stream, memory_slot.clone()));
-                let running = run_client_connection(ctx.clone(), memory_slot, from, serving);
-                task::spawn("a connection", running);
-
-                if is_in_reserve {
-                    in_reserve += 1;
-                    if in_reserve.is_power_of_two() {
-                        tracing::warn!(
-                            connections = in_reserve,
-                            "only members and probes are served on new connections near the limit of open files; raise LimitNOFILE (ulimit -n)"
-                        );
-                    }
-                    sleep(RESERVE_PAUSE).await;
-                }
-            }
+        let stream = match narad_wire::runtime::wakers::bounded(listener.accept()).await {
+            Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
                 glommio::timer::sleep(PAUSE).await;
+                continue;
             }
+        };
+        let Ok(from) = stream.peer_addr() else {
+            continue;
+        };
+
+        let is_in_reserve = files::is_in_descriptor_reserve(&stream);
+        let memory_slot = ShardMemory::for_current_shard(ctx).register_connection();
+        memory_slot.is_in_reserve.set(is_in_reserve);
+
+        let serving = Box::pin(serve(stream, memory_slot.clone()));
+        let running = run_client_connection(ctx.clone(), memory_slot, from, serving);
+        task::spawn("a connection", running);
+
+        if is_in_reserve {
+            reserve_connections += 1;
+            // Warn ever more rarely, so that a flood of connections does not flood the log.
+            if reserve_connections.is_power_of_two() {
+                tracing::warn!(
+                    connections = reserve_connections,
+                    "only members and probes are served on new connections near the limit of open files; raise LimitNOFILE (ulimit -n)"
+                );
+            }
+            sleep(RESERVE_PAUSE).await;
         }
     }
 }
@@ -137,27 +138,29 @@ async fn run_client_connection(
     from: SocketAddr,
     serving: impl Future<Output = ()>,
 ) {
-    let anybody = Caller {
+    let anonymous_caller = Caller {
         from,
         encrypted: false,
         who: Principal::Nobody,
     };
+    // Without TLS no login is required, so a connection is admitted at once if the limit allows.
     let is_admitted = ctx.security.tls.is_none()
         && ShardMemory::for_current_shard(&ctx)
-            .charge_connection_to_caller(&ctx, &memory_slot, &anybody)
+            .charge_connection_to_caller(&ctx, &memory_slot, &anonymous_caller)
             .is_ok();
 
-    let bounded = async {
+    let with_deadline = async {
         if memory_slot.is_in_reserve.get() {
-            let of_shard = files::unknown_in_reserve_max() / u64::from(ctx.config.shards);
-            let most = (of_shard as usize).clamp(1, STRANGERS_MAX);
-            return run_as_stranger(&STRANGERS_IN_RESERVE, most, &memory_slot, serving).await;
+            let reserve_per_shard = files::unknown_in_reserve_max() / u64::from(ctx.config.shards);
+            let strangers_max = (reserve_per_shard as usize).clamp(1, STRANGERS_MAX);
+            return run_as_stranger(&STRANGERS_IN_RESERVE, strangers_max, &memory_slot, serving)
+                .await;
         }
 
         let _counted = CountedConnection::begin();
         with_login_deadline(!is_admitted, &memory_slot, serving).await;
     };
-    select(pin!(bounded), pin!(memory_slot.closing.notified())).await;
+    select(pin!(with_deadline), pin!(memory_slot.closing.notified())).await;
 }
 
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their
@@ -192,10 +195,11 @@ pub async fn with_login_deadline(
     run_as_stranger(&STRANGERS, STRANGERS_MAX, memory_slot, serving).await;
 }
 
-/// Runs a connection as one of at most `most` strangers, for as long as it is one.
+/// Runs a connection that has yet to log in, as one of at most `max_count` such strangers. It is
+/// closed if it takes too long, or is evicted for a newer one.
 async fn run_as_stranger(
     strangers: &'static LocalKey<Strangers>,
-    most: usize,
+    max_count: usize,
     memory_slot: &ConnectionMemorySlot,
     serving: impl Future<Output = ()>,
 ) {
@@ -203,22 +207,23 @@ async fn run_as_stranger(
     connection.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
 
     let (place, evicted) = oneshot::channel();
-    strangers.with_borrow_mut(|all| {
-        make_room(all, most);
-        all.push_back(Stranger {
+    strangers.with_borrow_mut(|queue| {
+        make_room(queue, max_count);
+        queue.push_back(Stranger {
             connection: connection.clone(),
             credit: memory_slot.credit.clone(),
             place,
         });
     });
 
-    let cut = async {
+    let cutoff = async {
         select(evicted, pin!(sleep(STRANGER_TIME))).await;
+        // The client has logged in meanwhile, so it is not cut off.
         if connection.unauthenticated_bytes_left().is_none() {
             std::future::pending::<()>().await;
         }
     };
-    select(pin!(serving), pin!(cut)).await;
+    select(pin!(serving), pin!(cutoff)).await;
 }
 
 /// Leaves fewer than `most` strangers. If the oldest always went, connections that come faster than
@@ -248,11 +253,12 @@ pub async fn negotiate_tls(
 ) -> Option<(AcceptedStream, Caller)> {
     let from = stream.peer_addr().ok()?;
     let tls = ctx.security.tls.as_deref();
-    let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
+    let is_tls = tls.is_some() && starts_handshake(&stream).await.ok()?;
     let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream).ok()?);
     let socket = CreditLimitedSocket(socket, credit.clone());
 
-    credit.has_had_turn.set(!hello);
+    // A handshake has its first turn only once the throttle lets it run.
+    credit.has_had_turn.set(!is_tls);
     let handshake = async |tls, socket| {
         credit.has_had_turn.set(true);
         Stream::accept(tls, socket).await
@@ -260,7 +266,7 @@ pub async fn negotiate_tls(
 
     let stream = match tls {
         None => Stream::Clear(socket),
-        Some(_) if !hello => {
+        Some(_) if !is_tls => {
             audit::log_insecure_connection(&ctx.metrics.access, port, from, None);
             Stream::Clear(socket)
         }
@@ -277,7 +283,7 @@ pub async fn negotiate_tls(
     begin_batching();
     let caller = Caller {
         from,
-        encrypted: hello,
+        encrypted: is_tls,
         who: stream.peer().unwrap_or_default(),
     };
     Some((stream, caller))

@@ -76,35 +76,36 @@ impl Caller {
             return Ok(());
         }
 
-        let enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);
-        let decided = ctx.applied_metadata().authorize(&self.who, operation, name);
+        let is_enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);
+        let decision = ctx.applied_metadata().authorize(&self.who, operation, name);
         // The caller may have been granted access since the first check.
-        if decided.is_ok() && !self.lacks_required_tls(ctx) {
+        if decision.is_ok() && !self.lacks_required_tls(ctx) {
             return Ok(());
         }
 
         // Show the supplied name only if it is a real one: a user name may be a password in the
         // wrong field.
-        let is_name = match operation {
+        let is_real_name = match operation {
             Operation::ManageUsers | Operation::Account => {
                 ctx.applied_metadata().access.users.contains_key(name)
             }
             _ => TopicName::parse(name).is_ok(),
         };
-        let name = if name.is_empty() || is_name {
+        let name = if name.is_empty() || is_real_name {
             name
         } else {
             "?"
         };
 
-        let (reason, message, hint) = match decided.err().filter(|_| !self.lacks_required_tls(ctx))
-        {
+        // Missing TLS is reported before any other denial.
+        let denial = decision.err().filter(|_| !self.lacks_required_tls(ctx));
+        let (reason, message, hint) = match denial {
             None => (
                 denied::TLS_REQUIRED,
                 "this node requires TLS".into(),
                 "use the cluster's ca.crt: narad --certs-dir DIR, or https".into(),
             ),
-            Some(denial) => self.words(ctx, denial, name),
+            Some(denial) => self.describe_denial(ctx, denial, name),
         };
 
         ctx.metrics
@@ -114,21 +115,22 @@ impl Caller {
             .inc();
         let details = serde_json::json!({ "operation": operation, "name": name });
         audit::log_event_unless_flooded(
-            if enforced { "denied" } else { "would_deny" },
+            if is_enforced { "denied" } else { "would_deny" },
             &self.who,
             self.from,
             details,
             reason,
         );
 
-        if enforced {
+        if is_enforced {
             Err(denial_error(reason, message, hint))
         } else {
             Ok(())
         }
     }
 
-    fn words(
+    /// The metric's reason, the message and the hint for a denial.
+    fn describe_denial(
         &self,
         ctx: &NodeContext,
         denial: AccessDenial,

@@ -312,6 +312,7 @@ fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
     serde_json::from_value(value).map_err(|error| damaged(error.to_string()))
 }
 
+/// Takes the directory's lock, which lasts as long as the returned file is open.
 fn lock(path: &Path) -> Result<File, DataDirError> {
     let lock_path = path.join(LOCK);
     let mut file = OpenOptions::new()

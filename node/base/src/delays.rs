@@ -84,7 +84,7 @@ impl PartitionsAtDelayLimit {
 
     /// The refusal of a delayed record for this partition, if it is full.
     pub fn refusal_if_full(&self, key: PartitionKey) -> Option<WireFault> {
-        let (cause, cure) = match self.mark(key)?.1? {
+        let (cause, remedy) = match self.mark(key)?.1? {
             DelayedRecordsLimitCause::Records => (
                 format!("{DELAYED_RECORDS_MAX} in it are delayed, leased or exhausted"),
                 "add partitions",
@@ -104,7 +104,7 @@ impl PartitionsAtDelayLimit {
             key.partition
         );
         let hint =
-            format!("wait until some are done, or {cure}; records without a delay are taken");
+            format!("wait until some are done, or {remedy}; records without a delay are taken");
         Some(
             WireFault::new(ErrorCode::Refused, message)
                 .hint(hint)

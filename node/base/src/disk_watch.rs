@@ -103,6 +103,7 @@ impl DiskWatch {
     }
 }
 
+/// Checks at each interval whether the disk hangs, until the watch is dropped.
 fn judge(watch: &Weak<DiskWatch>, limit_ms: u64, interval_ms: u64, errands: &SyncSender<Errand>) {
     let mut detector = HangDetector::new(limit_ms);
     loop {
@@ -118,6 +119,7 @@ fn judge(watch: &Weak<DiskWatch>, limit_ms: u64, interval_ms: u64, errands: &Syn
         detector.look(interval_ms, progress);
 
         let with_probe = detector.wants_probe();
+        // The probe's thread may be stuck on the disk, so this one never waits for it.
         let _ = errands.try_send(Errand { with_probe });
 
         // The flag comes first, since the log may be on the same disk.

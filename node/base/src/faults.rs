@@ -297,8 +297,8 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
         ),
         AppendError::Full { .. } => {
             match DiskSpace::of(data_dir).ok().and_then(warning_if_disk_full) {
-                Some(full) => {
-                    cause = full;
+                Some(warning) => {
+                    cause = warning;
                     (
                         ErrorCode::DiskFull,
                         "free disk space, lower the retention, or add a node",

@@ -101,13 +101,15 @@ impl ShardMemory {
         });
 
         let metrics = &ctx.metrics.memory;
+        // The gauge is 0 only for the first shard, so the node warns once.
         if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
             crate::process::memory::warn_if_budget_too_large(config.memory_bytes);
         }
-        let of_pool = MemoryShare::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
-        let per_shard = of_pool.into_iter().chain([("caches", shares.caches)]);
-        let all = per_shard.map(|(name, bytes)| (name, bytes * u64::from(config.shards)));
-        for (name, bytes) in all.chain([("delivery", shares.delivery)]) {
+        let pool_limits = MemoryShare::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
+        let shard_limits = pool_limits.into_iter().chain([("caches", shares.caches)]);
+        let node_limits =
+            shard_limits.map(|(name, bytes)| (name, bytes * u64::from(config.shards)));
+        for (name, bytes) in node_limits.chain([("delivery", shares.delivery)]) {
             metrics
                 .limit_bytes
                 .get_or_create(&[("share", name)])
@@ -262,7 +264,7 @@ impl ShardMemory {
     /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled
     /// connections.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
-        let mut looked_at = None::<Instant>;
+        let mut stall_check_at = None::<Instant>;
         let mut logged_at = [None::<Instant>; MemoryShare::ALL.len()];
         let mut trimmed_at = Instant::now();
         loop {
@@ -288,14 +290,13 @@ impl ShardMemory {
                 }
             }
 
-            match looked_at.map(|at| at.elapsed()) {
-                Some(since) if since < STALL => {}
-                since => {
-                    // After a gap in the checks, because the shortage or this shard paused, the
-                    // progress samples are stale.
-                    self.close_stalled(&ctx, since.is_some_and(|since| since < 2 * STALL));
-                    looked_at = Some(Instant::now());
-                }
+            let since_check = stall_check_at.map(|at| at.elapsed());
+            if since_check.is_none_or(|elapsed| elapsed >= STALL) {
+                // After a gap in the checks, because the shortage or this shard paused, the
+                // progress samples are stale.
+                let was_watched = since_check.is_some_and(|elapsed| elapsed < 2 * STALL);
+                self.close_stalled(&ctx, was_watched);
+                stall_check_at = Some(Instant::now());
             }
 
             self.pool.retry.notify_waiters();
@@ -326,15 +327,22 @@ impl ShardMemory {
     /// budget is half free.
     fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
         const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
+        // A connection has stalled if it held memory at two checks in a row, and moved few bytes in
+        // between.
         let mut stalled = self.memory_slots();
         stalled.retain(|memory_slot| {
-            let holds = !memory_slot.credit.is_waiting_for_credit()
+            let holds_memory = !memory_slot.credit.is_waiting_for_credit()
                 && HELD.iter().any(|share| {
                     memory_slot.connection.held_bytes(*share) > MEMORY_PER_CONNECTION_BYTES
                 });
-            let now = memory_slot.connection.progress_bytes();
-            let before = memory_slot.progress_bytes.replace(holds.then_some(now));
-            was_watched && holds && before.is_some_and(|before| now - before < PROGRESS_BYTES)
+            let progress_bytes = memory_slot.connection.progress_bytes();
+            let previous_bytes = memory_slot
+                .progress_bytes
+                .replace(holds_memory.then_some(progress_bytes));
+            was_watched
+                && holds_memory
+                && previous_bytes
+                    .is_some_and(|previous_bytes| progress_bytes - previous_bytes < PROGRESS_BYTES)
         });
 
         for share in HELD {
@@ -372,10 +380,10 @@ impl ShardMemory {
             return;
         }
 
-        let mut known = ctx.applied_metadata().access.clone();
+        let mut access = ctx.applied_metadata().access.clone();
         loop {
             if meta
-                .wait_for(|state| !Arc::ptr_eq(&state.access, &known))
+                .wait_for(|state| !Arc::ptr_eq(&state.access, &access))
                 .await
                 .is_err()
             {
@@ -383,8 +391,8 @@ impl ShardMemory {
             }
 
             // The creation of a topic is recorded here too, and ends no login.
-            let before = std::mem::replace(&mut known, ctx.applied_metadata().access.clone());
-            if before.users == known.users && before.retired == known.retired {
+            let previous = std::mem::replace(&mut access, ctx.applied_metadata().access.clone());
+            if previous.users == access.users && previous.retired == access.retired {
                 continue;
             }
 
@@ -436,14 +444,11 @@ impl ConnectionMemorySlot {
         // Revoke the connection's admission. A new login, or a call of another session on it,
         // restores that.
         self.admitted.take();
-        let memory_slot = Rc::downgrade(self);
+        let slot = Rc::downgrade(self);
         crate::task::spawn("closing a deleted user's connection", async move {
             sleep(DELETED_GRACE).await;
-            if let Some(memory_slot) = memory_slot
-                .upgrade()
-                .filter(|memory_slot| !memory_slot.is_admitted())
-            {
-                memory_slot.closing.notify_one();
+            if let Some(slot) = slot.upgrade().filter(|slot| !slot.is_admitted()) {
+                slot.closing.notify_one();
             }
         });
     }

@@ -56,11 +56,11 @@ impl TlsAndLoginState {
             return Ok(());
         };
 
-        let mut told = None;
-        let mut measured = None;
-        let follow = move || loop {
+        let mut logged_error = None;
+        let mut exported_certificates = None;
+        let watch_files = move || loop {
             let current = tls.current();
-            if !measured
+            if !exported_certificates
                 .as_ref()
                 .is_some_and(|old| Arc::ptr_eq(old, &current))
             {
@@ -68,27 +68,28 @@ impl TlsAndLoginState {
                     CertificateChain::build_from_leaf(&current.chain, &current.authorities)
                         .expires_at(),
                 );
-                measured = Some(current);
+                exported_certificates = Some(current);
             }
 
             std::thread::sleep(RELOAD);
-            let reloaded = tls.reload();
-            match &reloaded {
+            let outcome = tls.reload();
+            match &outcome {
                 Ok(true) => {
                     tracing::info!("new certificates are in use");
                     warn_of_other_clients(&tls);
                 }
-                Err(error) if told.as_ref() != Some(error) => {
+                // The same error is logged only once in a row.
+                Err(error) if logged_error.as_ref() != Some(error) => {
                     tracing::warn!(%error, "the earlier certificates stay in use")
                 }
                 _ => {}
             }
-            told = reloaded.err();
+            logged_error = outcome.err();
         };
 
         std::thread::Builder::new()
             .name("certificates".into())
-            .spawn(follow)
+            .spawn(watch_files)
             .map(drop)
     }
 }

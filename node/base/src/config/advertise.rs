@@ -19,17 +19,17 @@ pub(super) fn advertised_addresses(
     problems: &mut ConfigProblemCollector,
 ) -> Option<(String, String, String)> {
     let listen = binds.listen;
-    let (own, others) = members(start, node_id);
-    let (host, port) = match (&args.advertise, own) {
+    let (own_addr, other_addrs) = members(start, node_id);
+    let (host, port) = match (&args.advertise, own_addr) {
         (Some(text), _) => given("--advertise", text, listen.port(), problems)?,
-        (None, Some(own)) => {
-            problems.add_unless(leads_to(own, listen), "--peers", || {
+        (None, Some(own_addr)) => {
+            problems.add_unless(leads_to(own_addr, listen), "--peers", || {
                 format!(
-                    "names this node at {own}, but it listens at {listen}: make them agree, or say by which host \
+                    "names this node at {own_addr}, but it listens at {listen}: make them agree, or say by which host \
                      others reach it (--advertise)"
                 )
             });
-            (own.rsplit_once(':')?.0.to_owned(), listen.port())
+            (own_addr.rsplit_once(':')?.0.to_owned(), listen.port())
         }
         (None, None) if listen.ip().is_unspecified() => {
             let why = format!(
@@ -42,7 +42,7 @@ pub(super) fn advertised_addresses(
     };
 
     // Port forwarding is assumed to shift all ports by the same amount.
-    let at = |bind: SocketAddr| {
+    let advertised_for = |bind: SocketAddr| {
         if bind.ip() != listen.ip() && !bind.ip().is_unspecified() {
             return Some((bracket(&bind.ip().to_string()), bind.port()));
         }
@@ -55,7 +55,7 @@ pub(super) fn advertised_addresses(
 
     let bulk = match &args.advertise_bulk {
         Some(text) => given("--advertise-bulk", text, binds.bulk.port(), problems)?,
-        None => at(binds.bulk).or_else(|| {
+        None => advertised_for(binds.bulk).or_else(|| {
             problems.add(
                 "--advertise-bulk",
                 "is missing, and no port follows from --advertise's",
@@ -64,13 +64,23 @@ pub(super) fn advertised_addresses(
         })?,
     };
 
-    check_reach("--advertise", &host, listen, &others, problems);
+    check_reach("--advertise", &host, listen, &other_addrs, problems);
     if bulk.0 != host {
-        check_reach("--advertise-bulk", &bulk.0, binds.bulk, &others, problems);
+        check_reach(
+            "--advertise-bulk",
+            &bulk.0,
+            binds.bulk,
+            &other_addrs,
+            problems,
+        );
     }
 
     let text = |(host, port): (String, u16)| format!("{host}:{port}");
-    let http = binds.http.and_then(at).map(text).unwrap_or_default();
+    let http = binds
+        .http
+        .and_then(advertised_for)
+        .map(text)
+        .unwrap_or_default();
     Some((text((host, port)), text(bulk), http))
 }
 
@@ -93,25 +103,25 @@ fn members<'a>(
     (own, others)
 }
 
-/// Parses an advertised `HOST` or `HOST:PORT`. The port defaults to the `bound` one.
+/// Parses an advertised `HOST` or `HOST:PORT`. The port defaults to `bound_port`.
 fn given(
     flag: &'static str,
     text: &str,
-    bound: u16,
+    bound_port: u16,
     problems: &mut ConfigProblemCollector,
 ) -> Option<(String, u16)> {
     let text = text.trim();
-    let parsed = if text.is_empty() {
-        Err("is empty".to_owned())
-    } else if text
+    let is_only_port = text
         .strip_prefix(':')
         .unwrap_or(text)
         .parse::<u32>()
-        .is_ok()
-    {
+        .is_ok();
+    let parsed = if text.is_empty() {
+        Err("is empty".to_owned())
+    } else if is_only_port {
         Err(format!("{text:?} is only a port"))
     } else if user_input::is_valid_host(text) {
-        Ok((text, bound))
+        Ok((text, bound_port))
     } else {
         user_input::split_host_and_port(text)
     };
@@ -141,15 +151,15 @@ fn check_reach(
     others: &[&str],
     problems: &mut ConfigProblemCollector,
 ) {
-    let local = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
-    let told_local =
-        host.eq_ignore_ascii_case("localhost") || user_input::parse_ip(host).is_some_and(local);
-    if !told_local && !bind.ip().is_loopback() {
+    let is_local = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
+    let advertises_loopback =
+        host.eq_ignore_ascii_case("localhost") || user_input::parse_ip(host).is_some_and(is_local);
+    if !advertises_loopback && !bind.ip().is_loopback() {
         return;
     }
 
     match others.iter().find(|addr| is_elsewhere(addr)) {
-        Some(other) if told_local => problems.add(
+        Some(other) if advertises_loopback => problems.add(
             flag,
             format!(
                 "others would be given {host}, which leads to their own loopback, and {other} is on another machine: \

@@ -58,45 +58,45 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
         advertised_addresses(&args, binds, &start, node_id.as_ref(), &mut problems)
     });
 
-    if let (Some(node_id), Some(data_dir), Some(binds), Some(addrs), Some(start), true) = (
+    // Only now is anything refused, so that the operator sees all problems at once.
+    let (Some(node_id), Some(data_dir), Some(binds), Some(addrs), Some(start)) =
+        (node_id, data_dir, binds, addrs, start)
+    else {
+        return Err(ConfigErrors(problems.0));
+    };
+    if !problems.0.is_empty() {
+        return Err(ConfigErrors(problems.0));
+    }
+
+    let (addr, bulk_addr, http_addr) = addrs;
+    Ok(Config {
         node_id,
         data_dir,
-        binds,
-        addrs,
+        listen: binds.listen,
+        bulk: binds.bulk,
+        http: binds.http,
+        addr,
+        bulk_addr,
+        http_addr,
         start,
-        problems.0.is_empty(),
-    ) {
-        let (addr, bulk_addr, http_addr) = addrs;
-        return Ok(Config {
-            node_id,
-            data_dir,
-            listen: binds.listen,
-            bulk: binds.bulk,
-            http: binds.http,
-            addr,
-            bulk_addr,
-            http_addr,
-            start,
-            restored: args.restored,
-            metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
-                0
-            } else {
-                limits::DEFAULT_TOPICS_WITH_METRICS
-            }),
-            security,
-            shards,
-            move_connections: shards > 1 && args.move_connections.unwrap_or(true),
-            movers,
-            memory_bytes,
-            cpus,
-            timings,
-            moves,
-            storage,
-            min_voters,
-            max_voters,
-        });
-    }
-    Err(ConfigErrors(problems.0))
+        restored: args.restored,
+        metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
+            0
+        } else {
+            limits::DEFAULT_TOPICS_WITH_METRICS
+        }),
+        security,
+        shards,
+        move_connections: shards > 1 && args.move_connections.unwrap_or(true),
+        movers,
+        memory_bytes,
+        cpus,
+        timings,
+        moves,
+        storage,
+        min_voters,
+        max_voters,
+    })
 }
 
 /// Reads the configuration file. Invalid keys are reported and valid ones are used. `None` if the
@@ -105,11 +105,11 @@ fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<Serve
     let name = path.display();
     let text = std::fs::File::open(path).and_then(|file| {
         let mut bytes = Vec::new();
-        let most = limits::CONFIG_FILE_MAX_BYTES;
-        if file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
+        let max_bytes = limits::CONFIG_FILE_MAX_BYTES;
+        if file.take(max_bytes + 1).read_to_end(&mut bytes)? as u64 > max_bytes {
             return Err(io::Error::other(format!(
                 "it is larger than {}",
-                units::format_size(most)
+                units::format_size(max_bytes)
             )));
         }
         narad_wire::text::utf8(&bytes)
@@ -133,14 +133,14 @@ fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<Serve
         }
     };
 
-    let mut all = ServeArgs::default();
+    let mut settings = ServeArgs::default();
     for (key, value) in table {
         match setting(&key, value) {
-            Ok(given) => all = all.or(given),
+            Ok(one_setting) => settings = settings.or(one_setting),
             Err(why) => problems.add("--config", format!("{name}: {key}: {why}")),
         }
     }
-    Some(all)
+    Some(settings)
 }
 
 /// Parses one key of the file. It accepts the same values as its flag, quoted or not.
@@ -148,9 +148,9 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
     let Some(flag) = flags.get_arguments().find(|flag| flag.get_id() == key) else {
         let keys = flags.get_arguments().map(|flag| flag.get_id().as_str());
-        let meant = user_input::spelling::did_you_mean_hint(key, keys);
+        let suggestion = user_input::spelling::did_you_mean_hint(key, keys);
         return Err(format!(
-            "there is no such setting (narad serve --help lists them){meant}"
+            "there is no such setting (narad serve --help lists them){suggestion}"
         ));
     };
 
@@ -160,8 +160,10 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
         toml::Value::Float(number) => Some(number.to_string()),
         _ => None,
     };
-    let kind = flag.get_value_names().and_then(<[_]>::first);
-    let value = match (kind.map(clap::builder::Str::as_str), text) {
+    // Convert the value to the type that its field has, going by the flag's placeholder in the
+    // help.
+    let value_name = flag.get_value_names().and_then(<[_]>::first);
+    let value = match (value_name.map(clap::builder::Str::as_str), text) {
         (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
             let number = units::parse_in_unit_of_setting(key, &text)?;
             i64::try_from(number)
@@ -197,12 +199,12 @@ fn node_id(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<No
 
 fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTimings {
     let election_min_ms = args.election_min_ms.unwrap_or(defaults::ELECTION_MIN_MS);
-    // A wide link needs only `election_min_ms`: the longest timeout follows it.
+    // The default maximum follows a raised minimum, so that a slow link needs only one setting.
     let election_max_ms = match election_min_ms < defaults::ELECTION_MAX_MS {
         true => defaults::ELECTION_MAX_MS,
         false => election_min_ms.saturating_add(election_min_ms / 2),
     };
-    let t = ClusterTimings {
+    let timings = ClusterTimings {
         heartbeat_ms: args.heartbeat_ms.unwrap_or(defaults::HEARTBEAT_MS),
         election_min_ms,
         election_max_ms: args.election_max_ms.unwrap_or(election_max_ms),
@@ -219,78 +221,83 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         stop_timeout_ms: args.stop_timeout_ms.unwrap_or(30_000),
     };
 
-    problems.add_unless(t.heartbeat_ms >= 10, "--heartbeat-ms", || {
+    problems.add_unless(timings.heartbeat_ms >= 10, "--heartbeat-ms", || {
         "must be 10 or more".into()
     });
-    problems.add_unless(t.election_min_ms >= 100, "--election-min-ms", || {
+    problems.add_unless(timings.election_min_ms >= 100, "--election-min-ms", || {
         "must be 100 or more".into()
     });
     problems.add_unless(
-        t.election_max_ms > t.election_min_ms,
+        timings.election_max_ms > timings.election_min_ms,
         "--election-max-ms",
-        || format!("must be above --election-min-ms ({})", t.election_min_ms),
+        || {
+            format!(
+                "must be above --election-min-ms ({})",
+                timings.election_min_ms
+            )
+        },
     );
 
     problems.add_unless(
-        t.move_lease_ms > t.heartbeat_ms.saturating_mul(2),
+        timings.move_lease_ms > timings.heartbeat_ms.saturating_mul(2),
         "--move-lease-ms",
         || {
             format!(
                 "must be above twice --heartbeat-ms ({}), or one late heartbeat fences an owner",
-                t.heartbeat_ms
+                timings.heartbeat_ms
             )
         },
     );
     problems.add_unless(
-        t.move_lease_ms > t.election_max_ms,
+        timings.move_lease_ms > timings.election_max_ms,
         "--move-lease-ms",
         || {
             format!(
                 "must be above --election-max-ms ({}), or every election fences owners",
-                t.election_max_ms
+                timings.election_max_ms
             )
         },
     );
     problems.add_unless(
-        t.clock_drift_ms >= t.move_lease_ms / 100,
+        timings.clock_drift_ms >= timings.move_lease_ms / 100,
         "--clock-drift-ms",
         || "must be at least 1 % of --move-lease-ms: two machines' clocks differ that much".into(),
     );
     problems.add_unless(
-        t.dead_after_ms > t.move_lease_ms.saturating_add(t.clock_drift_ms),
+        timings.dead_after_ms > timings.move_lease_ms.saturating_add(timings.clock_drift_ms),
         "--dead-after-ms",
         || {
             format!(
                 "must be above --move-lease-ms + --clock-drift-ms ({}): an owner has to have \
                  fenced itself before it counts as dead",
-                t.move_lease_ms.saturating_add(t.clock_drift_ms)
+                timings.move_lease_ms.saturating_add(timings.clock_drift_ms)
             )
         },
     );
 
     problems.add_unless(
-        t.force_promote_after_ms > t.dead_after_ms,
+        timings.force_promote_after_ms > timings.dead_after_ms,
         "--force-promote-after-ms",
-        || format!("must be above --dead-after-ms ({})", t.dead_after_ms),
+        || format!("must be above --dead-after-ms ({})", timings.dead_after_ms),
     );
 
     for (flag, value) in [
-        ("--disk-hung-after-ms", t.disk_hung_after_ms),
-        ("--planner-tick-ms", t.planner_tick_ms),
-        ("--stop-timeout-ms", t.stop_timeout_ms),
+        ("--disk-hung-after-ms", timings.disk_hung_after_ms),
+        ("--planner-tick-ms", timings.planner_tick_ms),
+        ("--stop-timeout-ms", timings.stop_timeout_ms),
     ] {
         problems.add_unless(value >= 100, flag, || "must be 100 or more".into());
     }
     for (flag, value) in [
-        ("--force-promote-after-ms", t.force_promote_after_ms),
-        ("--planner-tick-ms", t.planner_tick_ms),
-        ("--stop-timeout-ms", t.stop_timeout_ms),
+        ("--force-promote-after-ms", timings.force_promote_after_ms),
+        ("--planner-tick-ms", timings.planner_tick_ms),
+        ("--stop-timeout-ms", timings.stop_timeout_ms),
     ] {
         problems.add_unless(value <= 7 * 86_400_000, flag, || {
             "must be a week or less".into()
         });
     }
-    t
+    timings
 }
 
 fn copy_path(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<CopyPath> {
@@ -308,7 +315,7 @@ fn moves(
     timings: &ClusterTimings,
     problems: &mut ConfigProblemCollector,
 ) -> PartitionMoveSettings {
-    let m = PartitionMoveSettings {
+    let settings = PartitionMoveSettings {
         freeze_ttl_ms: args
             .freeze_ttl_ms
             .unwrap_or(defaults::MOVE_FREEZE_TIMEOUT_MS),
@@ -324,6 +331,7 @@ fn moves(
             .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),
         max_in: args.max_moves_in.unwrap_or(defaults::MAX_MOVES_IN),
         max_out: args.max_moves_out.unwrap_or(defaults::MAX_MOVES_OUT),
+        // A limit that the operator has set counts every move, however small.
         small_per_slot: match args
             .max_in_flight_moves
             .or(args.max_moves_in)
@@ -336,17 +344,17 @@ fn moves(
     };
 
     problems.add_unless(
-        m.freeze_budget_ms >= 1 && m.freeze_budget_ms < m.freeze_ttl_ms,
+        settings.freeze_budget_ms >= 1 && settings.freeze_budget_ms < settings.freeze_ttl_ms,
         "--freeze-budget-ms",
         || {
             format!(
                 "must be 1 or more and below --freeze-ttl-ms ({})",
-                m.freeze_ttl_ms
+                settings.freeze_ttl_ms
             )
         },
     );
     problems.add_unless(
-        m.freeze_ttl_ms >= 100 && m.freeze_ttl_ms < timings.force_promote_after_ms,
+        settings.freeze_ttl_ms >= 100 && settings.freeze_ttl_ms < timings.force_promote_after_ms,
         "--freeze-ttl-ms",
         || {
             format!(
@@ -357,25 +365,33 @@ fn moves(
     );
 
     problems.add_unless(
-        (4_096..=1 << 30).contains(&m.lag_bound_max_bytes),
+        (4_096..=1 << 30).contains(&settings.lag_bound_max_bytes),
         "--lag-bound-max-bytes",
         || "must be 4096 to 1073741824".into(),
     );
-    problems.add_unless((1..=1_000).contains(&m.passes_max), "--passes-max", || {
-        "must be 1 to 1000".into()
-    });
+    problems.add_unless(
+        (1..=1_000).contains(&settings.passes_max),
+        "--passes-max",
+        || "must be 1 to 1000".into(),
+    );
 
     problems.add_unless(
-        (1..=256).contains(&m.max_in_flight),
+        (1..=256).contains(&settings.max_in_flight),
         "--max-in-flight-moves",
         || "must be 1 to 256".into(),
     );
-    for (flag, value) in [("--max-moves-in", m.max_in), ("--max-moves-out", m.max_out)] {
-        problems.add_unless((1..=m.max_in_flight).contains(&value), flag, || {
-            format!("must be 1 to --max-in-flight-moves ({})", m.max_in_flight)
+    for (flag, value) in [
+        ("--max-moves-in", settings.max_in),
+        ("--max-moves-out", settings.max_out),
+    ] {
+        problems.add_unless((1..=settings.max_in_flight).contains(&value), flag, || {
+            format!(
+                "must be 1 to --max-in-flight-moves ({})",
+                settings.max_in_flight
+            )
         });
     }
-    m
+    settings
 }
 
 /// The number of mover threads. More than the limit on inbound moves would only idle.
@@ -389,7 +405,7 @@ fn movers(args: &ServeArgs, max_in: usize, problems: &mut ConfigProblemCollector
 }
 
 fn storage(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> StorageSettings {
-    let s = StorageSettings {
+    let settings = StorageSettings {
         segment_bytes: args.segment_bytes.unwrap_or(defaults::SEGMENT_BYTES),
         cache_bytes: args.cache_bytes,
         wal_cap_bytes: args.wal_cap_bytes,
@@ -400,26 +416,26 @@ fn storage(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> StorageSe
             .unwrap_or(limits::RAFT_ENTRIES_PER_SNAPSHOT),
     };
 
-    let (least, most) = limits::SNAPSHOT_ENTRIES_RANGE;
+    let (min, max) = limits::SNAPSHOT_ENTRIES_RANGE;
     problems.add_unless(
-        (least..=most).contains(&s.snapshot_entries),
+        (min..=max).contains(&settings.snapshot_entries),
         "--snapshot-entries",
-        || format!("must be {least} to {most}"),
+        || format!("must be {min} to {max}"),
     );
     problems.add_unless(
-        (1 << 20..=16 << 30).contains(&s.segment_bytes),
+        (1 << 20..=16 << 30).contains(&settings.segment_bytes),
         "--segment-bytes",
         || "must be 1048576 (1 MiB) to 17179869184 (16 GiB)".into(),
     );
-    problems.add_unless(s.scrub_every_ms >= 1_000, "--scrub-every-ms", || {
+    problems.add_unless(settings.scrub_every_ms >= 1_000, "--scrub-every-ms", || {
         "must be 1000 or more".into()
     });
     problems.add_unless(
-        s.wal_cap_bytes.is_none_or(|bytes| bytes >= 64 << 20),
+        settings.wal_cap_bytes.is_none_or(|bytes| bytes >= 64 << 20),
         "--wal-cap-bytes",
         || "must be 67108864 (64 MiB) or more".into(),
     );
-    s
+    settings
 }
 
 fn voters(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> (usize, usize) {

@@ -41,6 +41,7 @@ pub(super) fn parse_bootstrap_mode(
     }
 }
 
+/// Parses the `ID=HOST:PORT` items of `--peers`.
 fn founders(
     peers: &[String],
     node_id: &Option<NodeId>,
@@ -101,6 +102,7 @@ pub(super) struct BindAddresses {
     pub(super) http: Option<SocketAddr>,
 }
 
+/// Resolves the address that a flag asks to listen at.
 fn bind_addr(
     flag: &'static str,
     text: &str,
@@ -123,12 +125,12 @@ fn bind_addr(
             None
         }
         Ok(None) | Err(_) => {
-            let unknown = format!("{text:?} is not a HOST:PORT that this machine can resolve");
+            let unresolved = format!("{text:?} is not a HOST:PORT that this machine can resolve");
             problems.add(
                 flag,
                 user_input::split_host_and_port(text)
                     .err()
-                    .unwrap_or(unknown),
+                    .unwrap_or(unresolved),
             );
             None
         }
@@ -137,7 +139,7 @@ fn bind_addr(
 
 pub(super) fn resolve_listen_addresses(
     args: &ServeArgs,
-    closed: bool,
+    requires_tls_and_login: bool,
     problems: &mut ConfigProblemCollector,
 ) -> Option<BindAddresses> {
     let listen = match &args.listen {
@@ -173,7 +175,7 @@ pub(super) fn resolve_listen_addresses(
     for (flag, addr) in [("--listen", listen), ("--bulk", bulk), ("--http", http)] {
         if let Some(addr) = addr
             && !addr.ip().is_loopback()
-            && !closed
+            && !requires_tls_and_login
             && args.insecure != Some(true)
         {
             problems.add(
@@ -216,20 +218,25 @@ pub(super) fn resolve_shards_cpus_memory(
         },
     };
 
-    let usable = match &cpus {
+    let usable_cpus = match &cpus {
         CpuPinning::List(list) => list.len(),
         CpuPinning::Auto | CpuPinning::None => {
             std::thread::available_parallelism().map_or(1, Into::into)
         }
     };
-    let default = u32::try_from(usable).unwrap_or(1).saturating_sub(1).max(1);
+    // By default there is a shard for each CPU but one, or fewer if the memory is too small for
+    // them.
+    let shards_by_cpus = u32::try_from(usable_cpus)
+        .unwrap_or(1)
+        .saturating_sub(1)
+        .max(1);
     let memory = args
         .memory
         .unwrap_or_else(crate::process::memory::default_budget_bytes);
-    let fitting = (1..=default)
+    let shards_by_memory = (1..=shards_by_cpus)
         .rev()
         .find(|shards| min_memory_budget_bytes(*shards) <= memory);
-    let shards = args.shards.or(fitting).unwrap_or(1);
+    let shards = args.shards.or(shards_by_memory).unwrap_or(1);
 
     problems.add_unless(
         (1..=limits::SHARDS_MAX).contains(&shards),
@@ -237,12 +244,16 @@ pub(super) fn resolve_shards_cpus_memory(
         || format!("must be 1 to {}", limits::SHARDS_MAX),
     );
 
-    let least = min_memory_budget_bytes(shards.min(limits::SHARDS_MAX));
-    problems.add_unless(args.memory.is_none() || memory >= least, "--memory", || {
-        let least_mib = least.div_ceil(1 << 20);
-        format!("must be at least {least_mib}MiB with --shards {shards}")
-    });
-    (shards, cpus, memory.max(least))
+    let min_memory = min_memory_budget_bytes(shards.min(limits::SHARDS_MAX));
+    problems.add_unless(
+        args.memory.is_none() || memory >= min_memory,
+        "--memory",
+        || {
+            let min_mib = min_memory.div_ceil(1 << 20);
+            format!("must be at least {min_mib}MiB with --shards {shards}")
+        },
+    );
+    (shards, cpus, memory.max(min_memory))
 }
 
 fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {

@@ -28,19 +28,21 @@ impl SecuritySettings {
         } else {
             TlsMode::Off
         });
-        let on = tls != TlsMode::Off;
-        let access = args.access.unwrap_or(if on {
+        let has_tls = tls != TlsMode::Off;
+        let access = args.access.unwrap_or(if has_tls {
             AccessControlMode::Required
         } else {
             AccessControlMode::Off
         });
 
-        problems.add_unless(!on || args.certs_dir.is_some(), "--certs-dir", || {
+        problems.add_unless(!has_tls || args.certs_dir.is_some(), "--certs-dir", || {
             "is missing, and TLS needs it; narad cert makes the files".into()
         });
-        problems.add_unless(on || access == AccessControlMode::Off, "--access", || {
-            "needs TLS, because nodes log in to each other by certificate".into()
-        });
+        problems.add_unless(
+            has_tls || access == AccessControlMode::Off,
+            "--access",
+            || "needs TLS, because nodes log in to each other by certificate".into(),
+        );
         // The default access mode would lock out the nodes that have no certificate yet.
         problems.add_unless(
             tls != TlsMode::Optional || args.access.is_some(),
@@ -55,7 +57,7 @@ impl SecuritySettings {
             || "needs --access required, or callers without a login would see everything".into(),
         );
 
-        let certs_dir = args.certs_dir.clone().filter(|_| on).and_then(|dir| {
+        let certs_dir = args.certs_dir.clone().filter(|_| has_tls).and_then(|dir| {
             narad_text::user_input::expand_tilde(dir)
                 .map_err(|why| problems.add("--certs-dir", why))
                 .ok()

@@ -61,11 +61,12 @@ impl DirectoryCopy {
         if to.exists() {
             return Err(at(to)(io::ErrorKind::AlreadyExists.into()));
         }
-        let existing = to
+        // `to` does not exist yet, so its nearest existing ancestor shows where it really lies.
+        let existing_ancestor = to
             .ancestors()
-            .find_map(|above| above.canonicalize().ok())
+            .find_map(|ancestor| ancestor.canonicalize().ok())
             .unwrap_or_default();
-        if existing.starts_with(from.canonicalize()?) {
+        if existing_ancestor.starts_with(from.canonicalize()?) {
             return Err(at(to)(io::Error::other(
                 "it lies inside the directory that is copied",
             )));
@@ -80,19 +81,20 @@ impl DirectoryCopy {
             .create(&partial)
             .map_err(at(&partial))?;
 
-        let mut copying = Self {
+        let mut copy = Self {
             from: from.into(),
             to: to.into(),
             partial,
             clones: false,
             reserve_bytes: 0,
         };
-        copying.clones = copying.try_clone()?;
-        // Subvolumes of one btrfs have different device numbers.
-        if copying.clones || copying.partial.metadata()?.dev() == from.metadata()?.dev() {
-            copying.reserve_bytes = copying.free_bytes()? / 10;
+        copy.clones = copy.try_clone()?;
+        // On the same disk, a tenth of the free space is left to the node. Cloning shows that too,
+        // since subvolumes of one btrfs have different device numbers.
+        if copy.clones || copy.partial.metadata()?.dev() == from.metadata()?.dev() {
+            copy.reserve_bytes = copy.free_bytes()? / 10;
         }
-        Ok(copying)
+        Ok(copy)
     }
 
     /// Finds out with a small file whether the file system clones between the two directories.
@@ -129,7 +131,7 @@ impl DirectoryCopy {
     pub fn copy_files_when_stable(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
         self.create_directory(dir)?;
 
-        let read = || {
+        let read_files = || {
             let files = entries(dir)?.into_iter().filter(|path| {
                 path.is_file()
                     && path
@@ -142,16 +144,17 @@ impl DirectoryCopy {
                 .collect::<io::Result<Vec<_>>>()
         };
 
-        let mut last = None;
+        let mut previous_reading = None;
         for _ in 0..READINGS_MAX {
-            match read() {
-                Ok(files) if last.as_ref() == Some(&files) => {
+            match read_files() {
+                Ok(files) if previous_reading.as_ref() == Some(&files) => {
                     return files
                         .iter()
                         .try_for_each(|(bytes, path)| fs::write(self.place(path)?, bytes));
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                files => last = files.ok(),
+                // The files have changed, or one has vanished while they were read, so read again.
+                files => previous_reading = files.ok(),
             }
         }
         Err(at(dir)(io::Error::other("its files keep changing")))
@@ -173,28 +176,31 @@ impl DirectoryCopy {
         Ok(())
     }
 
-    /// Copies the first `bytes` of a file. Aborts once `waits` reports that the requester has gone.
+    /// Copies a file's first `bytes_left` bytes. Aborts once `is_still_wanted` reports that
+    /// the requester has gone.
     pub fn copy_file(
         &self,
         path: &Path,
-        mut bytes: u64,
-        waits: &dyn Fn() -> bool,
+        mut bytes_left: u64,
+        is_still_wanted: &dyn Fn() -> bool,
     ) -> io::Result<()> {
         path.parent()
             .map_or(Ok(()), |dir| self.create_directory(dir))?;
         let from = File::open(path).map_err(at(path))?;
         let mut to = File::create_new(self.place(path)?)?;
 
-        while bytes > 0 {
-            if !waits() {
+        while bytes_left > 0 {
+            if !is_still_wanted() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
 
             // Other writers use the disk too, and a file system may refuse to clone one file.
-            self.check_free_space([bytes])?;
-            match io::copy(&mut (&from).take(bytes.min(STEP_BYTES)), &mut to).map_err(at(path))? {
+            self.check_free_space([bytes_left])?;
+            match io::copy(&mut (&from).take(bytes_left.min(STEP_BYTES)), &mut to)
+                .map_err(at(path))?
+            {
                 0 => return Err(at(path)(io::ErrorKind::UnexpectedEof.into())),
-                copied => bytes -= copied,
+                copied => bytes_left -= copied,
             }
             to.sync_data()?;
 

@@ -46,14 +46,14 @@ impl Witness {
     }
 }
 
-/// Returns whether the directory is restored, which the operator can override with `said`, and
+/// Returns whether the directory is restored, unless `operator_override` says otherwise, and
 /// retires a copy's WALs.
 pub(super) fn detect_copy_and_retire_wals(
     dir: &Path,
-    said: Option<bool>,
+    operator_override: Option<bool>,
 ) -> Result<bool, DataDirError> {
     let copy = is_restored(dir)?;
-    let restored = said.unwrap_or(copy);
+    let restored = operator_override.unwrap_or(copy);
     if copy && !restored && dir.join(RENAMED).exists() {
         return Err(DataDirError::NotOriginal { path: dir.into() });
     }
@@ -66,7 +66,7 @@ pub(super) fn detect_copy_and_retire_wals(
         sync_dir(&shards)?;
     }
 
-    if said.is_some() {
+    if operator_override.is_some() {
         tracing::warn!(
             restored,
             copy,
@@ -77,7 +77,7 @@ pub(super) fn detect_copy_and_retire_wals(
     match set_restored(dir, restored) {
         // The disk may be full. The existing file records the same state, so the start continues.
         Err(error) if restored == copy => tracing::warn!(%error, "this start is not noted"),
-        noted => noted?,
+        outcome => outcome?,
     }
 
     if restored {

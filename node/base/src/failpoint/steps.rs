@@ -85,25 +85,28 @@ pub async fn run_with_move_failpoint<F: Future<Output = InboundMoveInput>>(
     effect: InboundMoveEffect,
     perform: impl FnOnce(InboundMoveEffect) -> F,
 ) -> InboundMoveInput {
-    let lost = match name(&effect) {
-        Some((step, failure)) if fails(step, key, Some(of)).await => Some(match failure {
-            Failure::Local => {
-                return InboundMoveInput::Failed {
-                    why: INJECTED_FAILURE_MESSAGE.into(),
-                };
-            }
-            Failure::Close => return InboundMoveInput::SourceClosed,
-            Failure::Call => InboundMoveInput::SourceUnreachable {
-                why: INJECTED_FAILURE_MESSAGE.into(),
-            },
-            Failure::Proposal => InboundMoveInput::Proposed(ProposeOutcome::Unknown),
-            Failure::Barrier => InboundMoveInput::Barrier(None),
-        }),
+    let failure = match name(&effect) {
+        Some((step, failure)) if fails(step, key, Some(of)).await => Some(failure),
         _ => None,
     };
+    let injected_answer = match failure {
+        None => None,
+        Some(Failure::Local) => {
+            return InboundMoveInput::Failed {
+                why: INJECTED_FAILURE_MESSAGE.into(),
+            };
+        }
+        Some(Failure::Close) => return InboundMoveInput::SourceClosed,
+        Some(Failure::Call) => Some(InboundMoveInput::SourceUnreachable {
+            why: INJECTED_FAILURE_MESSAGE.into(),
+        }),
+        Some(Failure::Proposal) => Some(InboundMoveInput::Proposed(ProposeOutcome::Unknown)),
+        Some(Failure::Barrier) => Some(InboundMoveInput::Barrier(None)),
+    };
 
+    // A request is sent even if its answer is to be lost.
     let answer = perform(effect).await;
-    lost.unwrap_or(answer)
+    injected_answer.unwrap_or(answer)
 }
 
 /// Whether a test fails this step of deleting a moved partition's old copy.

@@ -35,6 +35,7 @@ pub fn refusal_to_wire_fault(refusal: &Refusal) -> WireFault {
     WireFault::new(code, message).hint(hint).detail(detail)
 }
 
+/// The message and the hint for a refusal.
 fn words(refusal: &Refusal) -> (String, &'static str) {
     match refusal {
         Refusal::UnknownUser | Refusal::UserExists => (refusal.to_string(), "see narad user list"),

@@ -185,17 +185,17 @@ impl QueueCommandOutcome {
         self.cancelled = self.cancelled.max(other.cancelled);
         self.has_ids |= other.has_ids;
 
-        for (holder, more) in other.seen {
-            let all = self.seen.entry(holder).or_insert(ConsumerActivity {
+        for (holder, addition) in other.seen {
+            let merged = self.seen.entry(holder).or_insert(ConsumerActivity {
                 idle_ms: u64::MAX,
                 ..ConsumerActivity::default()
             });
-            all.identity = all.identity.take().or(more.identity);
-            all.idle_ms = all.idle_ms.min(more.idle_ms);
-            all.acks_per_s += more.acks_per_s;
+            merged.identity = merged.identity.take().or(addition.identity);
+            merged.idle_ms = merged.idle_ms.min(addition.idle_ms);
+            merged.acks_per_s += addition.acks_per_s;
         }
-        for (holder, more) in other.held {
-            self.add_consumer_lease_summary(holder, more);
+        for (holder, addition) in other.held {
+            self.add_consumer_lease_summary(holder, addition);
         }
 
         keep_first(&mut self.seen, |consumer| consumer.idle_ms);

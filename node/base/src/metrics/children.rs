@@ -69,24 +69,26 @@ impl ChildMetrics {
     pub fn update_lag_gauges<'a>(
         &self,
         state: &MetaState,
-        named: bool,
+        is_named: bool,
         lags: impl Iterator<Item = &'a Lag>,
     ) {
-        let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();
-        lags.for_each(|lag| *sums.entry(lag.epoch).or_default() += *lag);
+        let mut lag_by_epoch: HashMap<AttachEpoch, Lag> = HashMap::new();
+        for lag in lags {
+            *lag_by_epoch.entry(lag.epoch).or_default() += *lag;
+        }
 
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::take(&mut *shown);
-        let mut labelled: HashMap<ChildLabel, Lag> = HashMap::new();
+        let mut exported_labels = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous_labels = std::mem::take(&mut *exported_labels);
+        let mut lag_by_label: HashMap<ChildLabel, Lag> = HashMap::new();
         let parents = state.topics_of_kind(TopicKind::HasChildren);
         for child in parents.iter().flat_map(|topic| &topic.children) {
-            if let Some(label) = ChildLabel::for_child_topic(state, child.topic, named) {
-                *labelled.entry(label).or_default() +=
-                    sums.remove(&child.epoch).unwrap_or_default();
+            if let Some(label) = ChildLabel::for_child_topic(state, child.topic, is_named) {
+                *lag_by_label.entry(label).or_default() +=
+                    lag_by_epoch.remove(&child.epoch).unwrap_or_default();
             }
         }
 
-        for (label, lag) in labelled {
+        for (label, lag) in lag_by_label {
             self.lag_records
                 .get_or_create(&label)
                 .set(lag.records as i64);
@@ -99,15 +101,15 @@ impl ChildMetrics {
                 .set(lag.overdue_ms as f64 / 1e3);
             // Export the counter at zero, so that alerts see its first increase.
             self.dropped_records.get_or_create(&label).inc_by(0);
-            shown.insert(label);
+            exported_labels.insert(label);
         }
 
-        for gone in before.difference(&shown) {
-            self.lag_records.remove(gone);
-            self.not_due_records.remove(gone);
-            self.lag_bytes.remove(gone);
-            self.lag_seconds.remove(gone);
-            self.dropped_records.remove(gone);
+        for stale_label in previous_labels.difference(&exported_labels) {
+            self.lag_records.remove(stale_label);
+            self.not_due_records.remove(stale_label);
+            self.lag_bytes.remove(stale_label);
+            self.lag_seconds.remove(stale_label);
+            self.dropped_records.remove(stale_label);
         }
     }
 }

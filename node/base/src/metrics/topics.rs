@@ -176,41 +176,41 @@ impl TopicMetrics {
         self.labels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates series for the oldest `most` topics, and removes those of deleted topics.
-    pub(crate) fn select_labelled_topics(&self, state: &MetaState, most: usize) {
-        let chosen: HashMap<_, Label> = state
+    /// Creates series for the oldest `max_topics` topics, and removes those of deleted topics.
+    pub(crate) fn select_labelled_topics(&self, state: &MetaState, max_topics: usize) {
+        let new_labels: HashMap<_, Label> = state
             .topics
             .values()
             .enumerate()
             .map(|(rank, topic)| {
-                (
-                    topic.id,
-                    [(
-                        "topic",
-                        if rank < most {
-                            topic.name.0.clone()
-                        } else {
-                            OTHER_TOPICS_LABEL.into()
-                        },
-                    )],
-                )
+                let name = if rank < max_topics {
+                    topic.name.0.clone()
+                } else {
+                    OTHER_TOPICS_LABEL.into()
+                };
+                (topic.id, [("topic", name)])
             })
             .collect();
 
         let mut labels = self.labels();
-        let kept = chosen.values().collect::<std::collections::HashSet<_>>();
-        for gone in labels.values().filter(|label| !kept.contains(label)) {
+        let labels_in_use = new_labels
+            .values()
+            .collect::<std::collections::HashSet<_>>();
+        for stale_label in labels
+            .values()
+            .filter(|label| !labels_in_use.contains(label))
+        {
             for family in &self.gauges {
-                family.remove(gone);
+                family.remove(stale_label);
             }
             for family in &self.counters {
-                family.remove(gone);
+                family.remove(stale_label);
             }
         }
 
-        *labels = chosen;
+        *labels = new_labels;
         self.without_series
-            .set(state.topics.len().saturating_sub(most) as i64);
+            .set(state.topics.len().saturating_sub(max_topics) as i64);
     }
 
     /// Adds a shard's counts to the topic's counters.
@@ -238,13 +238,17 @@ impl TopicMetrics {
             .values()
             .map(|label| (label, Default::default()))
             .collect();
-        let mut worst: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
+        // For each label: the most bytes that one unfinished record keeps on the disk, and that
+        // record's partition and offset.
+        let mut largest_pins: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
 
-        for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
-        {
+        for (topic, depth) in depths {
+            let Some(label) = labels.get(&topic) else {
+                continue;
+            };
             if depth.backlog.pinned_bytes >= UNDELETABLE_ACKED_WARN_BYTES {
-                let most = worst.entry(label).or_default();
-                *most = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*most);
+                let largest = largest_pins.entry(label).or_default();
+                *largest = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*largest);
             }
             for (value, (_, _, add)) in sums.entry(label).or_default().iter_mut().zip(GAUGES) {
                 *value = add(*value, &depth);
@@ -252,7 +256,7 @@ impl TopicMetrics {
         }
 
         self.pinned.clear();
-        for ([topic], (bytes, (partition, offset))) in worst {
+        for ([topic], (bytes, (partition, offset))) in largest_pins {
             let record = [
                 topic.clone(),
                 ("partition", partition.to_string()),

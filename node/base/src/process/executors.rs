@@ -46,14 +46,14 @@ pub fn spawn_executor_thread(
     memory: MemlockBudget,
     run: ExecutorMain,
 ) -> Result<ExecutorJoinHandle<Option<String>>, GlommioError<()>> {
-    let allowed = cpus::allowed_by_affinity();
+    let allowed_cpus = cpus::allowed_by_affinity();
     let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let helpers = match cpu {
+    let helper_placement = match cpu {
         None => PoolPlacement::Unbound(BLOCKING_THREADS),
         // The blocking threads would otherwise inherit the executor's CPU affinity.
         Some(_) => PoolPlacement::Fenced(
             BLOCKING_THREADS,
-            CpuSet::online()?.filter(|at| allowed.contains(&at.cpu)),
+            CpuSet::online()?.filter(|location| allowed_cpus.contains(&location.cpu)),
         ),
     };
 
@@ -64,9 +64,9 @@ pub fn spawn_executor_thread(
             ExecutorWorkload::Copies => memory.mover_buffer_bytes(),
         })
         .preempt_timer(PREEMPT)
-        .blocking_thread_pool_placement(helpers)
+        .blocking_thread_pool_placement(helper_placement)
         .spawn(move || {
-            if let Err(error) = narad_storage::uring::confine_workers(&allowed) {
+            if let Err(error) = narad_storage::uring::confine_workers(&allowed_cpus) {
                 tracing::debug!(%error, "the kernel's workers may run on any CPU");
             }
             if work == ExecutorWorkload::Calls {

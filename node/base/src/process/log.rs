@@ -93,11 +93,11 @@ struct StderrLogWriter {
 }
 
 impl Write for StderrLogWriter {
-    fn write(&mut self, given: &[u8]) -> io::Result<usize> {
-        let text = with_public_target(String::from_utf8_lossy(given));
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let text = with_public_target(String::from_utf8_lossy(bytes));
         // Append no topic name to an audit log line, which must end with its JSON.
         let topic = crate::names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
-        let named = topic.and_then(|id| {
+        let line_with_topic = topic.and_then(|id| {
             let state = self.metadata.borrow().clone();
             Some(format!(
                 "{} topic={}\n",
@@ -105,19 +105,21 @@ impl Write for StderrLogWriter {
                 state.topics.get(&id)?.name
             ))
         });
-        let line = named.as_ref().map_or(text.as_bytes(), String::as_bytes);
+        let line = line_with_topic
+            .as_ref()
+            .map_or(text.as_bytes(), String::as_bytes);
 
-        let kept = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
+        let shortened_line = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
             .trim_end()
             .to_owned();
         let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
         if latest.len() == LINES {
             latest.pop_front();
         }
-        latest.push_back(kept);
+        latest.push_back(shortened_line);
         drop(latest);
 
-        io::stderr().write_all(line).map(|()| given.len())
+        io::stderr().write_all(line).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -61,13 +61,13 @@ pub fn send_state_to_systemd(state: SystemdServiceState, status: &str) {
         None => SocketAddr::from_pathname(&socket),
     };
 
-    let sent = addr.and_then(|addr| {
-        let from = UnixDatagram::unbound()?;
+    let outcome = addr.and_then(|addr| {
+        let sender = UnixDatagram::unbound()?;
         // Do not block if the socket's queue is full.
-        from.set_nonblocking(true)?;
-        from.send_to_addr(format!("{state}\nSTATUS={status}\n").as_bytes(), &addr)
+        sender.set_nonblocking(true)?;
+        sender.send_to_addr(format!("{state}\nSTATUS={status}\n").as_bytes(), &addr)
     });
-    if let Err(error) = sent {
+    if let Err(error) = outcome {
         tracing::warn!(%error, "cannot report the node's state to the service manager");
     }
 }

@@ -26,9 +26,9 @@ pub fn abort_on_panic() {
 
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed").to_owned();
-        let place = info
-            .location()
-            .map_or_else(String::new, |at| format!(" at {}:{}", at.file(), at.line()));
+        let place = info.location().map_or_else(String::new, |location| {
+            format!(" at {}:{}", location.file(), location.line())
+        });
 
         tracing::error!(
             thread = name,

@@ -139,6 +139,7 @@ pub struct PasswordHashThread {
 }
 
 impl PasswordHashThread {
+    /// Runs `work` on the hashing thread, which the first call starts.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -157,10 +158,11 @@ impl PasswordHashThread {
             let _ = self.jobs.set(jobs);
         }
 
-        let (answer, done) = oneshot::channel();
+        let (result_sender, result_receiver) = oneshot::channel();
         let job = Box::new(move || {
-            if !answer.is_closed() {
-                let _ = answer.send(work());
+            // Hashing is slow, so it is skipped if the caller has gone.
+            if !result_sender.is_closed() {
+                let _ = result_sender.send(work());
             }
         });
         self.jobs
@@ -168,7 +170,7 @@ impl PasswordHashThread {
             .expect("set above")
             .try_send(job)
             .map_err(|_| too_many_logins_error())?;
-        done.await.map_err(|_| faults::shutting_down())
+        result_receiver.await.map_err(|_| faults::shutting_down())
     }
 
     /// Updates an IP address's login attempts in the current rate limit window.
@@ -205,11 +207,19 @@ impl PasswordHashThread {
         stored: Option<Secret>,
         (from, name): (IpAddr, &str),
     ) -> Result<bool, WireFault> {
-        let user = crc32c::crc32c(name.as_bytes());
-        let may_try = self.attempts(from, |all| {
-            let own = all.iter().filter(|tried| **tried == user).count();
-            let may_try = own < ATTEMPTS_MAX as usize && all.len() < ADDRESS_ATTEMPTS_MAX as usize;
-            all.extend(may_try.then_some(user));
+        let user_checksum = crc32c::crc32c(name.as_bytes());
+        // The attempt is counted before it is checked, so that parallel guesses cannot pass the
+        // limit.
+        let may_try = self.attempts(from, |attempts| {
+            let user_attempts = attempts
+                .iter()
+                .filter(|attempt| **attempt == user_checksum)
+                .count();
+            let may_try = user_attempts < ATTEMPTS_MAX as usize
+                && attempts.len() < ADDRESS_ATTEMPTS_MAX as usize;
+            if may_try {
+                attempts.push(user_checksum);
+            }
             may_try
         });
         if !may_try {
@@ -225,15 +235,17 @@ impl PasswordHashThread {
                 verify_slowly(&password, &stored)
             })
         };
-        let right = self.run(verify).await;
+        let outcome = self.run(verify).await;
 
-        // A password that found the queue full was not looked at, so it was no guess.
-        if !matches!(right, Ok(false)) {
-            self.attempts(from, |all| {
-                let at = all.iter().position(|tried| *tried == user);
-                at.map(|at| all.swap_remove(at))
+        // Only a wrong password stays counted. One that found the queue full was never checked.
+        if !matches!(outcome, Ok(false)) {
+            self.attempts(from, |attempts| {
+                let index = attempts
+                    .iter()
+                    .position(|attempt| *attempt == user_checksum);
+                index.map(|index| attempts.swap_remove(index))
             });
         }
-        right
+        outcome
     }
 }

@@ -41,8 +41,10 @@ impl VerifiedPasswords {
         digest.update(password.0.as_bytes());
         let digest = digest.sign();
 
-        let known = self.by_user.get(user);
-        if known.is_some_and(|known| known.as_ref().ct_eq(digest.as_ref()).into()) {
+        let known_digest = self.by_user.get(user);
+        if known_digest
+            .is_some_and(|known_digest| known_digest.as_ref().ct_eq(digest.as_ref()).into())
+        {
             return true;
         }
         if !verify_slowly() {
