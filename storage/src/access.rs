@@ -33,27 +33,29 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
     }
 
     // Creating, renaming and opening a file need access to its directories too.
-    let mut refused = path.ancestors().filter(|at| check(at).is_err());
-    let Some((at, found)) = refused.find_map(|at| Some((at, at.metadata().ok()?))) else {
+    let mut refused = path.ancestors().filter(|ancestor| check(ancestor).is_err());
+    let Some((ancestor, metadata)) =
+        refused.find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)))
+    else {
         return String::new();
     };
 
-    let owner = Uid::from_raw(found.uid());
-    let me = geteuid();
-    let remedy = if owner == me {
+    let owner = Uid::from_raw(metadata.uid());
+    let process_user = geteuid();
+    let remedy = if owner == process_user {
         "its owner needs to read and write it: chmod u+rwX".to_owned()
     } else {
         format!(
             "{} needs the owner {}, who runs narad: chown",
             path.display(),
-            user(me)
+            user(process_user)
         )
     };
 
-    let mode = found.mode() & 0o7777;
+    let mode = metadata.mode() & 0o7777;
     format!(
         " ({} has the owner {} and mode {mode:04o}; {remedy})",
-        at.display(),
+        ancestor.display(),
         user(owner)
     )
 }

@@ -71,7 +71,7 @@ pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
             std::process::id(),
             glommio::executor().id()
         ));
-        let file = path.clone();
+        let owned_path = path.clone();
         blocking("make directory", dir, {
             let dir = dir.to_path_buf();
             move || fs::create_dir_all(dir)
@@ -79,9 +79,9 @@ pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
         .await?;
 
         let written = blocking("write", &path, move || {
-            let mut out = fs::File::create(file)?;
-            out.write_all(&[0x5a; 4096])?;
-            out.sync_all()
+            let mut file = fs::File::create(owned_path)?;
+            file.write_all(&[0x5a; 4096])?;
+            file.sync_all()
         })
         .await;
         match written {
@@ -94,10 +94,12 @@ pub fn prepare_executor(dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
         let probe = DmaFile::open(&path)
             .await
             .map_err(|e| StorageError::io("open", &path, system_error(e)))?;
-        let block = crate::block_bytes(&probe);
+        let block_size = crate::block_bytes(&probe);
         let _ = probe.close().await;
         remove_file(&path).await?;
-        block.map(drop).map_err(|e| StorageError::io("use", dir, e))
+        block_size
+            .map(drop)
+            .map_err(|e| StorageError::io("use", dir, e))
     })
 }
 
@@ -295,43 +297,45 @@ impl DiskFile {
         pos: u64,
         durably: bool,
     ) -> Result<()> {
-        let begins = buffers.iter().scan(pos, |at, buffer| {
-            *at += buffer.len() as u64;
-            Some(*at - buffer.len() as u64)
+        let positions = buffers.iter().scan(pos, |position, buffer| {
+            *position += buffer.len() as u64;
+            Some(*position - buffer.len() as u64)
         });
-        let pieces: Vec<_> = buffers.iter().zip(begins).collect();
+        let pieces: Vec<_> = buffers.iter().zip(positions).collect();
 
-        let file = match durably && !self.dsync {
+        let dsync_file = match durably && !self.dsync {
             true => self.dsync_handle().await,
             false => None,
         };
-        let durable = self.dsync || file.is_some();
-        let fd = file.as_deref().unwrap_or(&self.file).as_raw_fd();
+        let is_write_durable = self.dsync || dsync_file.is_some();
+        let fd = dsync_file.as_deref().unwrap_or(&self.file).as_raw_fd();
 
-        for (buffer, at) in &pieces {
-            fault::before(&self.write_op(buffer, *at))
+        for (buffer, position) in &pieces {
+            fault::before(&self.write_op(buffer, *position))
                 .map_err(|e| StorageError::io("write", &self.path, e))?;
         }
 
         let Some(written) = gather::write(fd, buffers, pos).await else {
-            let one_by_one = pieces.iter();
-            let writes = one_by_one.map(|(b, at)| self.write_after_hook(&self.file, b, *at));
-            let ended = join_all(writes).await;
-            ended.into_iter().collect::<Result<()>>()?;
+            // No vectored request could be made, so each buffer is written by itself.
+            let writes = pieces
+                .iter()
+                .map(|(buffer, position)| self.write_after_hook(&self.file, buffer, *position));
+            let outcomes = join_all(writes).await;
+            outcomes.into_iter().collect::<Result<()>>()?;
             return if durably { self.sync().await } else { Ok(()) };
         };
 
         let written = written.map_err(|e| StorageError::io("write", &self.path, e))?;
         let len = buffers.iter().map(|buffer| buffer.len()).sum();
         self.check_complete(written, len, pos)?;
-        for (buffer, at) in &pieces {
-            fault::after(&self.write_op(buffer, *at));
+        for (buffer, position) in &pieces {
+            fault::after(&self.write_op(buffer, *position));
         }
 
         if !durably {
             return Ok(());
         }
-        if !durable {
+        if !is_write_durable {
             return self.sync().await;
         }
         self.report_implied_sync(pos..pos + len as u64)

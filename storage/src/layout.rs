@@ -206,32 +206,31 @@ fn list(dir: &Path) -> Result<Vec<String>, StorageError> {
 }
 
 fn scan_blocking(root: &Path) -> Result<Inventory, StorageError> {
-    let mut found = Inventory::default();
+    let mut inventory = Inventory::default();
     for name in list(&partitions_root(root))? {
         let path = partitions_root(root).join(&name);
         let Some((key, epoch)) = parse(&name, 'e') else {
-            found.unknown.push(path);
+            inventory.unknown.push(path);
             continue;
         };
 
         let epoch = Epoch(epoch);
-        found
-            .copies
-            .push(match read_copy_blocking(&path, key, epoch) {
-                Ok(copy) => copy.map_err(newer)?,
-                // Only this copy fails, when it is opened. Without an install mark it is never
-                // rolled back.
-                Err(_) => FoundCopy {
-                    copy: CopyId { key, epoch },
-                    path,
-                    install: None,
-                    hwm: Offset(0),
-                    end: Offset(0),
-                },
-            });
+        let copy = match read_copy_blocking(&path, key, epoch) {
+            Ok(copy) => copy.map_err(newer)?,
+            // Only this copy fails, when it is opened. Without an install mark it is never
+            // rolled back.
+            Err(_) => FoundCopy {
+                copy: CopyId { key, epoch },
+                path,
+                install: None,
+                hwm: Offset(0),
+                end: Offset(0),
+            },
+        };
+        inventory.copies.push(copy);
     }
 
-    scan_staged_blocking(root, found)
+    scan_staged_blocking(root, inventory)
 }
 
 fn scan_staged_blocking(root: &Path, mut found: Inventory) -> Result<Inventory, StorageError> {
@@ -324,21 +323,17 @@ pub async fn set_copy_aside(root: &Path, copy: CopyId) -> Result<PathBuf, Storag
 pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyId, StorageError> {
     let dir = partition_dir(root, copy);
     let path = dir.join(META_FILE);
-    let owned = dir.clone();
-    let bytes = disk::blocking("read", &path, move || proof::read_meta_blocking(&owned)).await?;
+    let owned_dir = dir.clone();
+    let bytes =
+        disk::blocking("read", &path, move || proof::read_meta_blocking(&owned_dir)).await?;
     if let Ok(Some(saved)) = meta::decode_file(&bytes.unwrap_or_default()).map(|file| file.newest) {
-        let install = None;
-        disk::replace_file(
-            &path,
-            meta::Meta {
-                has_journal: false,
-                epoch,
-                install,
-                ..saved
-            }
-            .encode_file(),
-        )
-        .await?;
+        let adopted_meta = meta::Meta {
+            has_journal: false,
+            epoch,
+            install: None,
+            ..saved
+        };
+        disk::replace_file(&path, adopted_meta.encode_file()).await?;
     }
 
     let path = dir.join(LIST_FILE);

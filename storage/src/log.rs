@@ -318,19 +318,19 @@ impl Log {
     /// Describes the durable bytes. No I/O.
     pub fn manifest(&self) -> Manifest {
         let state = self.0.state.borrow();
-        let last = state.segments.len().wrapping_sub(1);
+        let last_index = state.segments.len().wrapping_sub(1);
         Manifest {
             segments: state
                 .segments
                 .iter()
                 .enumerate()
-                .filter(|(_, s)| s.totals.end > state.meta.start())
-                .map(|(i, s)| SegmentState {
-                    id: s.id,
-                    durable_len: s.totals.len,
-                    digest: s.totals.digest,
-                    end: s.totals.end,
-                    sealed: !(state.active && i == last),
+                .filter(|(_, segment)| segment.totals.end > state.meta.start())
+                .map(|(index, segment)| SegmentState {
+                    id: segment.id,
+                    durable_len: segment.totals.len,
+                    digest: segment.totals.digest,
+                    end: segment.totals.end,
+                    sealed: !(state.active && index == last_index),
                 })
                 .collect(),
             start: state.meta.start(),
@@ -341,7 +341,7 @@ impl Log {
             stored: state
                 .segments
                 .iter()
-                .map(|s| (s.id, state.stored_at(s)))
+                .map(|segment| (segment.id, state.stored_at(segment)))
                 .collect(),
             marks: state
                 .durable_marks
@@ -362,12 +362,14 @@ impl Log {
         segment: SegmentId,
         len: u64,
     ) -> Result<Option<u32>, StorageError> {
-        let known = {
+        let listed_totals = {
             let state = self.0.state.borrow();
-            let totals = state.position_of(segment).map(|i| state.segments[i].totals);
-            totals.filter(|t| t.len >= len)
+            let totals = state
+                .position_of(segment)
+                .map(|index| state.segments[index].totals);
+            totals.filter(|totals| totals.len >= len)
         };
-        let Some(totals) = known else {
+        let Some(totals) = listed_totals else {
             return Ok(None);
         };
         if totals.len == len {
@@ -378,8 +380,8 @@ impl Log {
             return Ok(None);
         };
         let ident = self.0.ident(segment);
-        let from = Totals::empty(segment.base);
-        match scan_file(&file, ident, from, len, &mut |_| {}).await {
+        let start_totals = Totals::empty(segment.base);
+        match scan_file(&file, ident, start_totals, len, &mut |_| {}).await {
             Ok((scanner, _)) => Ok((scanner.fed() == len).then(|| scanner.digest())),
             // A retry would fail for ever; a fresh copy can skip the bad block.
             Err(error) if crate::store::bad_blocks::is_block_error(&error) => Ok(None),

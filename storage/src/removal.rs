@@ -103,13 +103,13 @@ impl Drop for RemovalLock {
 /// Truncates an unused file to zero in paced steps. Does nothing to a missing path or a non-file,
 /// nor to a small file unless it is part of a large copy (`whole_copy`).
 async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
-    let name = path.to_path_buf();
+    let owned_path = path.to_path_buf();
     let opened = blocking("remove", path, move || {
-        let large =
+        let needs_shrinking =
             |meta: &fs::Metadata| meta.is_file() && (whole_copy || meta.len() > REMOVE_STEP_BYTES);
-        match fs::symlink_metadata(&name) {
-            Ok(meta) if large(&meta) => {
-                let file = fs::OpenOptions::new().write(true).open(&name)?;
+        match fs::symlink_metadata(&owned_path) {
+            Ok(meta) if needs_shrinking(&meta) => {
+                let file = fs::OpenOptions::new().write(true).open(&owned_path)?;
                 Ok(Some((Arc::new(file), meta.len())))
             }
             _ => Ok(None),
@@ -121,9 +121,9 @@ async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
 
     while len > 0 {
         let file = file.clone();
-        let (left, pause) =
+        let (remaining_len, pause) =
             blocking("remove", path, move || free_step(&file, len, whole_copy)).await?;
-        len = left;
+        len = remaining_len;
         glommio::timer::sleep(pause).await;
     }
     Ok(())
@@ -144,23 +144,24 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
     let mut pause = Duration::ZERO;
     for _ in 0..steps {
         std::thread::sleep(pause);
-        let step = len.min(pace.step_bytes);
-        len -= step;
+        let step_bytes = len.min(pace.step_bytes);
+        len -= step_bytes;
         if whole_copy {
-            REMOVED_BYTES.fetch_add(step, Ordering::Relaxed);
+            REMOVED_BYTES.fetch_add(step_bytes, Ordering::Relaxed);
         }
 
         let shorten = || {
             let began = Instant::now();
             file.set_len(len).map(|()| began.elapsed())
         };
-        let took = if low_priority {
+        let duration = if low_priority {
             with_low_priority(shorten)
         } else {
             shorten()
         }?;
 
-        pause = (took * pace.pause_factor).min(pace.pause_max);
+        // The pause grows with the time that the disk needed for this step.
+        pause = (duration * pace.pause_factor).min(pace.pause_max);
         if len == 0 {
             break;
         }
@@ -215,10 +216,10 @@ pub(crate) fn remove_tree(path: &Path) -> LocalBoxFuture<'_, Result<()>> {
         let dir = path.to_path_buf();
         let files = blocking("list", path, move || {
             let names = crate::disk::list_dir_blocking(&dir)?.into_iter();
-            let sized = |file| Some((fs::symlink_metadata(&file).ok()?.len(), file));
+            let with_size = |file| Some((fs::symlink_metadata(&file).ok()?.len(), file));
             Ok(names
                 .map(|name| dir.join(name))
-                .filter_map(sized)
+                .filter_map(with_size)
                 .collect::<Vec<_>>())
         })
         .await?;

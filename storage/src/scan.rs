@@ -202,44 +202,48 @@ impl FrameScanner {
     /// [`ScanError`] when the header is of another segment or a newer version; the scanner is then
     /// unusable.
     pub fn feed(&mut self, data: &[u8], sink: &mut dyn FnMut(ScanEvent)) -> Result<(), ScanError> {
-        let mut at = 0;
-        while at < data.len() {
+        let mut position = 0;
+        while position < data.len() {
             if let State::Payload { .. } = self.state {
-                at += self.payload(&data[at..], sink);
+                position += self.payload(&data[position..], sink);
                 continue;
             }
 
-            let rest = &data[at..];
+            let rest = &data[position..];
             if self.carry.is_empty() {
-                let used = self.window(rest, sink)?;
-                if used == 0 {
+                let consumed = self.window(rest, sink)?;
+                if consumed == 0 {
+                    // Too few bytes to parse; keep them for the next chunk.
                     self.carry.extend_from_slice(rest);
-                    at = data.len();
+                    position = data.len();
                 } else {
-                    at += used;
+                    position += consumed;
                 }
                 continue;
             }
 
             // A header straddles two chunks: examine it in the carry, then count the bytes used
             // from this chunk.
-            let old = self.carry.len();
-            let take = rest
+            let carried = self.carry.len();
+            let added = rest
                 .len()
-                .min(FRAME_HEADER_BYTES.saturating_sub(old))
+                .min(FRAME_HEADER_BYTES.saturating_sub(carried))
                 .max(1);
-            self.carry.extend_from_slice(&rest[..take]);
+            self.carry.extend_from_slice(&rest[..added]);
             let window = std::mem::take(&mut self.carry);
-            let used = self.window(&window, sink)?;
+            let consumed = self.window(&window, sink)?;
 
-            if used == 0 {
+            if consumed == 0 {
+                // The header is still incomplete.
                 self.carry = window;
-                at += take;
-            } else if used >= old {
-                at += used - old;
+                position += added;
+            } else if consumed >= carried {
+                // The carry is used up, and the scan goes on in this chunk.
+                position += consumed - carried;
             } else {
-                self.carry = window[used..].to_vec();
-                at += take;
+                // Only a part of the old carry was consumed; the rest stays for the next round.
+                self.carry = window[consumed..].to_vec();
+                position += added;
             }
         }
         Ok(())
@@ -258,9 +262,9 @@ impl FrameScanner {
                 }));
             }
             State::Start | State::Frames => {
-                let carried = self.carry.iter().any(|b| *b != 0);
+                let has_partial_header = self.carry.iter().any(|byte| *byte != 0);
                 let hole_start = match self.hole_start {
-                    None if carried => Some(self.edge),
+                    None if has_partial_header => Some(self.edge),
                     hole_start => hole_start,
                 };
                 if let Some(before) = hole_start {
@@ -293,14 +297,14 @@ impl FrameScanner {
         if window.len() < FRAME_ALIGN_BYTES {
             return Ok(0);
         }
-        let blank = window
+        let blank_bytes = window
             .chunks_exact(FRAME_ALIGN_BYTES)
-            .take_while(|w| u64_at(w, 0) == 0)
+            .take_while(|word| u64_at(word, 0) == 0)
             .count()
             * FRAME_ALIGN_BYTES;
-        if blank > 0 {
-            self.consume(&window[..blank]);
-            return Ok(blank);
+        if blank_bytes > 0 {
+            self.consume(&window[..blank_bytes]);
+            return Ok(blank_bytes);
         }
 
         if u32_at(window, 0) == FRAME_MAGIC {
@@ -317,6 +321,7 @@ impl FrameScanner {
             }
         }
 
+        // Neither padding nor an intact header: a hole begins here, or goes on.
         self.hole_start.get_or_insert(self.edge);
         self.consume(&window[..FRAME_ALIGN_BYTES]);
         Ok(FRAME_ALIGN_BYTES)
@@ -339,6 +344,7 @@ impl FrameScanner {
         Ok(SEGMENT_HEADER_BYTES)
     }
 
+    /// Enters the payload of a frame whose header is intact, and reports a hole before it.
     fn begin_frame(&mut self, header: FrameHeader, bytes: &[u8], sink: &mut dyn FnMut(ScanEvent)) {
         let pos = self.pos;
         self.max_durable_end = self.max_durable_end.max(header.durable_end);
@@ -387,6 +393,7 @@ impl FrameScanner {
         }
     }
 
+    /// Consumes bytes of the current frame's payload and padding, and returns how many.
     fn payload(&mut self, data: &[u8], sink: &mut dyn FnMut(ScanEvent)) -> usize {
         let State::Payload {
             header,
@@ -399,33 +406,37 @@ impl FrameScanner {
             return 0;
         };
 
-        let body = data.len().min(*left);
+        let body_len = data.len().min(*left);
         if header.has_due_stamp {
-            let kept = body.min(STAMP_BYTES);
-            self.stamp.rotate_left(kept);
-            self.stamp[STAMP_BYTES - kept..].copy_from_slice(&data[body - kept..body]);
+            // The stamp ends the payload, so keep the last bytes seen.
+            let stamp_len = body_len.min(STAMP_BYTES);
+            self.stamp.rotate_left(stamp_len);
+            self.stamp[STAMP_BYTES - stamp_len..]
+                .copy_from_slice(&data[body_len - stamp_len..body_len]);
         }
 
-        self.digest = crc32c::crc32c_append(self.digest, &data[..body]);
-        self.pos += body as u64;
-        *left -= body;
+        self.digest = crc32c::crc32c_append(self.digest, &data[..body_len]);
+        self.pos += body_len as u64;
+        *left -= body_len;
         if !is_derived(header) {
-            *crc = crc32c::crc32c_append(*crc, &data[..body]);
-        } else if body > 0 && *left == 0 {
+            *crc = crc32c::crc32c_append(*crc, &data[..body_len]);
+        } else if body_len > 0 && *left == 0 {
             *crc = crc::reseed(self.digest, *crc, self.seed, header.payload_len as usize);
         }
 
-        let padding = (data.len() - body).min(*pad);
-        *pad -= padding;
-        let done = *left == 0 && *pad == 0;
-        self.consume(&data[body..body + padding]);
+        let padding_len = (data.len() - body_len).min(*pad);
+        *pad -= padding_len;
+        let is_complete = *left == 0 && *pad == 0;
+        self.consume(&data[body_len..body_len + padding_len]);
 
-        if done {
+        if is_complete {
             self.end_frame(sink);
         }
-        body + padding
+        body_len + padding_len
     }
 
+    /// Adds the frame that has just ended to the totals, and reports it as intact, repeated or
+    /// damaged.
     fn end_frame(&mut self, sink: &mut dyn FnMut(ScanEvent)) {
         let State::Payload {
             header,

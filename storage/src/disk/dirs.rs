@@ -31,13 +31,13 @@ pub(crate) fn replace_file(path: &Path, bytes: Vec<u8>) -> LocalBoxFuture<'_, Re
 
         let target = path.to_path_buf();
         let content = bytes.clone();
-        let number = TEMP_FILE_NUMBER.with(|t| {
-            t.set(t.get() + 1);
-            t.get()
+        let attempt_number = TEMP_FILE_NUMBER.with(|counter| {
+            counter.set(counter.get() + 1);
+            counter.get()
         });
 
         blocking("replace", path, move || {
-            let temporary = target.with_extension(format!("{number}.tmp"));
+            let temporary = target.with_extension(format!("{attempt_number}.tmp"));
             let mut file = fs::File::create(&temporary)?;
             file.write_all(&content)
                 .and_then(|()| file.sync_all())
@@ -147,9 +147,9 @@ pub(crate) async fn rename_if<T: Send + 'static>(
 
     let source = from.to_path_buf();
     let target = to.to_path_buf();
-    let found = change_names(move |dirs| {
-        if let Some(found) = find_conflict()? {
-            return Ok(Some(found));
+    let conflict = change_names(move |dirs| {
+        if let Some(conflict) = find_conflict()? {
+            return Ok(Some(conflict));
         }
         fs::rename(&source, &target)?;
         dirs.extend(
@@ -163,10 +163,10 @@ pub(crate) async fn rename_if<T: Send + 'static>(
     .await
     .map_err(|e| StorageError::io("rename", from, e))?;
 
-    if found.is_none() {
+    if conflict.is_none() {
         fault::after(&op);
     }
-    Ok(found)
+    Ok(conflict)
 }
 
 /// Removes a file, if it is there. The directory is not synced.

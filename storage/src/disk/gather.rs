@@ -113,6 +113,7 @@ impl GatherRing {
         Ok(gather)
     }
 
+    /// Submits a vectored write. `None` if the ring is full or disabled, and nothing was written.
     fn start(
         &self,
         file: RawFd,
@@ -123,9 +124,9 @@ impl GatherRing {
             return None;
         }
         let mut in_flight = self.in_flight.borrow_mut();
-        let at = in_flight.iter().position(Option::is_none)?;
+        let slot = in_flight.iter().position(Option::is_none)?;
 
-        let (done, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let buffers = buffers.to_vec();
         let pieces = buffers.iter().map(|buffer| iovec {
             iov_base: buffer.as_ptr().cast_mut().cast(),
@@ -134,15 +135,15 @@ impl GatherRing {
         let request = Request {
             pieces: pieces.collect(),
             buffers,
-            done,
+            done: sender,
         };
 
         let count = u32::try_from(request.pieces.len()).ok()?;
         let entry = opcode::Writev::new(types::Fd(file), request.pieces.as_ptr(), count)
             .offset(pos)
             .build()
-            .user_data(at as u64);
-        in_flight[at] = Some(request);
+            .user_data(slot as u64);
+        in_flight[slot] = Some(request);
 
         let mut ring = self.ring.borrow_mut();
         // SAFETY: the iovecs and their buffers stay in `in_flight` until the completion, and a
@@ -160,7 +161,7 @@ impl GatherRing {
 
         tracing::warn!(?submitted, "groups are written piece by piece");
         self.disabled.set(true);
-        in_flight[at] = None;
+        in_flight[slot] = None;
         None
     }
 

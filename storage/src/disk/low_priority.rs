@@ -90,15 +90,17 @@ impl DiskFile {
             fault::before(op).map_err(|e| StorageError::io("write", &self.path, e))?;
         }
 
+        // The blocking thread only borrows the file and the bytes, until `loan` is dropped.
         let source = WriteSource {
             file: self.file.as_raw_fd(),
             bytes: std::ptr::from_ref(buffer.as_bytes()),
         };
         let loan = Loan(Arc::new(Mutex::new(Some(source))));
-        let used = loan.0.clone();
+        let shared_source = loan.0.clone();
         let len = buffer.len();
         let flushes = blocking("write", &self.path, move || {
-            with_flush_lock(|| write_pieces(&used, pos, len, &settings)).map_err(io::Error::from)
+            with_flush_lock(|| write_pieces(&shared_source, pos, len, &settings))
+                .map_err(io::Error::from)
         });
         let flushes = flushes.await?;
         drop(loan);

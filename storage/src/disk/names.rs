@@ -63,29 +63,32 @@ async fn run(executor: usize) {
     }
 }
 
+/// Makes a group of changes, and then syncs each directory that they name once. Returns each
+/// change's answer with the result of its syncs.
 fn commit(
     group: Vec<Change>,
     mut sync: impl FnMut(&Path) -> io::Result<()>,
 ) -> Vec<(Answer, io::Result<()>)> {
-    let make = |change: Change| {
+    let apply = |change: Change| {
         let mut dirs = Vec::new();
         (change(&mut dirs), dirs, Ok(()))
     };
-    let mut made: Vec<_> = group.into_iter().map(make).collect();
+    let mut applied_changes: Vec<_> = group.into_iter().map(apply).collect();
 
     // A rename's new name must be durable before its old one goes, so the changes with most
     // directories sync first.
-    made.sort_by_key(|(_, dirs, _)| std::cmp::Reverse(dirs.len()));
-    let mut synced = BTreeMap::new();
-    for (_, dirs, result) in &mut made {
+    applied_changes.sort_by_key(|(_, dirs, _)| std::cmp::Reverse(dirs.len()));
+    let mut sync_results = BTreeMap::new();
+    for (_, dirs, result) in &mut applied_changes {
         *result = dirs.drain(..).try_for_each(|dir| {
-            *synced.entry(dir).or_insert_with_key(|dir| {
+            *sync_results.entry(dir).or_insert_with_key(|dir| {
                 sync(dir).map_err(|error| Errno::try_from(error).unwrap_or(Errno::EIO))
             })
         });
     }
 
-    made.into_iter()
+    applied_changes
+        .into_iter()
         .map(|(answer, _, result)| (answer, result.map_err(Into::into)))
         .collect()
 }

@@ -103,10 +103,10 @@ impl Member {
             .open(path)?;
 
         let metadata = file.metadata()?;
-        let own = metadata.uid() == nix::unistd::geteuid().as_raw();
+        let is_own_file = metadata.uid() == nix::unistd::geteuid().as_raw();
         // A second hard link could make this one of the user's own files.
-        let alone = metadata.is_file() && metadata.nlink() == 1;
-        if !(own && alone && metadata.mode() & 0o077 == 0) {
+        let is_sole_link = metadata.is_file() && metadata.nlink() == 1;
+        if !(is_own_file && is_sole_link && metadata.mode() & 0o077 == 0) {
             // Another writer could truncate the file under the mapping.
             let message = format!(
                 "{} is open to others, or no file of its own; remove it",
@@ -126,8 +126,11 @@ impl Member {
 
         // Reopen the file: the mapping keeps the first open file description alive, and with it any
         // lock on that description.
-        let same = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let file = OpenOptions::new().read(true).write(true).open(same)?;
+        let descriptor_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(descriptor_path)?;
         for index in 0..DISK_NODES_MAX {
             if lock(&file, index, libc::F_WRLCK) {
                 shared.in_flight[index].store(0, Ordering::SeqCst);
@@ -212,19 +215,22 @@ impl Member {
     /// Threads of one node exclude each other too. If one steals the lock from another, the first
     /// release frees the lock for both.
     fn acquire<'a>(&'a self, word: &'a AtomicU32, timeout: Duration) -> DiskLockGuard<'a> {
-        let alone = self.file.is_none();
-        if alone {
+        let is_private = self.file.is_none();
+        if is_private {
             return DiskLockGuard(None);
         }
 
-        let until = Instant::now() + timeout;
-        let mut own = self.number();
-        while let Err(current) = word.compare_exchange(0, own, Ordering::SeqCst, Ordering::SeqCst) {
+        let deadline = Instant::now() + timeout;
+        let mut new_value = self.number();
+        while let Err(current) =
+            word.compare_exchange(0, new_value, Ordering::SeqCst, Ordering::SeqCst)
+        {
             // Other waiters may remain, so keep the flag set.
-            own = self.number() | CONTENDED;
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                word.store(own, Ordering::SeqCst);
+            new_value = self.number() | CONTENDED;
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left.is_zero() {
+                // The holder may have died or may hang, so steal the lock.
+                word.store(new_value, Ordering::SeqCst);
                 break;
             }
 
@@ -232,7 +238,7 @@ impl Member {
             let flagged =
                 word.compare_exchange(current, contended, Ordering::SeqCst, Ordering::SeqCst);
             if flagged.is_ok() {
-                futex(word, libc::FUTEX_WAIT, contended, Some(left));
+                futex(word, libc::FUTEX_WAIT, contended, Some(time_left));
             }
         }
 

@@ -85,11 +85,11 @@ impl Batch {
     /// Copies and indexes a frame's payload; stops at a malformed record.
     pub(crate) fn decode(payload: &[u8], encoding: Encoding, count: u32) -> Self {
         // A record has at least three bytes.
-        let at_most = (count as usize).min(payload.len() / 3);
+        let max_records = (count as usize).min(payload.len() / 3);
         let mut batch = Self {
             bytes: Bytes::Heap(payload.to_vec()),
             payload_len: payload.len(),
-            starts: Vec::with_capacity(at_most.saturating_sub(1)),
+            starts: Vec::with_capacity(max_records.saturating_sub(1)),
             encoding,
             last_time: encoding.first_time,
             ..Self::default()
@@ -142,10 +142,10 @@ impl Batch {
 
         while self.has_running_crc() && self.payload_len - self.crc_at >= CRC_STEP_BYTES {
             // Checksum the bytes while they are still in the CPU cache.
-            let next = self.crc_at + CRC_STEP_BYTES;
-            let step = &self.payload()[self.crc_at..next];
-            self.crc = crc32c::crc32c_append(self.crc, step);
-            self.crc_at = next;
+            let chunk_end = self.crc_at + CRC_STEP_BYTES;
+            let chunk = &self.payload()[self.crc_at..chunk_end];
+            self.crc = crc32c::crc32c_append(self.crc, chunk);
+            self.crc_at = chunk_end;
         }
     }
 

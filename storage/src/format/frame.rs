@@ -89,6 +89,7 @@ impl FrameHeader {
             + u16::from(self.has_ids) * FLAG_IDS
             + u16::from(self.sparse_end.is_some()) * FLAG_SPARSE;
         put(&mut bytes, 20, &flags.to_le_bytes());
+        // The end of a sparse frame takes the place of the origin; a frame never has both.
         if let Some(end) = self.sparse_end {
             put(&mut bytes, 56, &end.0.to_le_bytes());
         } else if let Some(origin) = self.origin {
@@ -137,18 +138,18 @@ impl FrameHeader {
         };
 
         let covers_its_records = header.sparse_end.map_or(header.record_count > 0, |end| {
-            let least = header
+            let min_end = header
                 .base
                 .0
                 .saturating_add(header.record_count.max(1).into());
-            header.origin.is_none() && (least..=MAX_OFFSET).contains(&end.0)
+            header.origin.is_none() && (min_end..=MAX_OFFSET).contains(&end.0)
         });
-        let sane = covers_its_records
+        let is_plausible = covers_its_records
             && header.record_count as usize <= MAX_FRAME_RECORDS
             && header.payload_len as usize <= MAX_FRAME_PAYLOAD_BYTES
             && header.base.0 <= MAX_OFFSET
             && header.durable_end <= header.base;
-        sane.then_some(header)
+        is_plausible.then_some(header)
     }
 }
 

@@ -147,42 +147,42 @@ impl SegmentList {
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());
         put(&mut bytes, 40, &(self.marks.len() as u32).to_le_bytes());
 
-        let mut at = HEAD;
+        let mut position = HEAD;
         for entry in &self.entries {
-            let t = &entry.totals;
+            let totals = &entry.totals;
             let words = [
                 entry.id.base.0,
                 entry.id.epoch.0,
-                t.len,
-                t.end.0,
-                t.records,
-                t.missing,
-                t.first_time.0,
-                t.last_time.0,
+                totals.len,
+                totals.end.0,
+                totals.records,
+                totals.missing,
+                totals.first_time.0,
+                totals.last_time.0,
             ];
-            for (i, word) in words.iter().enumerate() {
-                put(&mut bytes, at + 8 * i, &word.to_le_bytes());
+            for (index, word) in words.iter().enumerate() {
+                put(&mut bytes, position + 8 * index, &word.to_le_bytes());
             }
-            put(&mut bytes, at + 64, &t.digest.to_le_bytes());
+            put(&mut bytes, position + 64, &totals.digest.to_le_bytes());
 
             let flags = u32::from(entry.active) * FLAG_ACTIVE
-                + u32::from(t.has_extras) * FLAG_EXTRAS
-                + u32::from(t.has_ids) * FLAG_IDS;
-            put(&mut bytes, at + 68, &flags.to_le_bytes());
-            put(&mut bytes, at + 72, &entry.stored.0.to_le_bytes());
-            put(&mut bytes, at + 80, &t.last_due.0.to_le_bytes());
-            at += ENTRY;
+                + u32::from(totals.has_extras) * FLAG_EXTRAS
+                + u32::from(totals.has_ids) * FLAG_IDS;
+            put(&mut bytes, position + 68, &flags.to_le_bytes());
+            put(&mut bytes, position + 72, &entry.stored.0.to_le_bytes());
+            put(&mut bytes, position + 80, &totals.last_due.0.to_le_bytes());
+            position += ENTRY;
         }
 
         for (wal, (seq, end)) in &self.marks {
-            put(&mut bytes, at, &wal.0.to_le_bytes());
-            put(&mut bytes, at + 8, &seq.0.to_le_bytes());
-            put(&mut bytes, at + 16, &end.0.to_le_bytes());
-            at += MARK;
+            put(&mut bytes, position, &wal.0.to_le_bytes());
+            put(&mut bytes, position + 8, &seq.0.to_le_bytes());
+            put(&mut bytes, position + 16, &end.0.to_le_bytes());
+            position += MARK;
         }
 
-        let crc = crc32c::crc32c(&bytes[..at]);
-        put(&mut bytes, at, &crc.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[..position]);
+        put(&mut bytes, position, &crc.to_le_bytes());
         bytes
     }
 
@@ -195,12 +195,12 @@ impl SegmentList {
             return Err(FormatError::Damaged("no segment list"));
         }
 
-        let count = u32_at(bytes, 12) as usize;
+        let entry_count = u32_at(bytes, 12) as usize;
         let marks = u32_at(bytes, 40) as usize;
-        let known = count <= MAX_SEGMENTS && marks <= MAX_MARKS;
+        let are_counts_valid = entry_count <= MAX_SEGMENTS && marks <= MAX_MARKS;
         // A list that was written in whole blocks is followed by zeros.
-        let crc_at = if known {
-            HEAD + count * ENTRY + marks * MARK
+        let crc_at = if are_counts_valid {
+            HEAD + entry_count * ENTRY + marks * MARK
         } else {
             bytes.len() - 4
         };
@@ -213,30 +213,31 @@ impl SegmentList {
             return Err(FormatError::Damaged("segment list has a wrong checksum"));
         }
 
+        // A newer version may allow more entries, so the version is checked before the counts.
         let version = u32_at(bytes, 8);
         if version > FORMAT_VERSION {
             return Err(FormatError::Newer(version));
         }
-        if !known {
+        if !are_counts_valid {
             return Err(FormatError::Damaged("segment list has a wrong length"));
         }
 
-        let entries: Vec<_> = (0..count)
-            .map(|i| decode_entry(&bytes[HEAD + i * ENTRY..]))
+        let entries: Vec<_> = (0..entry_count)
+            .map(|index| decode_entry(&bytes[HEAD + index * ENTRY..]))
             .collect();
         if entries.iter().any(|e| !e.totals.possible(e.id.base)) {
             return Err(FormatError::Damaged("segment list has impossible numbers"));
         }
 
-        let marks_at = HEAD + count * ENTRY;
+        let marks_at = HEAD + entry_count * ENTRY;
         let marks = (0..marks)
-            .map(|i| {
-                let at = marks_at + i * MARK;
+            .map(|index| {
+                let position = marks_at + index * MARK;
                 let mark = (
-                    WalSeq(u64_at(bytes, at + 8)),
-                    Offset(u64_at(bytes, at + 16)),
+                    WalSeq(u64_at(bytes, position + 8)),
+                    Offset(u64_at(bytes, position + 16)),
                 );
-                (WalId(u64_at(bytes, at)), mark)
+                (WalId(u64_at(bytes, position)), mark)
             })
             .collect();
 
@@ -321,8 +322,8 @@ pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<In
         return None;
     }
 
-    let count = u32_at(bytes, 12) as usize;
-    let crc_at = FOOTER_HEAD + count.checked_mul(POINT)?;
+    let point_count = u32_at(bytes, 12) as usize;
+    let crc_at = FOOTER_HEAD + point_count.checked_mul(POINT)?;
     if u32_at(bytes, 8) > PLAIN_VERSION
         || bytes.len() < crc_at.checked_add(4)?
         || u64_at(bytes, 16) != durable_len
@@ -332,13 +333,13 @@ pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<In
     }
 
     Some(
-        (0..count)
-            .map(|i| {
-                let at = FOOTER_HEAD + i * POINT;
+        (0..point_count)
+            .map(|index| {
+                let position = FOOTER_HEAD + index * POINT;
                 IndexPoint {
-                    base: Offset(u64_at(bytes, at)),
-                    pos: u64_at(bytes, at + 8),
-                    time_before: WallMs(u64_at(bytes, at + 16)),
+                    base: Offset(u64_at(bytes, position)),
+                    pos: u64_at(bytes, position + 8),
+                    time_before: WallMs(u64_at(bytes, position + 16)),
                 }
             })
             .collect(),

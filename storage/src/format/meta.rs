@@ -114,8 +114,8 @@ impl Meta {
 
     fn parse((generation, bytes, body): Slot<'_>) -> Result<Self, FormatError> {
         let flags = u32_at(bytes, 12);
-        let offset = |at| Offset(u64_at(bytes, at));
-        let offsets = [48, 56, 64, 72, 80, 88].map(|at| u64_at(bytes, at));
+        let offset = |position| Offset(u64_at(bytes, position));
+        let offsets = [48, 56, 64, 72, 80, 88].map(|position| u64_at(bytes, position));
         let cursor = |entry: &[u8]| Cursor {
             child: TopicId(u64_at(entry, 0)),
             epoch: AttachEpoch(u64_at(entry, 8)),
@@ -124,7 +124,7 @@ impl Meta {
             stream: StreamId(u32_at(entry, 32)),
         };
 
-        if offsets.iter().any(|at| *at > MAX_END)
+        if offsets.iter().any(|position| *position > MAX_END)
             || body.len() > CHILD_TOPICS_MAX * CURSOR_BYTES
             || generation == u64::MAX
         {

@@ -63,6 +63,7 @@ impl SparseFrame {
             records,
             ..
         } = std::mem::replace(self, Self::new(end));
+        // The payload is the table, then the records, then the due stamp.
         payload.extend_from_slice(records.payload());
         payload.extend(
             [records.last_due().0, stored.0]

@@ -72,7 +72,7 @@ pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<
         with_index(root, |index| index.listed = true);
     }
 
-    let named: Vec<CopyId> = with_index(root, |index| {
+    let indexed_copies: Vec<CopyId> = with_index(root, |index| {
         index
             .copies
             .range(copy((key, 0))..=copy((key, u64::MAX)))
@@ -80,11 +80,12 @@ pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<
             .collect()
     });
 
-    let mut found = Vec::new();
-    for copy in named {
+    // The index may name copies that are not on the disk.
+    let mut existing_copies = Vec::new();
+    for copy in indexed_copies {
         if partition_dir(root, copy).try_exists()? {
-            found.push(copy);
+            existing_copies.push(copy);
         }
     }
-    Ok(found)
+    Ok(existing_copies)
 }

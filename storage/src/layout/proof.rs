@@ -68,6 +68,8 @@ pub(crate) fn is_provable(entries: &[ListEntry], saved: &Progress) -> bool {
     lengths.sum::<u64>() <= PROVEN_TAIL_BYTES
 }
 
+/// Whether the list and the tail that a captured slot describes are on the disk. A tail that is
+/// checked here is also made durable.
 fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
     let list = read_small_blocking(&dir.join(LIST_FILE), MAX_LIST_BYTES)?;
     let Ok(SegmentList { mut entries, .. }) = SegmentList::decode(&list.unwrap_or_default()) else {
@@ -83,13 +85,14 @@ fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
     // The new owner may have appended before it cleared the mark.
     entries.retain(|entry| entry.totals.end <= captured.durable_end);
     let path = dir.join(STAGED_FILE);
-    let saved = read_small_blocking(&path, 4 * MAX_LIST_BYTES)?.unwrap_or_default();
-    let saved = Progress::decode(&path, &saved).map_err(io::Error::other)?;
-    if !is_provable(&entries, &saved) {
+    let progress = read_small_blocking(&path, 4 * MAX_LIST_BYTES)?.unwrap_or_default();
+    let progress = Progress::decode(&path, &progress).map_err(io::Error::other)?;
+    if !is_provable(&entries, &progress) {
+        // The mark of so long a tail was written only after the tail.
         return Ok(true);
     }
 
-    for (entry, from, digest) in tails(&entries, &saved) {
+    for (entry, from, digest) in tails(&entries, &progress) {
         let file = File::open(dir.join(file_name(entry.id)))?;
         let mut tail = vec![0; (entry.totals.len - from) as usize];
         // Logs stay out of the page cache. Advice that is refused changes nothing else.

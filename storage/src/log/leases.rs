@@ -32,18 +32,18 @@ impl Log {
             && table.tracked_job_count() == 0
             && table.done_count_above_frontier() == 0;
         table.mark_done_below(self.frontier());
-        self.acked()
-            .into_iter()
-            .for_each(|run| table.mark_done(run));
+        for run in self.acked() {
+            table.mark_done(run);
+        }
 
         let journal = self.0.state.borrow().journal.unwrap_or_default();
-        let mut before_damage = journal.frames_before_damage;
+        let mut frames_before_damage = journal.frames_before_damage;
         for frame in frames {
             // A damaged frame may have held a key's earlier ack. With only the later one, the older
             // record would run last.
-            match &mut before_damage[(frame.generation % 2) as usize] {
+            match &mut frames_before_damage[(frame.generation % 2) as usize] {
                 0 if table.policy().ordered => continue,
-                left => *left = left.saturating_sub(1),
+                frames_left => *frames_left = frames_left.saturating_sub(1),
             }
             // The bytes were checked by the recovery.
             if let Ok(update) = decode_update(&frame.update) {
@@ -128,9 +128,11 @@ impl Log {
         self.set_frontier(update.frontier);
 
         let LeaseTableUpdate { whole, more, .. } = update;
-        let completes = whole && journal().is_some_and(|journal| journal.whole_at.is_none());
-        let mut appended = Ok(());
-        if completes || !update.changes.is_empty() {
+        // The first whole update is saved even without changes, so that the journal counts as
+        // whole.
+        let is_first_whole = whole && journal().is_some_and(|journal| journal.whole_at.is_none());
+        let mut append_result = Ok(());
+        if is_first_whole || !update.changes.is_empty() {
             let frame = Frame {
                 owner: store.owner,
                 epoch: store.epoch,
@@ -139,10 +141,10 @@ impl Log {
                 time,
                 update: encode_update(&update),
             };
-            appended = store.append_journal(frame, whole, pinned, flush).await;
+            append_result = store.append_journal(frame, whole, pinned, flush).await;
         }
 
-        if appended.is_err() {
+        if append_result.is_err() {
             table
                 .borrow_mut()
                 .mark_last_update_unsent(LeaseUpdateReceiver::Journal);
@@ -151,6 +153,6 @@ impl Log {
         if self.meta_dirty() {
             store.persist_meta_with(flush).await?;
         }
-        appended.map(|()| Saved { whole, more })
+        append_result.map(|()| Saved { whole, more })
     }
 }

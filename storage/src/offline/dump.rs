@@ -31,14 +31,16 @@ const SHOWN_BYTES: usize = 80;
 pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let fail = |e| StorageError::io("dump", path, e);
     let mut head = [0; 8];
-    let got = File::open(path)
-        .and_then(|mut f| f.read(&mut head))
+    let head_len = File::open(path)
+        .and_then(|mut file| file.read(&mut head))
         .map_err(fail)?;
 
-    match &head[..got] {
+    match &head[..head_len] {
         b"NARADMET" => dump_meta(path, out).map_err(fail),
         // The first slot may not have been written yet.
-        _ if path.file_name().is_some_and(|n| n == META_FILE) => dump_meta(path, out).map_err(fail),
+        _ if path.file_name().is_some_and(|name| name == META_FILE) => {
+            dump_meta(path, out).map_err(fail)
+        }
         _ if journal::FILES.iter().any(|name| path.ends_with(name)) => {
             dump_journal(path, out).map_err(fail)
         }
@@ -74,10 +76,10 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
     let content = Content::decode(&bytes, |_| true);
     for (at, frame) in &content.frames {
         let update = decode_update(&frame.update).map_err(io::Error::other)?;
-        let partial = if update.whole { "" } else { ", not whole yet" };
+        let partial_note = if update.whole { "" } else { ", not whole yet" };
         writeln!(
             out,
-            "at {at}: {}, epoch {}, generation {}, time {}, frontier {}, hwm {}{partial}",
+            "at {at}: {}, epoch {}, generation {}, time {}, frontier {}, hwm {}{partial_note}",
             frame.owner, frame.epoch, frame.generation, frame.time, update.frontier, frame.hwm
         )?;
         for change in update.changes {
@@ -114,22 +116,22 @@ fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
     match SegmentList::decode(&bytes) {
         Ok(list) => {
             writeln!(out, "list of {}, epoch {}", list.owner, list.epoch)?;
-            for e in &list.entries {
-                let t = &e.totals;
-                let state = if e.active { "active" } else { "sealed" };
+            for entry in &list.entries {
+                let totals = &entry.totals;
+                let state = if entry.active { "active" } else { "sealed" };
                 writeln!(
                     out,
                     "{} {} {state}: offsets {}..{}, {}, {} missing, {} bytes, digest {:08x}, times {}..{}",
-                    e.id.base,
-                    crate::format::segment::made_in(e.id),
-                    e.id.base,
-                    t.end,
-                    count_with_noun(t.records, "record", "records"),
-                    t.missing,
-                    t.len,
-                    t.digest,
-                    t.first_time,
-                    t.last_time
+                    entry.id.base,
+                    crate::format::segment::made_in(entry.id),
+                    entry.id.base,
+                    totals.end,
+                    count_with_noun(totals.records, "record", "records"),
+                    totals.missing,
+                    totals.len,
+                    totals.digest,
+                    totals.first_time,
+                    totals.last_time
                 )?;
             }
             for (wal, (seq, end)) in &list.marks {
@@ -141,11 +143,13 @@ fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
     }
 }
 
+/// Prints a segment's header and returns its identity, which comes from the path if the header is
+/// damaged.
 fn identity(path: &Path, out: &mut dyn Write) -> Result<SegmentIdent, StorageError> {
     let fail = |e| StorageError::io("dump", path, e);
     let mut head = [0; 64];
-    let whole = File::open(path).and_then(|mut f| f.read_exact(&mut head));
-    if whole.is_ok()
+    let read_result = File::open(path).and_then(|mut f| f.read_exact(&mut head));
+    if read_result.is_ok()
         && let Ok(header) = SegmentHeader::decode(&head)
     {
         writeln!(
@@ -161,7 +165,10 @@ fn identity(path: &Path, out: &mut dyn Write) -> Result<SegmentIdent, StorageErr
     }
 
     writeln!(out, "header damaged; going by the file's name").map_err(fail)?;
-    let name = path.file_name().and_then(|n| n.to_str()).unwrap_or("");
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or("");
     let id = parse_file_name(name);
     let parent = std::path::absolute(path).map_err(fail)?;
     let owner = parent.parent().and_then(owner_of);
@@ -190,10 +197,10 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     scanner.finish(&mut sink);
     result.map_err(fail)?;
 
-    let t = scanner.edge();
+    let totals = scanner.edge();
     // A frame whose header is damaged counts with all its offsets, though a compaction has removed
     // most of their records.
-    let bound = if ident.id.is_compacted() && t.missing > 0 {
+    let qualifier = if ident.id.is_compacted() && totals.missing > 0 {
         "at most "
     } else {
         ""
@@ -201,12 +208,12 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
 
     writeln!(
         out,
-        "{}, {bound}{} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes",
-        count_with_noun(t.records, "record", "records"),
-        t.missing,
-        t.end,
-        t.len,
-        t.digest
+        "{}, {qualifier}{} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes",
+        count_with_noun(totals.records, "record", "records"),
+        totals.missing,
+        totals.end,
+        totals.len,
+        totals.digest
     )
     .map_err(fail)
 }
@@ -229,10 +236,10 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
 
             let mut payload = vec![0; header.payload_len as usize];
             file.read_exact_at(&mut payload, pos + FRAME_HEADER_BYTES as u64)?;
-            let sparse = header
+            let sparse_records = header
                 .sparse_end
                 .map(|_| crate::format::sparse::decode(header, &payload).unwrap_or_default());
-            let records: Vec<_> = match &sparse {
+            let records: Vec<_> = match &sparse_records {
                 Some(kept) => kept
                     .iter()
                     .map(|(offset, record)| (offset.0, record.get()))
@@ -265,7 +272,8 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
             hole.before.len,
             hole.to,
             hole.from,
-            hole.until.map_or(String::new(), |u| format!(" to {u}"))
+            hole.until
+                .map_or(String::new(), |until| format!(" to {until}"))
         ),
         ScanEvent::Repeated { pos, header } => {
             writeln!(out, "@{pos} frame repeats offset {}", header.base)

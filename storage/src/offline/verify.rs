@@ -136,100 +136,105 @@ fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageE
     }
 }
 
-fn verify_journal(dir: &Path, meta: &Meta, out: &mut LogReport) {
+fn verify_journal(dir: &Path, meta: &Meta, report: &mut LogReport) {
     const COST: &str = "no record is lost, but some may be delivered again";
-    let mut missing = 0;
+    let mut missing_files = 0;
     for name in journal::FILES {
         match read_small_blocking(&dir.join(name), JOURNAL_MAX_BYTES) {
-            Ok(None) => missing += 1,
+            Ok(None) => missing_files += 1,
             Ok(Some(bytes)) => {
                 let content = Content::decode(&bytes, |frame| {
                     (frame.owner, frame.epoch) == (meta.owner, meta.epoch)
                 });
                 match content.damage.first() {
-                    Some(at) if *at < content.end => out
+                    Some(position) if *position < content.end => report
                         .problems
-                        .push(format!("{name}: damaged at byte {at}; {COST}")),
+                        .push(format!("{name}: damaged at byte {position}; {COST}")),
                     // A crash during a save leaves the same.
-                    Some(at) => out
-                        .notes
-                        .push(format!("{name}: torn or damaged from byte {at} on; {COST}")),
-                    None if content.frames.is_empty() => missing += 1,
+                    Some(position) => report.notes.push(format!(
+                        "{name}: torn or damaged from byte {position} on; {COST}"
+                    )),
+                    None if content.frames.is_empty() => missing_files += 1,
                     None => {}
                 }
             }
-            Err(error) => out.problems.push(format!("{name}: {error}; {COST}")),
+            Err(error) => report.problems.push(format!("{name}: {error}; {COST}")),
         }
     }
 
-    if missing == journal::FILES.len() {
-        out.notes
+    if missing_files == journal::FILES.len() {
+        report
+            .notes
             .push(format!("deliveries.*: missing or empty; {COST}"));
     }
 }
 
+/// Checks the meta file, the journal, the list and the segments of one copy or WAL.
 fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     let Some(owner) = owner_of(dir) else {
         return Err(StorageError::damaged(dir, "not the directory of a log"));
     };
-    let mut out = LogReport {
+    let mut report = LogReport {
         path: dir.to_path_buf(),
         owner: owner.to_string(),
         ..LogReport::default()
     };
 
-    let meta = read_meta(dir, &mut out)?;
+    let meta = read_meta(dir, &mut report)?;
     let meta = meta.as_ref();
     if let Some(meta) = meta.filter(|meta| meta.has_journal) {
-        verify_journal(dir, meta, &mut out);
+        verify_journal(dir, meta, &mut report);
     }
 
-    let list = if meta
-        .and_then(|m| m.install)
-        .is_some_and(|mark| !mark.is_captured())
-    {
-        out.notes.push(
+    let install_mark = meta.and_then(|meta| meta.install);
+    let list = if install_mark.is_some_and(|mark| !mark.is_captured()) {
+        report.notes.push(
             "a copy without a capture: its move was interrupted, and its list does not count"
                 .into(),
         );
         Vec::new()
     } else {
-        read_list(dir, &mut out)?
+        read_list(dir, &mut report)?
     };
 
     let names = list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))?;
-    let mut ids: Vec<SegmentId> = names.iter().filter_map(|n| parse_file_name(n)).collect();
+    let mut ids: Vec<SegmentId> = names
+        .iter()
+        .filter_map(|name| parse_file_name(name))
+        .collect();
     ids.sort_unstable();
-    out.segments = ids.len();
-    out.start = meta.map_or(ids.first().map_or(0, |id| id.base.0), |m| m.start.0);
-    out.frontier = meta.map_or(out.start, |m| m.frontier.0);
-    out.end = out.start;
+    report.segments = ids.len();
+    let first_base = ids.first().map_or(0, |id| id.base.0);
+    report.start = meta.map_or(first_base, |meta| meta.start.0);
+    report.frontier = meta.map_or(report.start, |meta| meta.frontier.0);
+    report.end = report.start;
 
-    let known = meta.map_or(Offset(0), |m| m.durable_end);
-    let removed = verify_segments(dir, owner, &ids, &list, known, &mut out)?;
+    let durable_end = meta.map_or(Offset(0), |meta| meta.durable_end);
+    let compacted_offsets = verify_segments(dir, owner, &ids, &list, durable_end, &mut report)?;
     if matches!(owner, Owner::Wal(_)) {
         // Delivered entries are deleted with their segments.
-        out.end = out.end.max(out.frontier);
+        report.end = report.end.max(report.frontier);
         // Segments after a sealed one may have been deleted too, and sequences are skipped after a
         // torn tail.
         if list
             .last()
             .is_some_and(|last| !last.active && ids.last() == Some(&last.id))
         {
-            out.end = out.end.max(known.0);
+            report.end = report.end.max(durable_end.0);
         }
     }
 
-    if out.end < known.0 {
-        out.missing = out.missing.saturating_add(known.0 - out.end);
-        out.problems.push(format!(
-            "offsets {} to {known} are missing at the end",
-            out.end
+    if report.end < durable_end.0 {
+        report.missing = report.missing.saturating_add(durable_end.0 - report.end);
+        report.problems.push(format!(
+            "offsets {} to {durable_end} are missing at the end",
+            report.end
         ));
-        out.end = known.0;
+        report.end = durable_end.0;
     }
-    out.missing = out.missing.saturating_sub(removed);
-    Ok(out)
+    // Offsets that a compaction had left out are no loss.
+    report.missing = report.missing.saturating_sub(compacted_offsets);
+    Ok(report)
 }
 
 /// Checks the segment files but those that a compacted one has replaced, and that none of the list
@@ -239,16 +244,19 @@ fn verify_segments(
     owner: Owner,
     ids: &[SegmentId],
     list: &[ListEntry],
-    known: Offset,
-    out: &mut LogReport,
+    durable_end: Offset,
+    report: &mut LogReport,
 ) -> Result<u64, StorageError> {
     let mut compacted: Vec<(SegmentId, Offset)> = Vec::new();
-    let is_replaced =
-        |id, by: &[(SegmentId, Offset)]| by.iter().any(|(by, end)| by.replaces(*end, id));
-    for (i, id) in ids.iter().enumerate() {
-        let next = ids.get(i + 1);
+    let is_replaced = |id, replacements: &[(SegmentId, Offset)]| {
+        replacements
+            .iter()
+            .any(|(replacements, end)| replacements.replaces(*end, id))
+    };
+    for (index, id) in ids.iter().enumerate() {
+        let next = ids.get(index + 1);
         if next.is_some_and(|next| next.replaces(next.base, *id)) || is_replaced(*id, &compacted) {
-            out.notes.push(format!(
+            report.notes.push(format!(
                 "{}: replaced by a compacted segment; the next start deletes it",
                 file_name(*id)
             ));
@@ -262,30 +270,32 @@ fn verify_segments(
             *id,
             entry,
             next.map(|next| next.base),
-            known,
-            out,
+            durable_end,
+            report,
         )?;
         compacted.extend(id.is_compacted().then_some((*id, end)));
     }
 
-    let mut removed = 0;
+    let mut compacted_offsets = 0;
     for entry in list {
         if !ids.contains(&entry.id)
-            && entry.totals.end.0 > out.start
+            && entry.totals.end.0 > report.start
             && !is_replaced(entry.id, &compacted)
         {
-            out.problems
+            report
+                .problems
                 .push(format!("{}: the file is gone", file_name(entry.id)));
-            let held = entry.totals.lost_records(&Totals::empty(entry.id.base));
+            let record_count = entry.totals.lost_records(&Totals::empty(entry.id.base));
             if ids.first().is_some_and(|first| entry.id < *first) {
                 // No gap between two files has counted these.
-                out.missing = out.missing.saturating_add(held);
+                report.missing = report.missing.saturating_add(record_count);
             } else {
-                removed = (entry.totals.end.0 - entry.id.base.0 - held).saturating_add(removed);
+                compacted_offsets = (entry.totals.end.0 - entry.id.base.0 - record_count)
+                    .saturating_add(compacted_offsets);
             }
         }
     }
-    Ok(removed)
+    Ok(compacted_offsets)
 }
 
 /// Returns the segment's end.
@@ -295,55 +305,57 @@ fn verify_segment(
     id: SegmentId,
     entry: Option<&ListEntry>,
     next: Option<Offset>,
-    known: Offset,
-    out: &mut LogReport,
+    durable_end: Offset,
+    report: &mut LogReport,
 ) -> Result<Offset, StorageError> {
     let name = file_name(id);
     let path = dir.join(&name);
     let len = std::fs::metadata(&path)
         .map_err(|e| StorageError::io("look at", &path, e))?
         .len();
-    let sealed = entry.filter(|e| !e.active);
-    let upto = sealed.map_or(len, |e| e.totals.len.min(len));
+    let sealed_entry = entry.filter(|e| !e.active);
+    let scan_end = sealed_entry.map_or(len, |e| e.totals.len.min(len));
 
     let mut holes: Vec<Hole> = Vec::new();
-    let mut repeated = 0u64;
+    let mut repeated_frames = 0u64;
     let ident = SegmentIdent { owner, id };
     let mut sink = |event| match event {
         ScanEvent::Frame { .. } => {}
         ScanEvent::Hole(hole) => holes.push(hole),
-        ScanEvent::Repeated { .. } => repeated += 1,
+        ScanEvent::Repeated { .. } => repeated_frames += 1,
     };
-    let mut scanner = scan(&path, ident, upto, &mut sink)?;
+    let mut scanner = scan(&path, ident, scan_end, &mut sink)?;
     scanner.finish(&mut sink);
 
     let edge = *scanner.edge();
-    let durable = known
+    let durable = durable_end
         .max(scanner.max_durable_end())
         .max(entry.map_or(Offset(0), |e| e.totals.end));
     if scanner.header_damaged() && edge.records > 0 {
-        out.problems.push(format!("{name}: damaged header"));
+        report.problems.push(format!("{name}: damaged header"));
     }
-    if repeated > 0 {
-        out.problems.push(format!(
+    if repeated_frames > 0 {
+        report.problems.push(format!(
             "{name}: {} offsets",
-            count_with_noun(repeated, "frame repeats", "frames repeat")
+            count_with_noun(repeated_frames, "frame repeats", "frames repeat")
         ));
     }
 
-    let newest = next.is_none() && sealed.is_none() && !id.is_compacted();
-    let torn = holes
+    // Only the newest segment can have a torn tail, which was never acked and is no damage.
+    let is_newest = next.is_none() && sealed_entry.is_none() && !id.is_compacted();
+    let torn_hole = holes
         .iter()
-        .find(|h| newest && h.from >= durable && h.until != Some(h.from));
-    let (mut totals, cut) = torn.map_or((edge, u64::MAX), |h| (h.before, h.before.len));
-    out.torn_bytes += torn.map_or(0, |h| h.to.max(edge.len) - h.before.len);
+        .find(|hole| is_newest && hole.from >= durable && hole.until != Some(hole.from));
+    let (mut totals, cut_position) =
+        torn_hole.map_or((edge, u64::MAX), |hole| (hole.before, hole.before.len));
+    report.torn_bytes += torn_hole.map_or(0, |hole| hole.to.max(edge.len) - hole.before.len);
 
-    for hole in holes.iter().filter(|h| h.before.len < cut) {
+    for hole in holes.iter().filter(|hole| hole.before.len < cut_position) {
         if hole.until.is_none() && (hole.from >= durable || id.is_compacted()) {
             // The footer follows the last frame of a sealed segment.
             continue;
         }
-        out.problems.push(format!(
+        report.problems.push(format!(
             "{name}: byte {}: offsets {} to {} are damaged",
             hole.before.len,
             hole.from,
@@ -351,14 +363,14 @@ fn verify_segment(
         ));
     }
 
-    if let Some(entry) = sealed {
+    if let Some(entry) = sealed_entry {
         if len < entry.totals.len {
-            out.problems.push(format!(
+            report.problems.push(format!(
                 "{name}: {len} bytes long, the list says {}",
                 entry.totals.len
             ));
         } else if scanner.digest() != entry.totals.digest {
-            out.problems.push(format!(
+            report.problems.push(format!(
                 "{name}: digest {:08x}, the list says {:08x}",
                 scanner.digest(),
                 entry.totals.digest
@@ -366,7 +378,7 @@ fn verify_segment(
         }
         totals.missing = entry.totals.lost_records(&totals);
         if totals.end < entry.totals.end {
-            out.problems.push(format!(
+            report.problems.push(format!(
                 "offsets {} to {} are missing behind {name}",
                 totals.end, entry.totals.end
             ));
@@ -374,20 +386,21 @@ fn verify_segment(
         }
     }
 
+    // In a WAL, a gap before the next segment is the normal result of deletion.
     if let Some(next) = next
         && totals.end < next
         && matches!(owner, Owner::Partition(_))
     {
         totals.missing += next.0 - totals.end.0;
-        out.problems.push(format!(
+        report.problems.push(format!(
             "offsets {} to {next} are missing behind {name}",
             totals.end
         ));
     }
 
-    out.records += totals.records;
-    out.missing = out.missing.saturating_add(totals.missing);
-    out.bytes += totals.len;
-    out.end = out.end.max(totals.end.0);
+    report.records += totals.records;
+    report.missing = report.missing.saturating_add(totals.missing);
+    report.bytes += totals.len;
+    report.end = report.end.max(totals.end.0);
     Ok(totals.end)
 }

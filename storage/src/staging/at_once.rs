@@ -43,13 +43,13 @@ impl Staging {
         meta: &Meta,
         acked: &Acked,
     ) -> Option<Vec<Overwrite>> {
-        let room = self.list_file_bytes as usize;
-        if list.len() > room || room > IO_CHUNK_BYTES {
+        let room_bytes = self.list_file_bytes as usize;
+        if list.len() > room_bytes || room_bytes > IO_CHUNK_BYTES {
             return None;
         }
 
         let mut list = list.to_vec();
-        list.resize(room, 0);
+        list.resize(room_bytes, 0);
         let overwrite = |file: &Option<Rc<DiskFile>>, at, bytes| {
             Some(Overwrite {
                 file: file.clone()?,
@@ -58,28 +58,33 @@ impl Staging {
             })
         };
 
-        let mark = meta.encode();
-        let mut all = vec![
+        let meta_slot = meta.encode();
+        let mut overwrites = vec![
             overwrite(&self.list_file, 0, list)?,
-            overwrite(&self.meta_file, meta::FORMAT.position(&mark), mark)?,
+            overwrite(
+                &self.meta_file,
+                meta::FORMAT.position(&meta_slot),
+                meta_slot,
+            )?,
         ];
         if !acked.ranges.is_empty() {
-            let ranges = acked.encode(meta.owner, meta.epoch);
-            all.push(overwrite(
+            let acked_slot = acked.encode(meta.owner, meta.epoch);
+            overwrites.push(overwrite(
                 &self.acked_file,
-                acked::FORMAT.position(&ranges),
-                ranges,
+                acked::FORMAT.position(&acked_slot),
+                acked_slot,
             )?);
         }
-        Some(all)
+        Some(overwrites)
     }
 
+    /// Writes the tail, the footers and the small files concurrently, and syncs them together.
     pub(super) async fn write_at_once(
         &mut self,
         list: Vec<u8>,
         overwrites: Vec<Overwrite>,
     ) -> Result<(), StorageError> {
-        let small = overwrites.iter().map(|overwrite| {
+        let small_files = overwrites.iter().map(|overwrite| {
             overwrite.file.write(
                 disk::buffer_of(&overwrite.bytes, overwrite.file.block()),
                 overwrite.at,
@@ -87,39 +92,40 @@ impl Staging {
         });
         // A footer lies behind the blocks of the tail, so it need not wait for them.
         let footers = self.segments.iter_mut().map(StagedSegment::complete);
-        let (tail, footers, small) = join3(
+        let (tail, footers, small_files) = join3(
             cold::join_all(&mut self.pending),
             cold::join_all(footers),
-            cold::join_all(small),
+            cold::join_all(small_files),
         )
         .await;
 
         self.written += self.pending.drain(..).count() as u64;
         self.written_list = list;
-        [tail, footers, small]
+        [tail, footers, small_files]
             .into_iter()
             .flatten()
             .collect::<Result<(), _>>()?;
 
-        let changed = self
+        let dirty_files = self
             .segments
             .iter()
             .filter(|segment| segment.is_dirty())
             .map(|segment| &*segment.file);
-        let overwritten = overwrites.iter().map(|overwrite| &*overwrite.file);
-        let names = async {
+        let overwritten_files = overwrites.iter().map(|overwrite| &*overwrite.file);
+        let dir_sync = async {
             match self.dir_dirty {
                 true => disk::sync_dir(&self.dir).await,
                 false => Ok(()),
             }
         };
-        let (files, names) = join(disk::sync_together(changed.collect(), overwritten), names).await;
-        files.and(names)?;
+        let file_sync = disk::sync_together(dirty_files.collect(), overwritten_files);
+        let (files_result, dir_result) = join(file_sync, dir_sync).await;
+        files_result.and(dir_result)?;
 
         self.dir_dirty = false;
-        self.segments
-            .iter_mut()
-            .for_each(|segment| segment.synced(self.queued));
+        for segment in &mut self.segments {
+            segment.synced(self.queued);
+        }
         Ok(())
     }
 }

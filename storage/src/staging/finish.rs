@@ -91,11 +91,12 @@ impl Staging {
         next: CopyId,
         reported: &Manifest,
     ) -> Result<Offset, StorageError> {
+        let is_promotion = false;
         let list = SegmentList {
             owner: Owner::Partition(self.key),
             epoch: next.epoch,
             entries: self.provisional_entries(reported),
-            marks: self.marks_of(reported, false),
+            marks: self.marks_of(reported, is_promotion),
         };
         let end = list.entries.last().map_or(reported.start, |e| e.totals.end);
         let meta = meta_of(reported, InstallMark::no_capture(self.move_id), next, end);
@@ -111,16 +112,16 @@ impl Staging {
         if self.acked_file.is_none()
             && (reported.frontier > reported.start || !reported.acked.is_empty())
         {
-            let acked = self.open_acked().await?;
-            disk::write_whole(&acked, &[], ACKED_SLOT_BYTES as u64).await?;
+            let acked_file = self.open_acked().await?;
+            disk::write_whole(&acked_file, &[], ACKED_SLOT_BYTES as u64).await?;
         }
 
-        let (slots, written_list) = join(
+        let (meta_result, list_result) = join(
             disk::write_whole(&file, &meta.encode_file(), 0),
             self.write_list(list.encode()),
         )
         .await;
-        slots.and(written_list).map(|()| end)
+        meta_result.and(list_result).map(|()| end)
     }
 
     /// Makes the segments and their list durable, skipping unchanged ones. A restart removes a
@@ -134,7 +135,7 @@ impl Staging {
         )
         .await?;
 
-        let listing = async {
+        let list_write = async {
             if bytes == self.written_list {
                 Ok(self.list_file_bytes)
             } else {
@@ -144,7 +145,7 @@ impl Staging {
             }
         };
 
-        let data = async {
+        let segment_writes = async {
             let footers =
                 cold::join_all(self.segments.iter_mut().map(StagedSegment::complete)).await;
             footers.into_iter().collect::<Result<(), _>>()?;
@@ -154,10 +155,10 @@ impl Staging {
 
         // All writes end before a failure is returned, because the caller may then reopen the
         // files.
-        let (data, room) = join(data, listing).await;
-        self.list_file_bytes = room?;
+        let (segments_result, list_file_bytes) = join(segment_writes, list_write).await;
+        self.list_file_bytes = list_file_bytes?;
         self.written_list = bytes;
-        data
+        segments_result
     }
 
     async fn open_acked(&mut self) -> Result<Rc<DiskFile>, StorageError> {
@@ -216,11 +217,11 @@ impl Staging {
         self.join_checkpoint().await?;
         self.check_usable()?;
         self.compare(capture)?;
-        let promote = mark.handoff_id.is_none();
-        if promote {
-            let ended = self.end_with_whole_frame().await;
-            self.failed |= ended.is_err();
-            ended?;
+        let is_promotion = mark.handoff_id.is_none();
+        if is_promotion {
+            let result = self.end_with_whole_frame().await;
+            self.failed |= result.is_err();
+            result?;
         }
 
         let entries = self.entries(capture)?;
@@ -236,16 +237,19 @@ impl Staging {
             owner: Owner::Partition(self.key),
             epoch: next.epoch,
             entries,
-            marks: self.marks_of(capture, promote),
+            marks: self.marks_of(capture, is_promotion),
         };
         let prepared = self.prepared_for(next)?;
         if !self.installed {
             return Err(StageError::OutOfOrder { key: self.key });
         }
-        let has_short_tail = !promote
+
+        // Readers check a short tail against the list, so it may be written together with the mark.
+        let has_short_tail = !is_promotion
             && prepared.end < end
             && !list.entries.is_empty()
             && is_provable(&list.entries, &prepared.progress);
+
         let meta = meta_of(capture, mark, next, end);
         // Always the first slot: the file is new.
         let acked = Acked {
@@ -253,15 +257,18 @@ impl Staging {
             ranges: capture.acked.clone(),
         };
         let list = list.encode();
-        let result = match has_short_tail
-            .then(|| self.overwrites(&list, &meta, &acked))
-            .flatten()
-        {
+        let overwrites = if has_short_tail {
+            self.overwrites(&list, &meta, &acked)
+        } else {
+            None
+        };
+        let result = match overwrites {
             Some(overwrites) => self.write_at_once(list, overwrites).await,
             None => self.write_in_order(list, &meta, &acked).await,
         };
         self.failed |= result.is_err();
         result?;
+
         let segments = self.segments.iter().map(|s| (s.id(), s.len())).collect();
         Ok(InstalledCopy::new(
             next,
@@ -310,47 +317,54 @@ impl Staging {
 
         // Concurrent with the mark: if a power cut loses only the ranges, their records are
         // delivered again.
-        let mark = meta.encode();
-        let ranges = acked.encode(meta.owner, meta.epoch);
-        let acks = async {
+        let meta_slot = meta.encode();
+        let acked_slot = acked.encode(meta.owner, meta.epoch);
+        let acked_write = async {
             match &acked_file {
-                Some(file) => file.write_slot(&acked::FORMAT, &ranges).await,
+                Some(file) => file.write_slot(&acked::FORMAT, &acked_slot).await,
                 None => Ok(()),
             }
         };
         let file = self.meta_file.as_ref().expect("it was prepared");
-        let (slot, acks) = join(file.write_slot(&meta::FORMAT, &mark), acks).await;
-        slot.and(acks)
+        let meta_write = file.write_slot(&meta::FORMAT, &meta_slot);
+        let (meta_result, acked_result) = join(meta_write, acked_write).await;
+        meta_result.and(acked_result)
     }
 
+    /// Fails unless the staged segments have exactly the captured bytes. Empty ones are ignored.
     fn compare(&mut self, capture: &Manifest) -> Result<(), StageError> {
         let mismatch = |key, what| Err(StageError::Mismatch { key, what });
-        for want in &capture.segments {
-            let have = self.segments.iter().find(|s| s.id() == want.id);
-            let have = have.map(StagedSegment::state);
-            match have {
-                Some(s) if s.durable_len == want.durable_len && s.digest == want.digest => {}
-                Some(s) => {
+        for captured in &capture.segments {
+            let staged_state = self
+                .segments
+                .iter()
+                .find(|segment| segment.id() == captured.id);
+            let staged_state = staged_state.map(StagedSegment::state);
+            match staged_state {
+                Some(segment)
+                    if segment.durable_len == captured.durable_len
+                        && segment.digest == captured.digest => {}
+                Some(segment) => {
                     return mismatch(
                         self.key,
                         format!(
                             "segment {} of epoch {}: {} bytes with digest {:08x} staged, {} with {:08x} captured",
-                            want.id.base,
-                            want.id.epoch,
-                            s.durable_len,
-                            s.digest,
-                            want.durable_len,
-                            want.digest
+                            captured.id.base,
+                            captured.id.epoch,
+                            segment.durable_len,
+                            segment.digest,
+                            captured.durable_len,
+                            captured.digest
                         ),
                     );
                 }
-                None if want.durable_len == 0 => {}
+                None if captured.durable_len == 0 => {}
                 None => {
                     return mismatch(
                         self.key,
                         format!(
                             "segment {} of epoch {} is not staged",
-                            want.id.base, want.id.epoch
+                            captured.id.base, captured.id.epoch
                         ),
                     );
                 }
@@ -358,8 +372,11 @@ impl Staging {
         }
 
         for staged in &self.segments {
-            let wanted = capture.segments.iter().any(|s| s.id == staged.id());
-            if !wanted && staged.len() > 0 {
+            let is_captured = capture
+                .segments
+                .iter()
+                .any(|segment| segment.id == staged.id());
+            if !is_captured && staged.len() > 0 {
                 return mismatch(
                     self.key,
                     format!(
@@ -373,12 +390,13 @@ impl Staging {
         Ok(())
     }
 
+    /// The list entries of the end state: the staged segments that cover any offset, all sealed.
     fn entries(&self, capture: &Manifest) -> Result<Vec<ListEntry>, StageError> {
         let mut entries: Vec<ListEntry> = Vec::new();
         let stored: std::collections::BTreeMap<_, _> = capture.stored.iter().copied().collect();
         for segment in self.segments.iter().filter(|s| s.len() > 0) {
-            let want = capture.segments.iter().find(|s| s.id == segment.id());
-            let mut totals = self.end_totals(segment, want)?;
+            let captured = capture.segments.iter().find(|s| s.id == segment.id());
+            let mut totals = self.end_totals(segment, captured)?;
             totals.missing = self.lost_records(segment.id(), totals.missing);
 
             if let Some(last) = entries.last()
@@ -461,26 +479,27 @@ impl Staging {
         self.drain().await?;
         self.join_checkpoint().await?;
 
-        let base = root.to_path_buf();
+        let owned_root = root.to_path_buf();
         let key = self.key;
         layout::copy_index::add(root, next);
-        let find_conflict = move || Ok(layout::copy_index::copies_blocking(&base, key)?.pop());
-        let to = layout::partition_dir(root, next);
-        if let Some(copy) = disk::rename_if(&self.dir, &to, find_conflict).await? {
+        let find_conflict =
+            move || Ok(layout::copy_index::copies_blocking(&owned_root, key)?.pop());
+        let target_dir = layout::partition_dir(root, next);
+        if let Some(copy) = disk::rename_if(&self.dir, &target_dir, find_conflict).await? {
             return Err(StageError::RealCopyExists { copy });
         }
 
-        let small = [
+        let small_files = [
             &mut self.meta_file,
             &mut self.list_file,
             &mut self.acked_file,
         ]
         .into_iter()
         .flatten();
-        for file in small.chain(self.segments.iter_mut().map(|s| &mut s.file)) {
-            DiskFile::set_dir(file, &to);
+        for file in small_files.chain(self.segments.iter_mut().map(|segment| &mut segment.file)) {
+            DiskFile::set_dir(file, &target_dir);
         }
-        self.dir = to;
+        self.dir = target_dir;
         self.installed = true;
         Ok(())
     }

@@ -238,8 +238,8 @@ impl Staging {
         bytes: StageBuf,
     ) -> Result<(), StageError> {
         self.check_usable()?;
-        let i = self.segment(segment, at).await?;
-        let staged = &mut self.segments[i];
+        let index = self.segment(segment, at).await?;
+        let staged = &mut self.segments[index];
         if at != staged.len() {
             return Err(StageError::NotContiguous {
                 segment,
@@ -252,16 +252,17 @@ impl Staging {
         }
 
         let end = at + bytes.len() as u64;
-        let room = staged.reserve(&self.dir, end, &self.options).await;
-        self.failed |= matches!(&room, Err(e) if !matches!(e, StageError::Full { .. }));
-        room?;
+        let reservation = staged.reserve(&self.dir, end, &self.options).await;
+        // After `Full` the call may be repeated; any other error needs a reopening.
+        self.failed |= matches!(&reservation, Err(e) if !matches!(e, StageError::Full { .. }));
+        reservation?;
 
-        let staged = &mut self.segments[i];
-        let declared = self
+        let staged = &mut self.segments[index];
+        let declared_damage = self
             .declared
             .get(&segment)
             .map_or(&[][..], |(runs, _)| runs);
-        let Verdict { bad, marks } = staged.verify(bytes.as_ref(), declared);
+        let Verdict { bad, marks } = staged.verify(bytes.as_ref(), declared_damage);
         if let Some((at, what)) = bad {
             // Writes in flight may overlap the position at which the segment resumes.
             self.drain().await?;
@@ -272,7 +273,7 @@ impl Staging {
         for (origin, end) in marks {
             crate::store::queued::raise_mark(&mut self.marks, origin, end);
         }
-        let result = self.start_write(i, at, bytes).await;
+        let result = self.start_write(index, at, bytes).await;
         self.failed |= result.is_err();
         result
     }
@@ -373,52 +374,58 @@ impl Staging {
         Ok(())
     }
 
+    /// Removes the files that the saved progress does not describe, and reopens those that it does.
     async fn resume(&mut self) -> Result<(), StageError> {
         let path = self.dir.join(layout::STAGED_FILE);
-        let limit = crate::limits::MAX_LIST_BYTES * 4;
+        let max_bytes = crate::limits::MAX_LIST_BYTES * 4;
         let names = disk::list_dir(&self.dir).await?;
         if names.is_empty() {
             return Ok(());
         }
 
-        let saved = match disk::read_small(&path, limit).await? {
+        let progress = match disk::read_small(&path, max_bytes).await? {
             Some(bytes) => Progress::decode(&path, &bytes)?,
             None => Progress::default(),
         };
 
         for name in &names {
             // A list or meta file is left from an install that did not happen or was rolled back.
-            let known =
-                parse_file_name(name).is_some_and(|id| saved.segments.iter().any(|s| s.id() == id));
-            let own = parse_file_name(name).is_some()
+            let is_saved = parse_file_name(name).is_some_and(|id| {
+                progress
+                    .segments
+                    .iter()
+                    .any(|saved_segment| saved_segment.id() == id)
+            });
+            let is_staging_file = parse_file_name(name).is_some()
                 || name == LIST_FILE
                 || name == META_FILE
                 || name == ACKED_FILE
                 || Path::new(name).extension().is_some_and(|e| e == "tmp");
-            if own && !known {
+            if is_staging_file && !is_saved {
                 disk::remove_file(&self.dir.join(name)).await?;
             }
         }
 
-        for s in &saved.segments {
-            let path = self.dir.join(file_name(s.id()));
+        for saved_segment in &progress.segments {
+            let path = self.dir.join(file_name(saved_segment.id()));
+            // A segment whose file is missing or too short has to be copied again.
             if !disk::exists(&path).await? {
                 continue;
             }
             let file = DiskFile::open(&path).await?;
-            if file.len()? < s.totals().len {
+            if file.len()? < saved_segment.totals().len {
                 continue;
             }
-            let ident = self.ident(s.id());
-            let mut segment = StagedSegment::resume(ident, file, s.totals()).await?;
-            if let Some((len, digest)) = s.staged {
+            let ident = self.ident(saved_segment.id());
+            let mut segment = StagedSegment::resume(ident, file, saved_segment.totals()).await?;
+            if let Some((len, digest)) = saved_segment.staged {
                 segment.resume_inside_group(len, digest).await?;
             }
             self.segments.push(segment);
         }
 
         self.segments.sort_by_key(StagedSegment::id);
-        self.marks = saved.marks();
+        self.marks = progress.marks();
         self.drop_high_marks();
         Ok(())
     }
@@ -481,26 +488,30 @@ impl Staging {
         self.drain().await?;
         self.join_checkpoint().await?;
 
-        let mut kept = Vec::new();
-        let whole = |s: &StagedSegment| s.len() > 0 && s.scanner.edge().missing == 0;
+        let mut kept_paths = Vec::new();
+        let is_intact =
+            |segment: &StagedSegment| segment.len() > 0 && segment.scanner.edge().missing == 0;
         for id in ids {
-            let found = self.segments.iter().position(|s| s.id() == *id && whole(s));
-            let Some(at) = found else {
+            let position = self
+                .segments
+                .iter()
+                .position(|segment| segment.id() == *id && is_intact(segment));
+            let Some(index) = position else {
                 continue;
             };
-            let to = layout::damaged_segment(root, self.key, self.move_id, *id).await?;
-            let Some(to) = to else {
+            let target = layout::damaged_segment(root, self.key, self.move_id, *id).await?;
+            let Some(target) = target else {
                 continue;
             };
 
-            self.segments[at].sync().await?;
-            disk::rename(&self.dir.join(file_name(*id)), &to).await?;
-            self.segments.remove(at);
-            kept.push(to);
+            self.segments[index].sync().await?;
+            disk::rename(&self.dir.join(file_name(*id)), &target).await?;
+            self.segments.remove(index);
+            kept_paths.push(target);
         }
 
         self.drop_high_marks();
-        Ok(kept)
+        Ok(kept_paths)
     }
 
     /// Durably moves the staging aside and returns its path. It may be the last copy, so it stays

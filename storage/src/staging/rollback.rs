@@ -80,13 +80,13 @@ pub async fn installed_manifest(
 /// [`StorageError::Damaged`] when the copy has no install mark of that move, and stays in place;
 /// [`StorageError::Exists`] when that move has a staging; or the disk's error.
 pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<(), StorageError> {
-    let from = layout::partition_dir(root, copy);
-    if !disk::exists(&from).await? {
+    let installed_dir = layout::partition_dir(root, copy);
+    if !disk::exists(&installed_dir).await? {
         return Ok(());
     }
 
-    let meta_path = from.join(META_FILE);
-    let mark = read_meta(&from).await?.and_then(|m| m.install);
+    let meta_path = installed_dir.join(META_FILE);
+    let mark = read_meta(&installed_dir).await?.and_then(|m| m.install);
     if mark.is_none_or(|m| m.move_id != to) {
         return Err(StorageError::damaged(
             &meta_path,
@@ -94,26 +94,26 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
         ));
     }
 
-    let dir = layout::staging_dir(root, copy.key, to);
-    if disk::exists(&dir).await? {
-        return Err(StorageError::Exists { path: dir });
+    let staging_dir = layout::staging_dir(root, copy.key, to);
+    if disk::exists(&staging_dir).await? {
+        return Err(StorageError::Exists { path: staging_dir });
     }
 
-    let list = disk::read_small(&from.join(LIST_FILE), MAX_LIST_BYTES).await?;
+    let list = disk::read_small(&installed_dir.join(LIST_FILE), MAX_LIST_BYTES).await?;
     // Without a capture the list may be ahead of the bytes. A promotion's may end with zeros where
     // the source has a frame.
     let list = list.filter(|_| mark.is_some_and(has_source_capture));
-    if let Some(Ok(list)) = list.map(|b| SegmentList::decode(&b)) {
-        let saved = Progress::of_list(&list.entries, &list.marks);
-        disk::replace_file(&from.join(layout::STAGED_FILE), saved.encode()).await?;
+    if let Some(Ok(list)) = list.map(|bytes| SegmentList::decode(&bytes)) {
+        let progress = Progress::of_list(&list.entries, &list.marks);
+        disk::replace_file(&installed_dir.join(layout::STAGED_FILE), progress.encode()).await?;
     }
 
-    if let Some(parent) = dir.parent() {
+    if let Some(parent) = staging_dir.parent() {
         disk::create_dir(parent).await?;
     }
-    disk::rename(&from, &dir).await?;
-    disk::remove_file(&dir.join(META_FILE)).await?;
-    disk::remove_file(&dir.join(ACKED_FILE)).await?;
-    disk::remove_file(&dir.join(LIST_FILE)).await?;
-    disk::sync_dir(&dir).await
+    disk::rename(&installed_dir, &staging_dir).await?;
+    disk::remove_file(&staging_dir.join(META_FILE)).await?;
+    disk::remove_file(&staging_dir.join(ACKED_FILE)).await?;
+    disk::remove_file(&staging_dir.join(LIST_FILE)).await?;
+    disk::sync_dir(&staging_dir).await
 }

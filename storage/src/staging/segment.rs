@@ -191,13 +191,14 @@ impl StagedSegment {
                 );
                 verdict
                     .marks
-                    .extend(header.origin.map(|o| (o, header.end())));
+                    .extend(header.origin.map(|origin| (origin, header.end())));
             }
             ScanEvent::Hole(hole) => {
                 // A declaration of the maximum length is truncated, so later holes count as
                 // declared.
-                let at = declared.binary_search_by_key(&hole.from, |run| run.from);
-                if at.is_err_and(|at| at < MAX_HOLES) {
+                let search = declared.binary_search_by_key(&hole.from, |run| run.from);
+                let is_undeclared = search.is_err_and(|index| index < MAX_HOLES);
+                if is_undeclared {
                     verdict.bad.get_or_insert_with(|| {
                         (hole.before.len, "frames with a wrong checksum".into())
                     });
@@ -212,23 +213,24 @@ impl StagedSegment {
         // Check for a frame boundary at every multiple of the smallest block size.
         let mut rest = bytes;
         while !rest.is_empty() {
-            let to_block = MIN_BLOCK_BYTES - self.scanner.fed() % MIN_BLOCK_BYTES;
+            let to_block_end = MIN_BLOCK_BYTES - self.scanner.fed() % MIN_BLOCK_BYTES;
             let step = if self.scanner.between_frames() {
-                to_block
+                to_block_end
             } else {
-                to_block.max(
+                // No boundary lies inside a frame, so the rest of it is fed in one step.
+                to_block_end.max(
                     self.scanner
                         .until_frame_end()
                         .next_multiple_of(MIN_BLOCK_BYTES),
                 )
             };
 
-            let (now, later) = rest.split_at(rest.len().min(step as usize));
-            if let Err(error) = self.scanner.feed(now, &mut sink) {
+            let (piece, remainder) = rest.split_at(rest.len().min(step as usize));
+            if let Err(error) = self.scanner.feed(piece, &mut sink) {
                 verdict.bad = Some((before.len, error.to_string()));
                 break;
             }
-            rest = later;
+            rest = remainder;
 
             let fed = self.scanner.fed();
             if fed.is_multiple_of(MIN_BLOCK_BYTES) && self.scanner.between_frames() {
@@ -269,7 +271,7 @@ impl StagedSegment {
         end: u64,
         options: &Options,
     ) -> Result<(), StageError> {
-        let Some(needed) = end.checked_sub(self.allocated).filter(|n| *n > 0) else {
+        let Some(needed) = end.checked_sub(self.allocated).filter(|bytes| *bytes > 0) else {
             return Ok(());
         };
 
@@ -281,23 +283,24 @@ impl StagedSegment {
 
         let max_step = options.extent_bytes;
         // Many partitions are tiny, and space reserved here stays with the sealed segment.
-        let step = match self.allocated {
+        let step_bytes = match self.allocated {
             0 => footer_at(end) + PAGE_BYTES,
             allocated => allocated.max(FIRST_EXTENT_BYTES),
         }
         .min(max_step);
-        let wanted = end
-            .max(self.allocated + step.min(available))
+        let preferred_end = end
+            .max(self.allocated + step_bytes.min(available))
             .next_multiple_of(PAGE_BYTES);
 
-        let mut reached = wanted;
-        let mut result = self.file.allocate(wanted).await;
+        let mut reserved_end = preferred_end;
+        let mut result = self.file.allocate(preferred_end).await;
         if result.as_ref().is_err_and(StorageError::is_full) {
-            reached = end.next_multiple_of(PAGE_BYTES);
-            result = self.file.allocate(reached).await;
+            // The whole step does not fit, but this write alone may.
+            reserved_end = end.next_multiple_of(PAGE_BYTES);
+            result = self.file.allocate(reserved_end).await;
         }
         match result {
-            Ok(()) => self.allocated = reached,
+            Ok(()) => self.allocated = reserved_end,
             Err(error) if error.is_full() => {
                 let available = 0;
                 return Err(StageError::Full { needed, available });
@@ -370,24 +373,24 @@ impl StagedSegment {
             return Ok(());
         }
 
-        let end = footer_at(self.len());
+        let footer_start = footer_at(self.len());
         let footer = (self.indexed && self.len() > 0).then(|| {
             let bytes = encode_footer(self.ident.seed(), self.len(), &self.index);
             disk::buffer_of(&bytes, PAGE_BYTES)
         });
-        let whole = end + footer.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        let footer_end = footer_start + footer.as_ref().map_or(0, |bytes| bytes.len() as u64);
 
         // A footer that was written earlier ends before this one: the index only grows.
-        if self.stale_to > whole {
-            self.file.truncate(end).await?;
-            self.allocated = end;
+        if self.stale_to > footer_end {
+            self.file.truncate(footer_start).await?;
+            self.allocated = footer_start;
             self.dirty = true;
         }
-        self.stale_to = whole;
+        self.stale_to = footer_end;
 
         if let Some(bytes) = footer {
-            self.file.write(bytes, end).await?;
-            self.allocated = self.allocated.max(whole);
+            self.file.write(bytes, footer_start).await?;
+            self.allocated = self.allocated.max(footer_end);
             self.dirty = true;
         }
         self.completed = true;

@@ -13,11 +13,11 @@ impl Staging {
     /// Starts writing verified bytes.
     pub(super) async fn start_write(
         &mut self,
-        i: usize,
+        index: usize,
         at: u64,
         bytes: StageBuf,
     ) -> Result<(), StageError> {
-        if !self.segments[i].is_aligned(at, bytes.len()) {
+        if !self.segments[index].is_aligned(at, bytes.len()) {
             // This write shares a block with the previous one and must not overtake it.
             self.drain().await?;
         }
@@ -29,9 +29,9 @@ impl Staging {
             None => None,
         };
 
-        let (file, buffer, pos) = self.segments[i].prepare_write(at, bytes);
+        let (file, buffer, pos) = self.segments[index].prepare_write(at, bytes);
         self.queued += 1;
-        self.segments[i].last_write = self.queued;
+        self.segments[index].last_write = self.queued;
         self.pending.push_back(glommio::spawn_local(async move {
             let low_priority = match &permit {
                 Some(permit) => permit.low_priority(file.dir()).await,

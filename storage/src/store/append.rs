@@ -61,14 +61,15 @@ impl Store {
         }
 
         let submission = state.queue.push(batch, origin, self.options.queue_bytes)?;
-        let start = state.queue.start_writer();
+        let needs_writer = state.queue.start_writer();
         drop(state);
-        if start {
+        if needs_writer {
             glommio::spawn_local(self.clone().run_writer()).detach();
         }
         Ok(submission)
     }
 
+    /// Writes the queued appends group by group, until none is left.
     async fn run_writer(self: Rc<Self>) {
         loop {
             let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
@@ -86,8 +87,8 @@ impl Store {
 
             let began = std::time::Instant::now();
             let written = self.write_group(&mut group).await;
-            let took = began.elapsed();
-            self.state.borrow_mut().fill.time_group(began, took);
+            let duration = began.elapsed();
+            self.state.borrow_mut().fill.time_group(began, duration);
 
             match written {
                 Ok((place, written)) => self.complete(group, &place, written),
@@ -99,17 +100,18 @@ impl Store {
         }
     }
 
+    /// Writes a group and makes it durable, with the name of its segment if that is new.
     async fn write_group(
         self: &Rc<Self>,
         group: &mut [QueuedAppend],
     ) -> Result<(GroupPosition, WrittenGroup), GroupError> {
-        let room: usize = group.iter().map(QueuedAppend::room).sum();
+        let group_bytes: usize = group.iter().map(QueuedAppend::room).sum();
         let place = self
-            .place(group[0].base, room as u64, has_extras(group))
+            .place(group[0].base, group_bytes as u64, has_extras(group))
             .await?;
 
-        let filled = self.state.borrow().fill.written_end();
-        let layout = Layout::of(group, &place, filled, self.options.io_chunk_bytes);
+        let filled_end = self.state.borrow().fill.written_end();
+        let layout = Layout::of(group, &place, filled_end, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
         self.reserve(&place, end).await?;
 
@@ -119,17 +121,18 @@ impl Store {
             return Err(error.into());
         }
 
-        let before = self.digest_before(&place);
+        let digest_before = self.digest_before(&place);
         let _priority = PriorityWrite::begin();
         let flight = place.file.begin_flight();
+        // A shared flush suffices only for an overwrite of synced zeros, which changes no metadata.
         let is_zeroed = self.state.borrow().fill.is_zeroed(place.pos..end);
-        let shares = is_zeroed && flight.has_company();
+        let shares_sync = is_zeroed && flight.has_company();
         let written = self
-            .write_frames(group, &place, layout, before, !shares)
+            .write_frames(group, &place, layout, digest_before, !shares_sync)
             .await?;
 
         // The group is durable before it is returned, because `complete` makes it visible.
-        if shares {
+        if shares_sync {
             place.file.sync_overwrites().await?;
             self.state.borrow_mut().work.shared_syncs += 1;
         } else if !written.durable {
@@ -160,27 +163,31 @@ impl Store {
     async fn place(
         self: &Rc<Self>,
         base: Offset,
-        frames: u64,
+        frames_bytes: u64,
         has_extras: bool,
     ) -> Result<GroupPosition, GroupError> {
-        let full = {
+        let needs_sealing = {
             let state = self.state.borrow();
-            state.active_segment().is_some_and(|s| {
-                let is_full = s.totals.len + frames > state.segment_bytes(&self.options);
-                (is_full || (has_extras && !s.totals.has_extras)) && s.totals.end > s.id.base
+            state.active_segment().is_some_and(|segment| {
+                let is_full =
+                    segment.totals.len + frames_bytes > state.segment_bytes(&self.options);
+                (is_full || (has_extras && !segment.totals.has_extras))
+                    && segment.totals.end > segment.id.base
             })
         };
-        if full {
+        if needs_sealing {
             self.wait_for_preallocation().await;
             self.state.borrow_mut().seal_active();
             self.schedule_list_write();
         }
 
-        let current = {
+        let active = {
             let state = self.state.borrow();
-            state.active_segment().map(|s| (s.id, s.totals.len))
+            state
+                .active_segment()
+                .map(|segment| (segment.id, segment.totals.len))
         };
-        if let Some((id, len)) = current {
+        if let Some((id, len)) = active {
             let Some(file) = self.segment_file(id).await? else {
                 unreachable!("the active segment is never removed while the writer holds it");
             };
@@ -196,11 +203,11 @@ impl Store {
             base,
             epoch: self.epoch,
         };
-        self.room_for(FIRST_EXTENT_BYTES.min(self.options.extent_bytes))
+        self.require_free_bytes(FIRST_EXTENT_BYTES.min(self.options.extent_bytes))
             .await?;
-        let no_room = |e: StorageError| match e.is_full() {
+        let to_group_error = |e: StorageError| match e.is_full() {
             true => GroupError::Full {
-                needed: frames,
+                needed: frames_bytes,
                 available: 0,
             },
             false => GroupError::Failed(e),
@@ -208,10 +215,12 @@ impl Store {
 
         if self.state.borrow().meta.generation() == 0 {
             // Reserve the meta file early, because retention must write it on a full disk.
-            self.open_meta_file().await.map_err(no_room)?;
+            self.open_meta_file().await.map_err(to_group_error)?;
         }
 
-        let file = DiskFile::create(&self.path_of(id)).await.map_err(no_room)?;
+        let file = DiskFile::create(&self.path_of(id))
+            .await
+            .map_err(to_group_error)?;
         self.state.borrow_mut().restart_space(0);
         Ok(GroupPosition {
             file,
@@ -220,14 +229,15 @@ impl Store {
         })
     }
 
+    /// Makes a durable group visible to readers, and answers its appends.
     fn complete(
         self: &Rc<Self>,
         group: Vec<QueuedAppend>,
         place: &GroupPosition,
         written: WrittenGroup,
     ) {
-        let mut borrow = self.state.borrow_mut();
-        let state = &mut *borrow;
+        let mut guard = self.state.borrow_mut();
+        let state = &mut *guard;
         if let Some(id) = place.fresh {
             state.segments.push(Segment {
                 id,
@@ -253,17 +263,18 @@ impl Store {
         segment.totals.len = len;
         state.tail.push(segment.id, place.pos, written.image);
 
-        let mut finished = Vec::with_capacity(group.len());
-        let mut content = 0;
+        let mut senders = Vec::with_capacity(group.len());
+        let mut content_bytes = 0;
         for (pending, pos) in group.into_iter().zip(&written.positions) {
             segment.add_frame(*pos, &pending);
             if let Some(origin) = pending.origin {
                 raise_mark(&mut state.durable_marks, origin, pending.end());
             }
             state.work.appends += 1;
-            content += pending.batch.bytes() as u64;
-            finished.push(pending.done);
+            content_bytes += pending.batch.bytes() as u64;
+            senders.push(pending.done);
             if pending.batch.has_lost_memory() {
+                // This frame cannot be cached, and the cache must have no gap.
                 state.cache.clear();
                 continue;
             }
@@ -275,25 +286,25 @@ impl Store {
         }
 
         let end = segment.totals.end;
-        let checkpoint = state.list_writer.is_due(len);
+        let is_checkpoint_due = state.list_writer.is_due(len);
         state.meta.advance(end);
         state.fill.add_group(written.len, place.pos + written.end);
-        drop(borrow);
+        drop(guard);
 
         self.reserve_ahead(&place.file);
         self.fill_ahead(&place.file);
-        if checkpoint {
+        if is_checkpoint_due {
             self.schedule_list_write();
         }
 
         // The state is up to date first, so that a caller who is told finds its records.
-        for done in finished {
+        for done in senders {
             let _ = done.send(Ok(()));
         }
         self.waiters.wake_all();
         let callback = self.on_durable.borrow().clone();
         if let Some(callback) = callback {
-            (callback.0)(content);
+            (callback.0)(content_bytes);
         }
     }
 

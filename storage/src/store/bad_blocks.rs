@@ -26,11 +26,11 @@ pub(super) async fn read_blocks(
 
     let block = PAGE_BYTES as usize;
     let mut bytes = Vec::with_capacity(len as usize);
-    let mut any_read = false;
+    let mut has_read_any = false;
     for pos in (at..at + len).step_by(block) {
         match file.read(pos, block).await {
             Ok(read) => {
-                any_read = true;
+                has_read_any = true;
                 bytes.extend_from_slice(&read);
                 if read.len() < block {
                     break;
@@ -43,7 +43,7 @@ pub(super) async fn read_blocks(
 
     // If every block failed, the whole disk may be gone. The file's header block tells the cases
     // apart.
-    if !any_read && file.read(0, block).await.is_err() {
+    if !has_read_any && file.read(0, block).await.is_err() {
         return Err(first_error);
     }
     Ok(bytes)

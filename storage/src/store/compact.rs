@@ -90,9 +90,8 @@ impl SegmentWriter {
 
         // Compaction may use the disk's reserve, but leaves half of the free space to Raft and the
         // journals.
-        if disk::available_bytes(self.file.dir()).await?
-            < self.scanner.fed() + 2 * bytes.len() as u64
-        {
+        let free_bytes = disk::available_bytes(self.file.dir()).await?;
+        if free_bytes < self.scanner.fed() + 2 * bytes.len() as u64 {
             let full = std::io::Error::from_raw_os_error(nix::libc::ENOSPC);
             return Err(StorageError::io("write", self.file.path(), full));
         }
@@ -184,21 +183,23 @@ impl Store {
                 let count = (to.0 - from.0).min(COMPACT_READ_RECORDS) as usize;
                 let batch = self.read(from, count, IO_CHUNK_BYTES).await?;
 
-                let wanted = &batch.records[..batch.records.partition_point(|(at, _)| *at < to)];
-                let read = OffsetRange {
+                let count_in_run = batch.records.partition_point(|(offset, _)| *offset < to);
+                let records = &batch.records[..count_in_run];
+                let covered = OffsetRange {
                     from,
                     to: batch.next.min(to),
                 };
-                if read.to <= from || batch.not_removed(read) != wanted.len() as u64 {
+                // The read must advance, and return every record that no compaction has removed.
+                if covered.to <= from || batch.not_removed(covered) != records.len() as u64 {
                     let problem =
                         format!("an unfinished record from offset {from} on cannot be read");
                     return Err(StorageError::damaged(&self.dir, problem));
                 }
 
-                for (offset, record) in wanted {
+                for (offset, record) in records {
                     visit(*offset, record).await?;
                 }
-                from = read.to;
+                from = covered.to;
                 glommio::yield_if_needed().await;
             }
         }
@@ -223,6 +224,7 @@ impl Store {
         self: &Rc<Self>,
         limit: SizeLimit,
     ) -> Result<Option<Compacted>, StorageError> {
+        // Only sealed segments can be compacted.
         self.seal_if(|state, _| state.segments.len() == 1).await;
 
         let retention_permit = self.lock_retention().await;
@@ -251,11 +253,13 @@ impl Store {
         }
 
         let later_bytes = self.stats().bytes - first_bytes;
-        let held = OffsetRange {
+        let retained = OffsetRange {
             from: start.max(offsets.from),
             ..offsets
         };
-        let from = self.first_within_limit(held, later_bytes, limit).await?;
+        let from = self
+            .first_within_limit(retained, later_bytes, limit)
+            .await?;
 
         // A move or a backup may have begun during the read.
         if !is_replaceable() {
@@ -280,29 +284,31 @@ impl Store {
         later_bytes: u64,
         limit: SizeLimit,
     ) -> Result<Offset, StorageError> {
-        let least_bytes = |record: &StoredRecord| {
+        let min_bytes = |record: &StoredRecord| {
             let record = record.get();
             (record.content_bytes() + record.extras.0.len() + COMPACTED_HEAD_MIN_BYTES) as u64
         };
 
         let range = [range];
         let mut log_bytes = later_bytes;
-        let mut first = None;
-        let summed = self.visit(&range, async |_, record| {
-            log_bytes += least_bytes(record);
+        let mut first_kept = None;
+        // The first pass sums the log's size. The second takes the oldest records off that sum.
+        let summing = self.visit(&range, async |_, record| {
+            log_bytes += min_bytes(record);
             Ok(())
         });
-        summed.await?;
+        summing.await?;
 
-        let searched = self.visit(&range, async |offset, record| {
-            if !limit.deletes(log_bytes, least_bytes(record), false) {
-                first.get_or_insert(offset);
+        let search = self.visit(&range, async |offset, record| {
+            let is_done = false;
+            if !limit.deletes(log_bytes, min_bytes(record), is_done) {
+                first_kept.get_or_insert(offset);
             }
-            log_bytes = log_bytes.saturating_sub(least_bytes(record));
+            log_bytes = log_bytes.saturating_sub(min_bytes(record));
             Ok(())
         });
-        searched.await?;
-        Ok(first.unwrap_or(range[0].to))
+        search.await?;
+        Ok(first_kept.unwrap_or(range[0].to))
     }
 
     /// See [`crate::Log::compact`].
@@ -314,10 +320,12 @@ impl Store {
         let retention_permit = self.lock_retention().await;
         self.ensure_open()?;
 
-        let old = self.state.borrow().replaceable(offsets);
-        let Some(id) =
-            old.and_then(|old| self.state.borrow().segments[old.start].id.next_generation())
-        else {
+        let old_indexes = self.state.borrow().replaceable(offsets);
+        let Some(id) = old_indexes.and_then(|indexes| {
+            self.state.borrow().segments[indexes.start]
+                .id
+                .next_generation()
+        }) else {
             return Ok(None);
         };
 
@@ -347,17 +355,17 @@ impl Store {
         // the log has to recover.
         let replaced = self.replace(&temporary, segment, kept).await;
         let replaced = replaced.inspect_err(|error| self.stop(error.to_string(), Vec::new()))?;
-        let Some((gone, compacted)) = replaced else {
+        let Some((old_segments, compacted)) = replaced else {
             return Ok(None);
         };
 
         // With the list's version, the offline commands of an older release refuse the log before
         // anything is missing.
-        let listed = self.persist_list().await;
-        let tombstones = self.unlink_segments(gone).await?;
+        let list_result = self.persist_list().await;
+        let tombstones = self.unlink_segments(old_segments).await?;
         drop(retention_permit);
         remove_tombstones(tombstones).await?;
-        listed.map(|()| Some(compacted))
+        list_result.map(|()| Some(compacted))
     }
 
     /// Gives a written segment its name and its place, unless a pin has come meanwhile. Returns the
@@ -372,24 +380,25 @@ impl Store {
         let end = segment.totals.end;
         disk::rename(temporary, &path).await?;
 
-        let old = self.state.borrow().replaceable(OffsetRange {
+        let old_indexes = self.state.borrow().replaceable(OffsetRange {
             from: segment.id.base,
             to: end,
         });
-        let Some(old) = old else {
+        let Some(old_indexes) = old_indexes else {
             disk::remove_file(&path).await?;
             return disk::sync_dir(&self.dir).await.map(|()| None);
         };
 
         let mut state = self.state.borrow_mut();
-        let replaced = &state.segments[old.clone()];
+        let replaced = &state.segments[old_indexes.clone()];
         let ids: Vec<SegmentId> = replaced.iter().map(|old| old.id).collect();
         let old_bytes: u64 = replaced.iter().map(|old| old.totals.len).sum();
         let written_bytes = segment.totals.len;
         let stored = state.stored_of(replaced, kept);
 
         state.stored.insert(segment.id, (end, stored));
-        state.segments.insert(old.end, segment);
+        state.segments.insert(old_indexes.end, segment);
+        // The cache may hold records that the compaction has left out.
         if state.cache.from(Offset(end.0 - 1)).is_some() {
             state.cache.clear();
         }

@@ -107,23 +107,23 @@ impl ZeroFill {
     /// Claims the next range to fill after a segment's `len` bytes, if appends are small and
     /// frequent, and the filled space is running out.
     fn claim_next(&mut self, len: u64, reserved_end: u64) -> Option<(u64, u64)> {
-        let small_bytes = match self.trial.fills() {
+        let max_group_bytes = match self.trial.fills() {
             true => FILL_GROUP_BYTES,
             false => FILL_ALWAYS_BYTES,
         };
-        let is_small = self.groups >= FILL_AFTER_GROUPS && self.mean_group_bytes <= small_bytes;
+        let is_small = self.groups >= FILL_AFTER_GROUPS && self.mean_group_bytes <= max_group_bytes;
         if !is_small || self.in_flight.is_some() {
             return None;
         }
 
         // The lead and the fill each get half of what the log is expected to use.
-        let half = self.expected_bytes()? / 2;
-        let lead_bytes = half.min(FILL_LEAD_BYTES);
-        let most_bytes = match self.mean_group_bytes <= FILL_ALWAYS_BYTES {
+        let half_bytes = self.expected_bytes()? / 2;
+        let lead_bytes = half_bytes.min(FILL_LEAD_BYTES);
+        let max_fill_bytes = match self.mean_group_bytes <= FILL_ALWAYS_BYTES {
             true => SMALL_FILL_BYTES,
             false => FILL_BYTES,
         };
-        let fill_bytes = half.min(most_bytes).next_multiple_of(PAGE_BYTES);
+        let fill_bytes = half_bytes.min(max_fill_bytes).next_multiple_of(PAGE_BYTES);
 
         let from = self.written_end.max(len).next_multiple_of(PAGE_BYTES);
         let to = reserved_end.min(from + fill_bytes);

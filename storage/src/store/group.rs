@@ -68,20 +68,22 @@ impl Layout {
         io_chunk_bytes: usize,
     ) -> Self {
         let sector = place.file.sector();
-        let frames = group.iter().map(|p| frame_len(p.batch.payload_len()));
-        let used: usize = frames.sum();
-        let page_from = match place.pos + used as u64 <= filled {
+        let frames = group
+            .iter()
+            .map(|pending| frame_len(pending.batch.payload_len()));
+        let frames_bytes: usize = frames.sum();
+        let page_threshold = match place.pos + frames_bytes as u64 <= filled {
             true => PAGE_GROUP_BYTES,
             false => UNFILLED_PAGE_GROUP_BYTES,
         };
-        let unit = match used < page_from {
+        let alignment = match frames_bytes < page_threshold {
             true => sector,
             false => PAGE_BYTES,
         };
 
         let mut builder = LayoutBuilder {
             pos: place.pos,
-            unit,
+            unit: alignment,
             at: 0,
             frames_end: 0,
             runs: Vec::with_capacity(1),
@@ -89,43 +91,44 @@ impl Layout {
         };
 
         // The header is written with the first group, so they may share a sector.
-        let head = place.fresh.map_or(0, |_| place.file.block()) as usize;
-        if head > 0 {
+        let header_bytes = place.fresh.map_or(0, |_| place.file.block()) as usize;
+        if header_bytes > 0 {
             builder.open = Some((0, 0..0));
-            builder.at = head;
+            builder.at = header_bytes;
         }
 
-        let gap = (place.pos.next_multiple_of(unit) - place.pos) as usize;
-        let skipped = if place.pos + gap as u64 <= filled {
-            gap
+        let gap_bytes = (place.pos.next_multiple_of(alignment) - place.pos) as usize;
+        // Padding that is already zero on the disk need not be written.
+        let skipped = if place.pos + gap_bytes as u64 <= filled {
+            gap_bytes
         } else {
             0
         };
-        if gap > 0 {
+        if gap_bytes > 0 {
             // The previous group ended in the middle of a page.
             builder.open = (skipped == 0).then_some((0, 0..0));
-            builder.at = gap;
+            builder.at = gap_bytes;
             builder.close();
         }
 
-        let largest = io_chunk_bytes + io_chunk_bytes / DIRECT_SLACK_SHARE;
+        let max_direct_bytes = io_chunk_bytes + io_chunk_bytes / DIRECT_SLACK_SHARE;
         for (frame, pending) in group.iter().enumerate() {
-            let total = frame_len(pending.batch.payload_len());
-            if pending.batch.is_aligned() && total <= largest {
-                builder.direct(frame, total);
+            let frame_bytes = frame_len(pending.batch.payload_len());
+            if pending.batch.is_aligned() && frame_bytes <= max_direct_bytes {
+                builder.direct(frame, frame_bytes);
             } else {
-                builder.copied(frame, total);
+                builder.copied(frame, frame_bytes);
             }
         }
 
         let len = builder.frames_end.next_multiple_of(sector as usize);
         builder.close();
-        let written: usize = builder.runs.iter().map(Run::len).sum();
+        let written_bytes: usize = builder.runs.iter().map(Run::len).sum();
         Self {
             len,
             end: builder.at,
             skipped,
-            padding: written - head - used,
+            padding: written_bytes - header_bytes - frames_bytes,
             runs: builder.runs,
         }
     }
@@ -212,9 +215,9 @@ impl Store {
             let state = self.state.borrow();
             state.segments[state.segments.len() - 1].id
         });
-        let is_kept = self.state.borrow().tail.wants_group(layout.len);
+        let keeps_image = self.state.borrow().tail.wants_group(layout.len);
         let mut writer = GroupWriter {
-            image: is_kept.then(|| vec![0; layout.len]),
+            image: keeps_image.then(|| vec![0; layout.len]),
             file: place.file.clone(),
             pos: place.pos,
             ident: self.ident(id),
@@ -234,8 +237,10 @@ impl Store {
         for run in &layout.runs {
             match run {
                 Run::Copied { at, len, frames } => {
-                    let head = place.fresh.is_some() && *at == 0;
-                    writer.copied(*at, *len, &group[frames.clone()], head).await;
+                    let has_header = place.fresh.is_some() && *at == 0;
+                    writer
+                        .copied(*at, *len, &group[frames.clone()], has_header)
+                        .await;
                 }
                 Run::Direct { at, len, frame } => {
                     writer.direct(*at, *len, *frame, &mut group[*frame]);
@@ -395,11 +400,11 @@ impl GroupWriter {
     }
 
     /// Copies frames into chunks. Full chunks are written while the rest is copied.
-    async fn copied(&mut self, at: usize, len: usize, group: &[QueuedAppend], head: bool) {
-        let mut out = Chunks::new(len, self.chunk_bytes);
+    async fn copied(&mut self, at: usize, len: usize, group: &[QueuedAppend], has_header: bool) {
+        let mut chunks = Chunks::new(len, self.chunk_bytes);
         let pos = self.pos + at as u64;
 
-        if head {
+        if has_header {
             let block = self.file.block();
             let header = SegmentHeader {
                 ident: self.ident,
@@ -407,35 +412,37 @@ impl GroupWriter {
                 created_ms: now_ms(),
                 has_extras: self.has_extras,
             };
-            out.put(&header.encode());
-            out.zeros(block as usize - SEGMENT_HEADER_BYTES);
+            chunks.put(&header.encode());
+            chunks.zeros(block as usize - SEGMENT_HEADER_BYTES);
         }
 
-        let mut digested = 0;
+        let mut digested_end = 0;
         for pending in group {
-            self.positions.push(pos + out.at as u64);
+            self.positions.push(pos + chunks.at as u64);
             let payload = pending.batch.payload();
             let payload_crc = pending.batch.crc(self.ident.seed());
-            out.put(&self.header(pending, payload_crc));
+            chunks.put(&self.header(pending, payload_crc));
             if payload.len() >= DERIVE_CRC_MIN_BYTES {
-                self.digest = out.crc(self.digest, digested..out.at);
+                // The digest of a long payload is derived from its checksum, which saves a second
+                // pass.
+                self.digest = chunks.crc(self.digest, digested_end..chunks.at);
                 self.digest_payload(payload_crc, payload.len());
-                digested = out.at + payload.len();
+                digested_end = chunks.at + payload.len();
             }
 
-            for part in payload.chunks(out.chunk_len) {
-                out.put(part);
-                if self.send_full(&mut out, pos) {
+            for part in payload.chunks(chunks.chunk_len) {
+                chunks.put(part);
+                if self.send_full(&mut chunks, pos) {
                     disk::submit().await;
                 }
             }
-            out.zeros(frame_len(payload.len()) - FRAME_HEADER_BYTES - payload.len());
+            chunks.zeros(frame_len(payload.len()) - FRAME_HEADER_BYTES - payload.len());
         }
 
-        out.zeros(len - out.at);
-        self.send_full(&mut out, pos);
-        self.digest = out.crc(self.digest, digested..len.min(self.len - at));
-        self.chunks.extend(out.chunks);
+        chunks.zeros(len - chunks.at);
+        self.send_full(&mut chunks, pos);
+        self.digest = chunks.crc(self.digest, digested_end..len.min(self.len - at));
+        self.chunks.extend(chunks.chunks);
     }
 
     /// Submits every full chunk and returns whether a write started.
@@ -462,26 +469,26 @@ impl GroupWriter {
         durably: bool,
     ) -> Result<(bool, u32, Vec<u64>), StorageError> {
         // Making each of several writes durable would cost one sync each.
-        let durable = durably && self.writes.is_empty() && !self.queued.is_empty();
-        let last = match self.queued.is_empty() {
+        let is_durable = durably && self.writes.is_empty() && !self.queued.is_empty();
+        let last_outcome = match self.queued.is_empty() {
             true => Ok(Vec::new()),
-            false => write(self.file.clone(), self.queued, self.queued_at, durable).await,
+            false => write(self.file.clone(), self.queued, self.queued_at, is_durable).await,
         };
 
         // All writes end before a failure is returned, because a reopened log writes to the same
         // positions.
-        let mut ended = join_all(self.writes).await;
-        ended.push(last);
+        let mut outcomes = join_all(self.writes).await;
+        outcomes.push(last_outcome);
 
         self.chunks.into_iter().for_each(disk::recycle);
-        for reclaimed in ended {
+        for reclaimed in outcomes {
             for (frame, aligned) in reclaimed? {
                 if let Some(aligned) = aligned {
                     group[frame].batch.put_back(aligned);
                 }
             }
         }
-        Ok((durable, self.digest, self.positions))
+        Ok((is_durable, self.digest, self.positions))
     }
 }
 

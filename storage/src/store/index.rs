@@ -37,14 +37,14 @@ pub(crate) async fn write_footer(
 impl Store {
     /// Loads or rebuilds the index, so that it covers the whole segment.
     pub(crate) async fn ensure_index(&self, id: SegmentId) -> Result<(), StorageError> {
-        let (totals, unindexed, sealed) = {
+        let (totals, unindexed, is_sealed) = {
             let state = self.state.borrow();
-            let Some(i) = state.position_of(id) else {
+            let Some(index) = state.position_of(id) else {
                 return Ok(());
             };
-            let s = &state.segments[i];
-            let sealed = !(state.active && i + 1 == state.segments.len());
-            (s.totals, s.unindexed, sealed)
+            let segment = &state.segments[index];
+            let is_sealed = !(state.active && index + 1 == state.segments.len());
+            (segment.totals, segment.unindexed, is_sealed)
         };
         if unindexed == 0 {
             return Ok(());
@@ -54,41 +54,39 @@ impl Store {
             return Ok(());
         };
         let seed = self.ident(id).seed();
-        if sealed && let Some(points) = self.read_footer(&file, seed, totals.len).await? {
-            self.set_index(id, points, true);
+        if is_sealed && let Some(points) = self.read_footer(&file, seed, totals.len).await? {
+            let has_footer = true;
+            self.set_index(id, points, has_footer);
             return Ok(());
         }
 
+        // Without a usable footer, rebuild the missing part of the index from the frames.
         let mut points = Vec::new();
         let ident = self.ident(id);
-        let (scanner, bytes) = scan_file(
-            &file,
-            ident,
-            Totals::empty(id.base),
-            unindexed,
-            &mut |event| {
-                if let ScanEvent::Frame {
-                    pos,
-                    header,
-                    before,
-                } = event
-                {
-                    push_point(
-                        &mut points,
-                        IndexPoint {
-                            base: header.base,
-                            pos,
-                            time_before: before.last_time,
-                        },
-                    );
-                }
-            },
-        )
-        .await?;
+        let mut sink = |event| {
+            if let ScanEvent::Frame {
+                pos,
+                header,
+                before,
+            } = event
+            {
+                push_point(
+                    &mut points,
+                    IndexPoint {
+                        base: header.base,
+                        pos,
+                        time_before: before.last_time,
+                    },
+                );
+            }
+        };
+        let from = Totals::empty(id.base);
+        let (scanner, read_bytes) = scan_file(&file, ident, from, unindexed, &mut sink).await?;
 
         drop(scanner);
-        self.state.borrow_mut().work.read_bytes += bytes;
-        self.set_index(id, points, false);
+        self.state.borrow_mut().work.read_bytes += read_bytes;
+        let has_footer = false;
+        self.set_index(id, points, has_footer);
         Ok(())
     }
 

@@ -79,18 +79,18 @@ impl Store {
         self.dir.join(FILES[(generation % 2) as usize])
     }
 
-    /// Reads the journal's files, if the meta slot has `named` them. `present` says which of them
+    /// Reads the journal's files, if the meta slot names them. `present` says which of them
     /// exist.
     pub(super) async fn recover_journal(
         &self,
-        named: bool,
+        is_named: bool,
         present: [bool; 2],
         report: &mut RecoveryReport,
     ) -> Result<(), StorageError> {
         let mut files = Vec::new();
-        let noted = report.notes.len();
+        let notes_before = report.notes.len();
         for parity in (0..2).filter(|parity| present[*parity as usize]) {
-            match self.recover_file(parity, named, report).await? {
+            match self.recover_file(parity, is_named, report).await? {
                 Some(file) => files.push(file),
                 None => {
                     disk::remove_file(&self.journal_path(parity)).await?;
@@ -98,16 +98,18 @@ impl Store {
                 }
             }
         }
-        if named && files.is_empty() && report.notes.len() == noted {
+        // A file that was unusable has a note already.
+        if is_named && files.is_empty() && report.notes.len() == notes_before {
             self.warn_of_journal(report, "the files deliveries.* are missing or empty");
         }
 
         files.sort_by_key(|(journal, _)| journal.generation);
         let mut frames_before_damage = [0; 2];
         for (journal, content) in &files {
-            let damage = content.damage.first().copied().unwrap_or(u64::MAX);
-            frames_before_damage[(journal.generation % 2) as usize] =
-                content.frames.partition_point(|(at, _)| *at < damage);
+            let first_damage = content.damage.first().copied().unwrap_or(u64::MAX);
+            frames_before_damage[(journal.generation % 2) as usize] = content
+                .frames
+                .partition_point(|(position, _)| *position < first_damage);
         }
 
         let mut state = self.state.borrow_mut();
@@ -116,7 +118,7 @@ impl Store {
             frames_before_damage,
             ..*newest
         });
-        if named && files.is_empty() {
+        if is_named && files.is_empty() {
             state.meta.mark_dirty();
         }
         state.recovered.was_whole = files.iter().any(|(journal, _)| journal.whole_at.is_some());
@@ -129,12 +131,12 @@ impl Store {
     async fn recover_file(
         &self,
         parity: u64,
-        named: bool,
+        is_named: bool,
         report: &mut RecoveryReport,
     ) -> Result<Option<(Journal, Content)>, StorageError> {
         let path = self.journal_path(parity);
         let name = FILES[parity as usize];
-        if !named {
+        if !is_named {
             report.note(format!("{name}: not named by meta; removed"));
             return Ok(None);
         }
@@ -142,10 +144,11 @@ impl Store {
         let owner = self.owner;
         let epoch = self.epoch;
         let hwm = self.state.borrow().hwm();
-        let file = path.clone();
+        let owned_path = path.clone();
         let read = disk::blocking("read", &path, move || {
-            crate::access::check(&file)?;
-            let bytes = disk::read_small_blocking(&file, JOURNAL_MAX_BYTES)?.unwrap_or_default();
+            crate::access::check(&owned_path)?;
+            let bytes =
+                disk::read_small_blocking(&owned_path, JOURNAL_MAX_BYTES)?.unwrap_or_default();
             let content = Content::decode(&bytes, |frame| {
                 (frame.owner, frame.epoch, frame.generation % 2) == (owner, epoch, parity)
                     && frame.hwm <= hwm
@@ -154,15 +157,15 @@ impl Store {
         });
 
         let (content, mut len) = match read.await {
-            Ok(found) => found,
+            Ok(file_content) => file_content,
             Err(error) => {
                 self.warn_of_journal(report, &error.to_string());
                 return Ok(None);
             }
         };
 
-        if let Some(at) = content.damage.first() {
-            self.warn_of_journal(report, &format!("{name} cannot be used at byte {at}"));
+        if let Some(position) = content.damage.first() {
+            self.warn_of_journal(report, &format!("{name} cannot be used at byte {position}"));
         }
         let Some((_, last)) = content.frames.last() else {
             return Ok(None);
@@ -170,10 +173,14 @@ impl Store {
 
         // Frames beyond the log are the last ones. They would fit the records that are appended
         // next.
-        if content.damage.last().is_some_and(|at| *at >= content.end) {
-            let file = DiskFile::open(&path).await?;
-            file.truncate(content.end).await?;
-            file.sync().await?;
+        if content
+            .damage
+            .last()
+            .is_some_and(|position| *position >= content.end)
+        {
+            let owned_path = DiskFile::open(&path).await?;
+            owned_path.truncate(content.end).await?;
+            owned_path.sync().await?;
             len = content.end;
         }
 
@@ -182,7 +189,10 @@ impl Store {
             end: content.end,
             len,
             whole_at: content.whole_at,
-            is_damaged: content.damage.iter().any(|at| *at < content.end),
+            is_damaged: content
+                .damage
+                .iter()
+                .any(|position| *position < content.end),
             ..Journal::default()
         };
         Ok(Some((journal, content)))
@@ -216,21 +226,26 @@ impl Store {
         mut frame: Frame,
         whole: bool,
         pinned: bool,
-        wanted: Flush,
+        wanted_flush: Flush,
     ) -> Result<(), StorageError> {
         if self.state.borrow().journal.is_none() {
             self.begin_journal_file().await?;
         }
         let mut journal = self.state.borrow().journal.unwrap_or_default();
+        // A frame is written only after a meta slot whose durable end covers it.
         if journal.covered < frame.hwm || self.state.borrow().meta.is_dirty() {
-            self.persist_meta_with(wanted).await?;
+            self.persist_meta_with(wanted_flush).await?;
             journal.covered = frame.hwm;
         }
 
         frame.generation = journal.generation;
         let mut bytes = frame.encode();
         let is_overwrite = journal.fits_in_zeros(bytes.len());
-        let flush = self.state.borrow().meta.flush_for(wanted, is_overwrite);
+        let flush = self
+            .state
+            .borrow()
+            .meta
+            .flush_for(wanted_flush, is_overwrite);
 
         // Most partitions seldom need this file, so it is not kept open.
         let path = self.journal_path(journal.generation);
@@ -239,17 +254,19 @@ impl Store {
             Flush::Shared => DiskFile::create(&path).await?,
         };
 
-        let at = journal.end.next_multiple_of(file.sector());
-        journal.end = at + bytes.len() as u64;
+        let position = journal.end.next_multiple_of(file.sector());
+        journal.end = position + bytes.len() as u64;
         if journal.end > journal.len {
+            // The file grows in steps of zeros, so that the next frames are overwrites.
             journal.len = journal.end.next_multiple_of(JOURNAL_GROWTH_BYTES);
-            bytes.resize((journal.len - at) as usize, 0);
+            bytes.resize((journal.len - position) as usize, 0);
             journal.is_zeroed = true;
         }
         let buffer = disk::buffer_of(&bytes, file.sector());
-        file.write_and_flush(buffer, at, flush).await?;
+        file.write_and_flush(buffer, position, flush).await?;
 
         journal.whole_at = journal.whole_at.or(whole.then_some(journal.end));
+        // A whole description makes the older file needless.
         if whole && journal.has_older_file && !pinned {
             disk::remove_file(&self.journal_path(journal.generation + 1)).await?;
             journal.has_older_file = false;

@@ -111,8 +111,8 @@ impl Store {
             state
                 .sealed()
                 .iter()
-                .filter(|s| !s.has_footer && s.unindexed == 0)
-                .map(|s| (s.id, s.totals.len, s.index.clone()))
+                .filter(|segment| !segment.has_footer && segment.unindexed == 0)
+                .map(|segment| (segment.id, segment.totals.len, segment.index.clone()))
                 .collect()
         };
 
@@ -128,10 +128,10 @@ impl Store {
             }
 
             let mut state = self.state.borrow_mut();
-            if let Some(i) = state.position_of(id) {
-                state.segments[i].has_footer = true;
-                state.segments[i].index = Vec::new();
-                state.segments[i].unindexed = len;
+            if let Some(position) = state.position_of(id) {
+                state.segments[position].has_footer = true;
+                state.segments[position].index = Vec::new();
+                state.segments[position].unindexed = len;
             }
         }
     }

@@ -40,16 +40,17 @@ impl Loss {
 /// scan.
 fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
     let missing_after = holes.iter().skip(1).map(|next| next.before.missing);
-    let inner = holes.iter().zip(missing_after.chain([found.missing]));
-    let inner = inner
-        .filter_map(|(hole, after)| Some((hole.from, hole.until?, after - hole.before.missing)));
+    let inner_holes = holes.iter().zip(missing_after.chain([found.missing]));
+    let inner_holes = inner_holes.filter_map(|(hole, missing_behind)| {
+        Some((hole.from, hole.until?, missing_behind - hole.before.missing))
+    });
     let tail = (
         found.end,
         known.end,
         known.end.0.saturating_sub(found.end.0),
     );
 
-    let mut losses: Vec<Loss> = inner
+    let mut losses: Vec<Loss> = inner_holes
         .chain([tail])
         .filter(|(from, to, _)| from < to)
         .map(|(from, to, records)| Loss {
@@ -62,18 +63,20 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
     // the rest.
     let counts_offsets = |loss: &Loss| loss.records >= loss.overlap(loss.offsets);
     let sum = |of_offsets: bool| -> u64 {
-        let chosen = losses
+        let matching = losses
             .iter()
             .filter(|loss| counts_offsets(loss) == of_offsets);
-        chosen.map(|loss| loss.records).sum()
+        matching.map(|loss| loss.records).sum()
     };
 
-    let mut offsets = sum(true);
-    let mut records = known.lost_records(found).saturating_sub(sum(false));
+    let mut offsets_left = sum(true);
+    let exact_records = sum(false);
+    let mut records_left = known.lost_records(found).saturating_sub(exact_records);
     for loss in losses.iter_mut().filter(|loss| counts_offsets(loss)) {
-        let share = (u128::from(records) * u128::from(loss.records) / u128::from(offsets)) as u64;
-        offsets -= loss.records;
-        records -= share;
+        let share =
+            (u128::from(records_left) * u128::from(loss.records) / u128::from(offsets_left)) as u64;
+        offsets_left -= loss.records;
+        records_left -= share;
         loss.records = share;
     }
     losses

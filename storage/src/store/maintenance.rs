@@ -31,32 +31,35 @@ impl Store {
     pub(crate) async fn trim_copied(&self) -> Result<(), StorageError> {
         let last = {
             let state = self.state.borrow();
-            state.sealed().last().map(|s| (s.id, s.totals.len))
+            state
+                .sealed()
+                .last()
+                .map(|segment| (segment.id, segment.totals.len))
         };
         let Some((id, len)) = last else { return Ok(()) };
 
         // A small copy ends with its footer already.
         let path = self.path_of(id);
-        let whole = footer_at(len) + PAGE_BYTES;
-        let is_trimmed = move || Ok(path.metadata().is_ok_and(|file| file.len() == whole));
+        let trimmed_len = footer_at(len) + PAGE_BYTES;
+        let is_trimmed = move || Ok(path.metadata().is_ok_and(|file| file.len() == trimmed_len));
         if disk::blocking("look at", &self.dir, is_trimmed).await? {
             return Ok(());
         }
 
         self.ensure_index(id).await?;
-        let index = {
+        let (durable_len, index) = {
             let state = self.state.borrow();
-            let Some(i) = state.position_of(id) else {
+            let Some(position) = state.position_of(id) else {
                 return Ok(());
             };
             (
-                state.segments[i].totals.len,
-                state.segments[i].index.clone(),
+                state.segments[position].totals.len,
+                state.segments[position].index.clone(),
             )
         };
 
         if let Some(file) = self.segment_file(id).await? {
-            write_footer(&file, self.ident(id).seed(), index.0, &index.1).await?;
+            write_footer(&file, self.ident(id).seed(), durable_len, &index).await?;
         }
         Ok(())
     }
@@ -130,14 +133,15 @@ impl Store {
     /// Stops appends, waits for those in flight, and saves the list and the meta file.
     pub(crate) fn close(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), StorageError>> {
         Box::pin(async move {
-            let failed = {
+            let earlier_reason = {
                 let mut state = self.state.borrow_mut();
-                let failed = state.closed.clone();
+                let earlier_reason = state.closed.clone();
                 state.closed.get_or_insert_with(|| "closed".into());
-                failed
+                earlier_reason
             };
             self.quiesce().await;
-            if failed.is_some() {
+            if earlier_reason.is_some() {
+                // The log was closed or stopped before, so nothing more is written.
                 return Ok(());
             }
 
@@ -216,42 +220,43 @@ impl Store {
         self.ensure_open()?;
         self.seal_if_old(stored_before).await;
 
-        let (gone, records) = {
+        let (expired_segments, deleted_records) = {
             let mut state = self.state.borrow_mut();
             let floor = state.pinned_from().min(below);
-            let sealed = state.sealed().len();
+            let sealed_count = state.sealed().len();
             let expired = state
                 .expiring(stored_before, max_bytes, floor)
                 .iter()
-                .take(sealed);
+                .take(sealed_count);
 
-            let start = expired
-                .clone()
-                .fold(state.meta.start(), |start, s| start.max(s.totals.end));
-            let removed: u64 = expired
+            let start = expired.clone().fold(state.meta.start(), |start, segment| {
+                start.max(segment.totals.end)
+            });
+            let compacted_offsets: u64 = expired
                 .clone()
                 .map(|segment| segment.removed(state.meta.start()))
                 .sum();
-            let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
-            let records = (start.0 - state.meta.start().0).saturating_sub(removed);
+            let expired_segments: Vec<SegmentId> = expired.map(|segment| segment.id).collect();
+            let deleted_records =
+                (start.0 - state.meta.start().0).saturating_sub(compacted_offsets);
 
-            if !gone.is_empty() {
+            if !expired_segments.is_empty() {
                 state.meta.delete_below(start);
             }
-            (gone, records)
+            (expired_segments, deleted_records)
         };
-        if gone.is_empty() {
+        if expired_segments.is_empty() {
             return Ok(0);
         }
 
         // The new start is durable before any file is deleted, so recovery treats files below it as
         // leftovers.
         self.persist_meta().await?;
-        let gone = self.detach(&gone);
-        let tombstones = self.unlink_segments(gone).await?;
+        let expired_segments = self.detach(&expired_segments);
+        let tombstones = self.unlink_segments(expired_segments).await?;
 
         // On a full disk the list cannot be written until the segments are freed; it may lag.
-        let listed = self
+        let list_result = self
             .persist_list()
             .await
             .or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
@@ -259,7 +264,7 @@ impl Store {
         // Only tombstones remain, which no other task uses.
         drop(retention_permit);
         remove_tombstones(tombstones).await?;
-        listed.map(|()| records)
+        list_result.map(|()| deleted_records)
     }
 
     /// Seals an expired active segment, so that retention can empty an idle log.

@@ -53,6 +53,7 @@ impl MetaState {
 
         let start = saved.start;
         let durable = last_end.max(start).max(saved.durable_end);
+        // A fence ends once the log has grown beyond it.
         let fence = saved
             .fence
             .filter(|(_, to)| durable <= *to)

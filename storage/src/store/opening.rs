@@ -121,14 +121,15 @@ impl Recovery<'_> {
         meta: Option<&Meta>,
         epoch: Epoch,
     ) -> Result<(), StorageError> {
-        let start = meta.map_or(Offset(0), |m| m.start);
-        let (entries, marks) = list.map_or_else(Default::default, |l| (l.entries, l.marks));
+        let start = meta.map_or(Offset(0), |meta| meta.start);
+        let (entries, marks) =
+            list.map_or_else(Default::default, |list| (list.entries, list.marks));
         self.marks = marks;
         let mut replaced = Vec::new();
 
-        for (i, (id, len)) in files.iter().enumerate() {
+        for (index, (id, len)) in files.iter().enumerate() {
             let entry = entries.iter().find(|e| e.id == *id);
-            let next = files.get(i + 1).map(|(next, _)| *next);
+            let next = files.get(index + 1).map(|(next, _)| *next);
             if next.is_some_and(|next| next.replaces(next.base, *id)) || self.is_replaced(*id) {
                 replaced.push(*id);
                 continue;
@@ -140,18 +141,20 @@ impl Recovery<'_> {
                 ));
             }
             // A compacted segment was whole before it got its name, so it has no torn tail.
-            let newest = next.is_none() && !id.is_compacted();
+            let is_newest = next.is_none() && !id.is_compacted();
             match entry {
-                Some(e) if !e.active && e.totals.len <= *len => {
-                    if e.totals.end <= start && self.owner_is_partition() {
+                // A sealed entry is trusted without a scan, if its file is long enough.
+                Some(entry) if !entry.active && entry.totals.len <= *len => {
+                    if entry.totals.end <= start && self.owner_is_partition() {
                         self.drop_file(*id).await?;
                         continue;
                     }
-                    self.add_listed(e);
+                    self.add_listed(entry);
                 }
-                _ if newest => {
-                    let known = meta.map_or(Offset(0), |m| m.durable_end);
-                    self.recover_newest(*id, *len, entry, known, epoch).await?;
+                _ if is_newest => {
+                    let durable_end = meta.map_or(Offset(0), |meta| meta.durable_end);
+                    self.recover_newest(*id, *len, entry, durable_end, epoch)
+                        .await?;
                 }
                 _ => {
                     self.recover_inner(*id, *len, entry, next.map(|next| next.base))
@@ -159,6 +162,7 @@ impl Recovery<'_> {
                 }
             }
         }
+
         self.report_missing_files(&entries, files, start);
         for id in replaced {
             // The name of its replacement may not be durable yet.
@@ -223,6 +227,7 @@ impl Recovery<'_> {
         disk::sync_dir(self.dir).await
     }
 
+    /// Scans a segment from `from` to byte `upto`, and notes a damaged header or repeated frames.
     async fn scan(
         &mut self,
         file: &Rc<DiskFile>,
@@ -234,7 +239,7 @@ impl Recovery<'_> {
             owner: self.owner,
             id,
         };
-        let mut out = SegmentScan {
+        let mut outcome = SegmentScan {
             totals: from,
             index: Vec::new(),
             origins: Vec::new(),
@@ -243,51 +248,54 @@ impl Recovery<'_> {
             max_durable_end: Offset(0),
         };
 
-        let mut repeated = 0u64;
+        let mut repeated_frames = 0u64;
         let mut sink = |event| match event {
             ScanEvent::Frame {
                 pos,
                 header,
                 before,
             } => {
-                out.last_frame = Some(pos);
+                outcome.last_frame = Some(pos);
                 let point = IndexPoint {
                     base: header.base,
                     pos,
                     time_before: before.last_time,
                 };
-                push_point(&mut out.index, point);
-                out.origins.extend(header.origin.map(|o| (o, header.end())));
+                push_point(&mut outcome.index, point);
+                outcome
+                    .origins
+                    .extend(header.origin.map(|origin| (origin, header.end())));
             }
-            ScanEvent::Hole(hole) if out.holes.len() < MAX_HOLES => out.holes.push(hole),
+            ScanEvent::Hole(hole) if outcome.holes.len() < MAX_HOLES => outcome.holes.push(hole),
             ScanEvent::Hole(hole) => {
-                if let Some(last) = out.holes.last_mut() {
+                // Holes beyond the limit are merged into the last one.
+                if let Some(last) = outcome.holes.last_mut() {
                     last.to = hole.to;
                     last.until = hole.until;
                 }
             }
-            ScanEvent::Repeated { .. } => repeated += 1,
+            ScanEvent::Repeated { .. } => repeated_frames += 1,
         };
 
-        let (mut scanner, bytes) = scan_file(file, ident, from, upto, &mut sink).await?;
+        let (mut scanner, read_bytes) = scan_file(file, ident, from, upto, &mut sink).await?;
         scanner.finish(&mut sink);
-        out.totals = *scanner.edge();
-        out.max_durable_end = scanner.max_durable_end();
-        self.report.bytes_read += bytes;
+        outcome.totals = *scanner.edge();
+        outcome.max_durable_end = scanner.max_durable_end();
+        self.report.bytes_read += read_bytes;
         self.report.scanned_segments += 1;
 
-        if scanner.header_damaged() && out.last_frame.is_some() {
+        if scanner.header_damaged() && outcome.last_frame.is_some() {
             self.report
                 .note(format!("{}: damaged header", file_name(id)));
         }
-        if repeated > 0 {
+        if repeated_frames > 0 {
             self.report.note(format!(
                 "{}: {} offsets, not used",
                 file_name(id),
-                count_with_noun(repeated, "frame repeats", "frames repeat")
+                count_with_noun(repeated_frames, "frame repeats", "frames repeat")
             ));
         }
-        Ok(out)
+        Ok(outcome)
     }
 
     fn start_of(id: SegmentId, len: u64, entry: Option<&ListEntry>) -> Totals {
@@ -324,7 +332,7 @@ impl Recovery<'_> {
         id: SegmentId,
         len: u64,
         entry: Option<&ListEntry>,
-        known: Offset,
+        known_durable: Offset,
         epoch: Epoch,
     ) -> Result<(), StorageError> {
         let file = DiskFile::open(&self.dir.join(file_name(id))).await?;
@@ -332,50 +340,56 @@ impl Recovery<'_> {
         let mut scanned = self.scan(&file, id, from, len).await?;
         let mut len = len;
 
-        let known = known.max(entry.map_or(Offset(0), |e| e.totals.end));
-        let durable = known.max(scanned.max_durable_end);
-        let torn = torn_tail(&scanned.holes, durable);
-        if let Some(hole) = torn {
-            let at = hole.before.len;
-            len = repair::clear_from(&file, at, len).await?;
+        let known_durable = known_durable.max(entry.map_or(Offset(0), |e| e.totals.end));
+        let durable = known_durable.max(scanned.max_durable_end);
+        let torn_hole = torn_tail(&scanned.holes, durable);
+        if let Some(hole) = torn_hole {
+            let cut_position = hole.before.len;
+            len = repair::clear_from(&file, cut_position, len).await?;
             self.report.cut = Some(Cut {
                 segment: id,
-                at,
+                at: cut_position,
                 end: hole.from,
             });
-            if scanned.last_frame.is_some_and(|pos| pos >= at) {
+            if scanned.last_frame.is_some_and(|pos| pos >= cut_position) {
+                // Intact frames behind the hole were cut off too, so the first scan no longer
+                // holds.
                 scanned = self.scan(&file, id, from, len).await?;
                 self.report.scanned_segments -= 1;
             } else {
-                scanned.holes.retain(|h| h.before.len < at);
+                scanned
+                    .holes
+                    .retain(|other| other.before.len < cut_position);
                 scanned.totals = hole.before;
             }
         }
 
+        // The segment has no record, and is not known to have had one.
         if scanned.totals.end == id.base && durable <= id.base {
             return self.drop_file(id).await;
         }
 
-        let grew = scanned.totals.len > from.len;
-        let broken_tail = scanned.totals.end < durable;
-        let new = scanned.last_frame.is_some() || torn.is_some();
+        let has_grown = scanned.totals.len > from.len;
+        let is_tail_lost = scanned.totals.end < durable;
+        let has_changes = scanned.last_frame.is_some() || torn_hole.is_some();
         // A log that stopped may have left zeros there whose extents are not durable. An orderly
         // close leaves no space.
         let has_space = len > footer_at(scanned.totals.len);
         self.add_scanned(id, from, scanned, file.sector(), |_| true);
-        if broken_tail && let Some(segment) = self.segments.last_mut() {
-            let t = &mut segment.totals;
+        if is_tail_lost && let Some(segment) = self.segments.last_mut() {
+            // Durable records are missing at the end. Their offsets must not be used again.
+            let totals = &mut segment.totals;
             self.report.damage.push(Damage {
                 segment: id,
-                at: t.len,
-                from: t.end,
+                at: totals.len,
+                from: totals.end,
                 until: durable,
             });
-            t.missing += durable.0 - t.end.0;
-            t.end = durable;
+            totals.missing += durable.0 - totals.end.0;
+            totals.end = durable;
         }
 
-        if grew || new || has_space {
+        if has_grown || has_changes || has_space {
             file.sync().await?;
         }
         if entry.is_none() {
@@ -383,22 +397,23 @@ impl Recovery<'_> {
             disk::sync_dir(self.dir).await?;
         }
 
-        if id.epoch == epoch && !broken_tail {
+        if id.epoch == epoch && !is_tail_lost {
             self.active = true;
             self.allocated = len;
         }
         Ok(())
     }
 
+    /// Adds a scanned segment with its marks, and reports the holes that are damage.
     fn add_scanned(
         &mut self,
         id: SegmentId,
         from: Totals,
         scanned: SegmentScan,
         sector: u64,
-        counts: impl Fn(&Hole) -> bool,
+        is_damage: impl Fn(&Hole) -> bool,
     ) {
-        for hole in scanned.holes.iter().filter(|h| counts(h)) {
+        for hole in scanned.holes.iter().filter(|hole| is_damage(hole)) {
             self.report.damage.push(Damage {
                 segment: id,
                 at: hole.before.len,
@@ -427,25 +442,25 @@ impl Recovery<'_> {
         if !self.owner_is_partition() {
             return;
         }
-        for i in 1..self.segments.len() {
-            let next = self.segments[i].id.base;
-            let before = &mut self.segments[i - 1];
-            let end = before.totals.end;
-            if end < next {
+        for index in 1..self.segments.len() {
+            let next_base = self.segments[index].id.base;
+            let previous = &mut self.segments[index - 1];
+            let end = previous.totals.end;
+            if end < next_base {
                 self.report.damage.push(Damage {
-                    segment: before.id,
-                    at: before.totals.len,
+                    segment: previous.id,
+                    at: previous.totals.len,
                     from: end,
-                    until: next,
+                    until: next_base,
                 });
-                before.totals.missing += next.0 - end.0;
-                before.totals.end = next;
-            } else if end > next {
+                previous.totals.missing += next_base.0 - end.0;
+                previous.totals.end = next_base;
+            } else if end > next_base {
                 self.report.notes.push(format!(
-                    "{}: its records from {next} on are in the next segment as well; that one counts",
-                    file_name(before.id)
+                    "{}: its records from {next_base} on are in the next segment as well; that one counts",
+                    file_name(previous.id)
                 ));
-                before.totals.end = next;
+                previous.totals.end = next_base;
             }
         }
     }

@@ -168,6 +168,7 @@ impl Store {
         true
     }
 
+    /// Adds records to the batch from the segment that holds its next offset.
     async fn serve_stored(
         &self,
         batch: &mut ReadBatch,
@@ -175,13 +176,13 @@ impl Store {
     ) -> Result<(), StorageError> {
         let segment = {
             let state = self.state.borrow();
-            let at = state
+            let index = state
                 .segments
-                .partition_point(|s| s.totals.end <= batch.next);
+                .partition_point(|segment| segment.totals.end <= batch.next);
             state
                 .segments
-                .get(at)
-                .map(|s| (s.id, s.totals.end, s.totals.len))
+                .get(index)
+                .map(|segment| (segment.id, segment.totals.end, segment.totals.len))
         };
         let Some((id, end, len)) = segment else {
             // The records existed, but no file holds them.
@@ -198,6 +199,7 @@ impl Store {
         let skip_bad_blocks = limits.on_error == OnReadError::Skip;
         let mut reader = self.reader_at(id, batch, limits).await?;
         loop {
+            // Hand out the records that the reader has decoded already.
             while let Some((offset, record)) = reader.records.front() {
                 batch.pass_removed(&reader.compacted, bound.min(*offset));
                 if *offset >= bound {
@@ -215,6 +217,8 @@ impl Store {
                 break;
             }
             if reader.pos >= len || reader.next >= end {
+                // The segment is exhausted, so its remaining offsets were compacted away or are
+                // lost.
                 batch.pass_removed(&reader.compacted, bound);
                 skip_to(batch, bound);
                 break;
@@ -225,17 +229,17 @@ impl Store {
             let Some(file) = self.segment_file(id).await? else {
                 return Ok(());
             };
-            let largest = self.options.io_chunk_bytes as u64;
-            let advance = reader.advance(&file, len, end, largest, skip_bad_blocks);
-            let read = advance.await;
+            let max_chunk_bytes = self.options.io_chunk_bytes as u64;
+            let advance = reader.advance(&file, len, end, max_chunk_bytes, skip_bad_blocks);
+            let outcome = advance.await;
             if self.is_gone(id) {
                 return Ok(());
             }
 
-            let read = read?;
+            let read_bytes = outcome?;
             let mut state = self.state.borrow_mut();
             state.work.reads += 1;
-            state.work.read_bytes += read as u64;
+            state.work.read_bytes += read_bytes as u64;
             if !reader.pieces.is_empty() {
                 let frontier = state.meta.frontier();
                 state
@@ -251,7 +255,7 @@ impl Store {
     /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted
     /// segments.
     async fn count_losses(&self, from: Offset, batch: &mut ReadBatch) {
-        let read = OffsetRange {
+        let read_range = OffsetRange {
             from,
             to: batch.next,
         };
@@ -262,7 +266,7 @@ impl Store {
                 .partition_point(|segment| segment.totals.end <= from);
             let within = state.segments[first..]
                 .iter()
-                .take_while(|segment| segment.id.base < read.to);
+                .take_while(|segment| segment.id.base < read_range.to);
             let compacted = within.filter(|segment| segment.id.is_compacted());
             compacted
                 .map(|segment| (segment.id, segment.totals, state.meta.start()))
@@ -272,13 +276,13 @@ impl Store {
         for (id, totals, start) in compacted {
             let part = OffsetRange {
                 from: from.max(id.base).max(start),
-                to: read.to.min(totals.end),
+                to: read_range.to.min(totals.end),
             };
-            let found = batch
+            let records = batch
                 .records
                 .iter()
-                .filter(|(at, _)| (part.from..part.to).contains(at));
-            let skipped = batch.not_removed(part) - found.count() as u64;
+                .filter(|(offset, _)| (part.from..part.to).contains(offset));
+            let skipped = batch.not_removed(part) - records.count() as u64;
 
             if skipped > 0 {
                 let losses = self.losses(id, totals, part, skipped).await;
@@ -291,7 +295,7 @@ impl Store {
         }
 
         batch.skipped = batch
-            .stored_within(read)
+            .stored_within(read_range)
             .saturating_sub(batch.records.len() as u64);
     }
 
@@ -327,11 +331,13 @@ impl Store {
             .take_read_ahead(id, next, on_error, pos)
             .unwrap_or_else(|| ReadAhead::new(id, self.ident(id).seed(), next, pos));
 
-        let [from, to] = [next, Offset(end)].map(|at| self.estimate_position(id, at));
-        reader.expect_end(from.zip(to).and_then(|(from, to)| {
+        // A read that is expected to be short requests only its own bytes, and does not read ahead.
+        let [from, to] = [next, Offset(end)].map(|offset| self.estimate_position(id, offset));
+        let expected_end = from.zip(to).and_then(|(from, to)| {
             let bytes = to.saturating_sub(from).min(limits.bytes as u64);
             (bytes < (self.options.io_chunk_bytes / IO_DEPTH) as u64).then_some(from + bytes)
-        }));
+        });
+        reader.expect_end(expected_end);
         Ok(reader)
     }
 

@@ -114,17 +114,18 @@ impl ReadAhead {
         file: &Rc<DiskFile>,
         len: u64,
         end: Offset,
-        largest: u64,
+        max_chunk_bytes: u64,
         skip_bad_blocks: bool,
     ) -> Result<usize, StorageError> {
-        let at = self.pos + self.partial.len() as u64;
-        let sequential = self.window > 0 && self.narrow.is_none();
-        let stale = |chunk: &mut Chunk| chunk.len < len.min(chunk.at + chunk.bytes.0);
-        if let Some(chunk) = self.chunks.pop_back_if(stale) {
+        let position = self.pos + self.partial.len() as u64;
+        let is_sequential = self.window > 0 && self.narrow.is_none();
+        // The last chunk may have been requested before the segment grew into it; request it again.
+        let is_stale = |chunk: &mut Chunk| chunk.len < len.min(chunk.at + chunk.bytes.0);
+        if let Some(chunk) = self.chunks.pop_back_if(is_stale) {
             self.requested = chunk.at;
         }
         if self.chunks.is_empty() {
-            self.request(file, at, len, largest);
+            self.request(file, position, len, max_chunk_bytes);
         }
 
         let Some(chunk) = self.chunks.pop_front() else {
@@ -132,7 +133,7 @@ impl ReadAhead {
             return Ok(0);
         };
 
-        let begin = chunk.at;
+        let chunk_start = chunk.at;
         let (read, blocks);
         let bytes: &[u8] = match chunk.read.await {
             Ok(whole) => {
@@ -144,27 +145,30 @@ impl ReadAhead {
                 if !skip_bad_blocks {
                     return Err(error);
                 }
-                blocks = bad_blocks::read_blocks(file, begin, chunk.bytes.0, error).await?;
+                blocks = bad_blocks::read_blocks(file, chunk_start, chunk.bytes.0, error).await?;
                 self.skipped_bad_blocks = true;
                 &blocks
             }
         };
 
-        let upto = bytes.len().min((len - begin) as usize);
-        let skip = (at - begin) as usize;
-        if skip >= upto {
+        let usable_len = bytes.len().min((len - chunk_start) as usize);
+        let skip = (position - chunk_start) as usize;
+        if skip >= usable_len {
             // The file is too short; skip the missing part.
             self.stop_at(len);
             return Ok(bytes.len());
         }
 
-        if sequential && self.request(file, begin + upto as u64, len, largest) {
+        if is_sequential
+            && self.request(file, chunk_start + usable_len as u64, len, max_chunk_bytes)
+        {
             // Submit at once, so that the disk works while this chunk is decoded, even if all
             // earlier reads have completed.
             disk::submit().await;
         }
 
-        self.decode(&bytes[skip..upto], begin + upto as u64 >= len, end);
+        let is_last = chunk_start + usable_len as u64 >= len;
+        self.decode(&bytes[skip..usable_len], is_last, end);
         if self.pos + self.partial.len() as u64 >= len {
             self.stop_at(self.pos);
         }
@@ -173,46 +177,54 @@ impl ReadAhead {
 
     /// Requests chunks ahead of `at`: a small one first, then more and larger ones. Returns whether
     /// it made a request.
-    fn request(&mut self, file: &Rc<DiskFile>, at: u64, len: u64, largest: u64) -> bool {
-        let first = (largest / IO_DEPTH as u64).next_multiple_of(PAGE_BYTES);
+    fn request(&mut self, file: &Rc<DiskFile>, at: u64, len: u64, max_chunk_bytes: u64) -> bool {
+        let min_chunk_bytes = (max_chunk_bytes / IO_DEPTH as u64).next_multiple_of(PAGE_BYTES);
         if self.chunks.is_empty() {
             self.requested = at - at % PAGE_BYTES;
         }
         let end = len.next_multiple_of(PAGE_BYTES);
-        let before = self.requested;
+        let requested_before = self.requested;
 
-        if let Some((until, least)) = self.narrow {
-            let frame_end = self.pos
-                + if self.partial.is_empty() {
-                    0
-                } else {
-                    self.need as u64
-                };
+        if let Some((until, min_bytes)) = self.narrow {
+            // A narrow reader makes one request: to its expected end, and for the frame it has
+            // begun.
+            let frame_end = match self.partial.is_empty() {
+                true => self.pos,
+                false => self.pos + self.need as u64,
+            };
             let until = until
                 .max(frame_end)
-                .max(at + least)
+                .max(at + min_bytes)
                 .next_multiple_of(PAGE_BYTES);
-            self.narrow = Some((0, largest.min(2 * least)));
-            if before < end {
-                self.request_chunk(file, largest.min(until.min(end) - before), len);
+            // The least length of a request doubles, in case this one does not suffice.
+            self.narrow = Some((0, max_chunk_bytes.min(2 * min_bytes)));
+            if requested_before < end {
+                self.request_chunk(
+                    file,
+                    max_chunk_bytes.min(until.min(end) - requested_before),
+                    len,
+                );
             }
-            return self.requested > before;
+            return self.requested > requested_before;
         }
 
+        // The window doubles while the executor's budget for read-ahead allows it.
         self.window = match REQUESTED_BYTES.get() < (limit_bytes() as u64) {
-            true => (2 * self.window).clamp(first, READ_WINDOW_BYTES.max(first)),
-            false => first,
+            true => {
+                (2 * self.window).clamp(min_chunk_bytes, READ_WINDOW_BYTES.max(min_chunk_bytes))
+            }
+            false => min_chunk_bytes,
         };
-        let chunk = (self.window / IO_DEPTH as u64)
+        let chunk_bytes = (self.window / IO_DEPTH as u64)
             .next_multiple_of(PAGE_BYTES)
-            .clamp(first, largest);
+            .clamp(min_chunk_bytes, max_chunk_bytes);
 
         while self.requested < end
-            && (self.chunks.is_empty() || self.requested + chunk <= at + self.window)
+            && (self.chunks.is_empty() || self.requested + chunk_bytes <= at + self.window)
         {
-            self.request_chunk(file, chunk.min(end - self.requested), len);
+            self.request_chunk(file, chunk_bytes.min(end - self.requested), len);
         }
-        self.requested > before
+        self.requested > requested_before
     }
 
     fn request_chunk(&mut self, file: &Rc<DiskFile>, bytes: u64, len: u64) {
@@ -275,6 +287,7 @@ impl ReadAhead {
         at
     }
 
+    /// Queues the records of a verified frame that lie between the next offset and `end`.
     fn push_frame(&mut self, header: &FrameHeader, pos: u64, payload: &[u8], end: Offset) {
         if header.end() <= self.next {
             return;
@@ -290,11 +303,11 @@ impl ReadAhead {
                 .extend(Piece::split(header, pos, payload, stored));
         }
 
-        for i in 0..batch.len() {
-            let offset = header.base.plus(i as u64);
+        for index in 0..batch.len() {
+            let offset = header.base.plus(index as u64);
             if offset >= self.next
                 && offset < end
-                && let Some(record) = StoredRecord::new(&batch, i)
+                && let Some(record) = StoredRecord::new(&batch, index)
             {
                 self.bytes += record.bytes();
                 self.records.push_back((offset, record));
@@ -333,17 +346,18 @@ enum Step {
     Frame(FrameHeader, std::ops::Range<usize>),
 }
 
+/// Tells what `bytes` begin with: a frame, bytes to skip, or too few bytes to know.
 fn frame_at(bytes: &[u8], seed: u32) -> Step {
     if bytes.len() < FRAME_ALIGN_BYTES {
         return Step::More(FRAME_ALIGN_BYTES);
     }
 
-    let blank = bytes
+    let blank_words = bytes
         .chunks_exact(FRAME_ALIGN_BYTES)
-        .take_while(|w| u64_at(w, 0) == 0)
+        .take_while(|word| u64_at(word, 0) == 0)
         .count();
-    if blank > 0 {
-        return Step::Skip(blank * FRAME_ALIGN_BYTES);
+    if blank_words > 0 {
+        return Step::Skip(blank_words * FRAME_ALIGN_BYTES);
     }
 
     if u32_at(bytes, 0) != FRAME_MAGIC {
@@ -356,13 +370,13 @@ fn frame_at(bytes: &[u8], seed: u32) -> Step {
         return Step::Skip(FRAME_ALIGN_BYTES);
     };
 
-    let total = header.total_len() as usize;
-    if bytes.len() < total {
-        return Step::More(total);
+    let frame_bytes = header.total_len() as usize;
+    if bytes.len() < frame_bytes {
+        return Step::More(frame_bytes);
     }
     let body = FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.payload_len as usize;
     if crc32c::crc32c_append(seed, &bytes[body.clone()]) != header.payload_crc {
-        return Step::Bad(total);
+        return Step::Bad(frame_bytes);
     }
     Step::Frame(header, body)
 }

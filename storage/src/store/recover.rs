@@ -63,14 +63,14 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
         let path = dir.join(name);
         disk::read_small_blocking(&path, limit).map_err(|e| StorageError::io("read", &path, e))
     };
-    let usable = |path: &Path| {
+    let check_usable = |path: &Path| {
         access::check(path)
             .and_then(|()| path.metadata())
             .map_err(|e| StorageError::io("open", path, e))
     };
-    usable(dir)?;
+    check_usable(dir)?;
 
-    let mut found = DirListing {
+    let mut listing = DirListing {
         segments: Vec::new(),
         written: BTreeMap::new(),
         unknown_files: Vec::new(),
@@ -83,14 +83,15 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
 
     for name in disk::list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))? {
         if name == META_FILE || name == ACKED_FILE {
-            usable(&dir.join(&name))?;
-        } else if let Some(at) = journal::FILES.iter().position(|file| *file == name) {
-            found.journal[at] = true;
+            check_usable(&dir.join(&name))?;
+        } else if let Some(parity) = journal::FILES.iter().position(|file| *file == name) {
+            listing.journal[parity] = true;
         } else if let Some(id) = parse_file_name(&name) {
-            let file = usable(&dir.join(&name))?;
-            found.segments.push((id, file.len()));
+            let file = check_usable(&dir.join(&name))?;
+            listing.segments.push((id, file.len()));
             if let Ok(seconds @ 1..) = u64::try_from(file.mtime()) {
-                found
+                // Round up to the next second, so that a segment never counts as older than it is.
+                listing
                     .written
                     .insert(id, WallMs((seconds + 1).saturating_mul(1_000)));
             }
@@ -100,12 +101,12 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
         {
             let _ = std::fs::remove_file(dir.join(&name));
         } else if ![LIST_FILE, "staged.json", "identity", DAMAGED].contains(&name.as_str()) {
-            found.unknown_files.push(name);
+            listing.unknown_files.push(name);
         }
     }
 
-    found.segments.sort_unstable();
-    Ok(found)
+    listing.segments.sort_unstable();
+    Ok(listing)
 }
 
 impl Store {
@@ -119,7 +120,7 @@ impl Store {
     ) -> LocalBoxFuture<'a, Result<(Rc<Self>, RecoveryReport), StorageError>> {
         Box::pin(async move {
             let path = dir.to_path_buf();
-            let found = match known {
+            let listing = match known {
                 Some(known) => known.into(),
                 None => disk::blocking("look into", dir, move || Ok(read_dir(&path))).await??,
             };
@@ -134,27 +135,27 @@ impl Store {
                 allocated: 0,
             };
 
-            let meta = recovery.meta(found.meta.as_deref(), !found.segments.is_empty())?;
-            let list = recovery.list(found.list.as_deref(), !found.segments.is_empty())?;
-            for name in &found.unknown_files {
+            let meta = recovery.meta(listing.meta.as_deref(), !listing.segments.is_empty())?;
+            let list = recovery.list(listing.list.as_deref(), !listing.segments.is_empty())?;
+            for name in &listing.unknown_files {
                 recovery
                     .report
                     .note(format!("{name}: unknown file, left alone"));
             }
 
-            let stored = super::age::listed(list.as_ref(), &found.written);
+            let store_times = super::age::listed(list.as_ref(), &listing.written);
             recovery
-                .segments(&found.segments, list, meta.as_ref(), epoch)
+                .segments(&listing.segments, list, meta.as_ref(), epoch)
                 .await?;
             recovery.check_order();
 
             let mut report = recovery.report;
             report.segments = recovery.segments.len();
             let mut state = State::empty(options.cache_bytes);
-            let newest = meta.as_ref();
+            let saved_meta = meta.as_ref();
             let first_base = recovery.segments.first().map_or(Offset(0), |s| s.id.base);
             let last_end = recovery.segments.last().map_or(Offset(0), |s| s.totals.end);
-            state.meta = MetaState::recovered(newest, first_base, last_end);
+            state.meta = MetaState::recovered(saved_meta, first_base, last_end);
             let durable = state.meta.durable();
             if durable > last_end && !recovery.segments.is_empty() && durable > state.meta.start() {
                 report.note(format!(
@@ -167,20 +168,20 @@ impl Store {
             let last_len = recovery.segments.last().map_or(0, |s| s.totals.len);
             state.list_writer.count_from(last_len);
             state.segments = recovery.segments;
-            state.stored = stored;
+            state.stored = store_times;
             state.active = recovery.active;
             state.preallocation.restart(recovery.allocated);
 
-            let relist = report.scanned_segments > 0;
+            let needs_new_list = report.scanned_segments > 0;
             let store = Self::new(dir, owner, epoch, options, state);
-            let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
+            let acked = Acked::decode_file(&listing.acked.unwrap_or_default(), owner, epoch);
             store.restore_acked(acked).await?;
-            let named = newest.is_some_and(|meta| meta.has_journal);
+            let is_journal_named = saved_meta.is_some_and(|meta| meta.has_journal);
             store
-                .recover_journal(named, found.journal, &mut report)
+                .recover_journal(is_journal_named, listing.journal, &mut report)
                 .await?;
 
-            if relist {
+            if needs_new_list {
                 store.schedule_list_write();
             }
             Ok((store, report))

@@ -21,14 +21,14 @@ pub(crate) async fn clear_from(
     let mut begin = at.next_multiple_of(sector);
     let mut bytes = Vec::new();
 
-    let keep = (at % sector) as usize;
-    if keep > 0 {
-        let old = file.read(begin - sector, sector as usize).await?;
+    let kept_bytes = (at % sector) as usize;
+    if kept_bytes > 0 {
+        let old_sector = file.read(begin - sector, sector as usize).await?;
         // Every group starts on a fresh sector, so a sector with torn bytes is the torn group's
         // own.
-        if old.iter().skip(keep).any(|byte| *byte != 0) {
+        if old_sector.iter().skip(kept_bytes).any(|byte| *byte != 0) {
             begin -= sector;
-            bytes.extend_from_slice(&old[..keep]);
+            bytes.extend_from_slice(&old_sector[..kept_bytes]);
         }
     }
 

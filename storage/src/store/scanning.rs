@@ -27,15 +27,15 @@ pub(crate) fn scan_file<'a>(
         let fail = |e| scan_error(file.path(), ident, &e);
         let upto = upto.min(file.len()?);
 
-        let written = extents::written(file.path(), from.len, upto).await?;
-        let mut reads = futures::stream::iter(read_requests(&written))
+        let written_ranges = extents::written(file.path(), from.len, upto).await?;
+        let mut reads = futures::stream::iter(read_requests(&written_ranges))
             .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
             .buffered(IO_DEPTH);
 
-        let mut total = 0;
+        let mut read_bytes = 0;
         while let Some(read) = reads.next().await {
             let (pos, bytes) = read?;
-            total += bytes.len() as u64;
+            read_bytes += bytes.len() as u64;
             feed_zeros(&mut scanner, pos, sink).map_err(fail)?;
             let skip = scanner.fed().saturating_sub(pos) as usize;
             let end = upto.saturating_sub(pos).min(bytes.len() as u64) as usize;
@@ -45,7 +45,7 @@ pub(crate) fn scan_file<'a>(
         }
 
         feed_zeros(&mut scanner, upto, sink).map_err(fail)?;
-        Ok((scanner, total))
+        Ok((scanner, read_bytes))
     })
 }
 

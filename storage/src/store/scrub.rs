@@ -115,6 +115,7 @@ impl Store {
         Ok(report)
     }
 
+    /// Reads one sealed segment at the limiter's pace, and compares it with its known totals.
     async fn scrub_one(
         self: &Rc<Self>,
         id: SegmentId,
@@ -122,12 +123,16 @@ impl Store {
         limiter: &mut RateLimiter,
         report: &mut ScrubReport,
     ) -> Result<(), StorageError> {
-        let known = {
+        let known_totals = {
             let state = self.state.borrow();
-            state.position_of(id).map(|i| state.segments[i].totals)
+            state
+                .position_of(id)
+                .map(|index| state.segments[index].totals)
         };
         // Retention may have deleted the segment meanwhile.
-        let Some(known) = known else { return Ok(()) };
+        let Some(known_totals) = known_totals else {
+            return Ok(());
+        };
         let Some(file) = self.segment_file(id).await? else {
             return Ok(());
         };
@@ -148,37 +153,40 @@ impl Store {
             }
         };
 
-        while scanner.fed() < known.len {
-            let at = scanner.fed();
-            let begin = at - at % PAGE_BYTES;
-            let want = (known.len - begin).min(self.options.io_chunk_bytes as u64);
-            let want = want.next_multiple_of(PAGE_BYTES) as usize;
+        while scanner.fed() < known_totals.len {
+            let position = scanner.fed();
+            let page_start = position - position % PAGE_BYTES;
+            let read_len = (known_totals.len - page_start).min(self.options.io_chunk_bytes as u64);
+            let read_len = read_len.next_multiple_of(PAGE_BYTES) as usize;
 
             self.ensure_open()?;
             let read;
-            let mut bytes: Cow<'_, [u8]> = match file.read(begin, want).await {
+            let mut bytes: Cow<'_, [u8]> = match file.read(page_start, read_len).await {
                 Ok(whole) => {
                     read = whole;
                     Cow::Borrowed(&read)
                 }
                 Err(error) if on_bad_block == OnBadBlock::ReadAsZeros => {
-                    read_blocks(&file, begin, want as u64, error).await?.into()
+                    read_blocks(&file, page_start, read_len as u64, error)
+                        .await?
+                        .into()
                 }
                 Err(error) => return Err(error),
             };
 
-            let skip = (at - begin) as usize;
-            let upto = want.min((known.len - begin) as usize);
-            if bytes.len() < upto {
-                bytes.to_mut().resize(upto, 0);
+            let skip = (position - page_start) as usize;
+            let usable_len = read_len.min((known_totals.len - page_start) as usize);
+            if bytes.len() < usable_len {
+                bytes.to_mut().resize(usable_len, 0);
             }
+            // The bytes are owned only after a read that failed or was short.
             report.unreadable |= matches!(bytes, Cow::Owned(_));
 
             scanner
-                .feed(&bytes[skip..upto], &mut sink)
+                .feed(&bytes[skip..usable_len], &mut sink)
                 .map_err(|e| scan_error(file.path(), ident, &e))?;
-            report.bytes += (upto - skip) as u64;
-            limiter.consume((upto - skip) as u64).await;
+            report.bytes += (usable_len - skip) as u64;
+            limiter.consume((usable_len - skip) as u64).await;
         }
         scanner.finish(&mut sink);
 
@@ -192,20 +200,20 @@ impl Store {
         // Records missing at the end are reported once, whether garbage or zeros replaced them.
         let edge = scanner.edge();
         damage.retain(|hole| hole.from < edge.end);
-        if edge.end < known.end {
+        if edge.end < known_totals.end {
             damage.push(Damage {
                 segment: id,
                 at: edge.len,
                 from: edge.end,
-                until: known.end,
+                until: known_totals.end,
             });
         }
 
         report.damage.append(&mut damage);
-        report.lost_records += known.lost_records(edge);
-        if scanner.digest() != known.digest {
+        report.lost_records += known_totals.lost_records(edge);
+        if scanner.digest() != known_totals.digest {
             report.changed.push(id);
-            self.replace_totals(id, known, scanner.totals());
+            self.replace_totals(id, known_totals, scanner.totals());
         }
         Ok(())
     }

@@ -94,7 +94,7 @@ impl Store {
     }
 
     /// Fails unless `bytes` fit; returns the usable bytes.
-    pub(crate) async fn room_for(&self, bytes: u64) -> Result<u64, GroupError> {
+    pub(crate) async fn require_free_bytes(&self, bytes: u64) -> Result<u64, GroupError> {
         let available = self.usable_bytes().await?;
         if available < bytes {
             return Err(GroupError::Full {
@@ -115,32 +115,34 @@ impl Store {
             return Ok(());
         }
 
+        // A reservation in the background may cover this group.
         self.wait_for_reservation().await;
-        let before = self.state.borrow().preallocation;
-        let have = before.end;
-        if end <= have {
+        let preallocation = self.state.borrow().preallocation;
+        let old_end = preallocation.end;
+        if end <= old_end {
             return Ok(());
         }
 
-        let available = self.room_for(end - have).await?;
-        let cap = self.state.borrow().segment_bytes(&self.options).max(end);
-        let wanted = before
+        let available = self.require_free_bytes(end - old_end).await?;
+        let max_end = self.state.borrow().segment_bytes(&self.options).max(end);
+        let preferred_end = preallocation
             .next_extent(&self.options)
-            .min(have + available / SPACE_SHARE)
-            .clamp(end, cap)
+            .min(old_end + available / SPACE_SHARE)
+            .clamp(end, max_end)
             .next_multiple_of(PAGE_BYTES);
 
-        let mut result = place.file.allocate(wanted).await;
-        let mut reached = wanted;
+        let mut result = place.file.allocate(preferred_end).await;
+        let mut reserved_end = preferred_end;
         if result.as_ref().is_err_and(StorageError::is_full) {
-            reached = end.next_multiple_of(PAGE_BYTES);
-            result = place.file.allocate(reached).await;
+            // The whole extent does not fit, but this group alone may.
+            reserved_end = end.next_multiple_of(PAGE_BYTES);
+            result = place.file.allocate(reserved_end).await;
         }
         match result {
             Ok(()) => {}
             Err(StorageError::Io { source, .. }) if is_full(&source) => {
                 return Err(GroupError::Full {
-                    needed: end - have,
+                    needed: end - old_end,
                     available: 0,
                 });
             }
@@ -148,7 +150,7 @@ impl Store {
         }
 
         let mut state = self.state.borrow_mut();
-        state.preallocation.end = reached;
+        state.preallocation.end = reserved_end;
         state.work.extents += 1;
         Ok(())
     }

@@ -87,29 +87,31 @@ pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalId, FormatError> {
     Ok(WalId(u64_at(bytes, 16)))
 }
 
-/// The identity that the directory has, if any.
+/// The identity that the directory has, if any. The inner error is the version of an identity file
+/// that is too new.
 pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>, u32>> {
     let file = disk::read_small_blocking(&dir.join(IDENTITY_FILE), 4096)?;
     match file.map(|bytes| decode_identity(&bytes)) {
         Some(Ok(id)) => {
             // Without its meta and its segments a WAL has forgotten which sequences it used.
             let names = disk::list_dir_blocking(dir)?;
-            let used = names
+            let is_used = names
                 .iter()
-                .any(|n| n == "meta" || parse_file_name(n).is_some());
-            return Ok(Ok(used.then_some(id)));
+                .any(|name| name == "meta" || parse_file_name(name).is_some());
+            return Ok(Ok(is_used.then_some(id)));
         }
         Some(Err(FormatError::Newer(version))) => return Ok(Err(version)),
         Some(Err(FormatError::Damaged(_))) | None => {}
     }
 
+    // The identity file is missing or damaged, but every segment header has the id too.
     for name in disk::list_dir_blocking(dir)? {
         if parse_file_name(&name).is_none() {
             continue;
         }
         let mut head = [0; 64];
-        let whole = std::fs::File::open(dir.join(&name))?.read_exact(&mut head);
-        if whole.is_ok()
+        let read_result = std::fs::File::open(dir.join(&name))?.read_exact(&mut head);
+        if read_result.is_ok()
             && let Ok(header) = SegmentHeader::decode(&head)
             && let Owner::Wal(id) = header.ident.owner
         {
@@ -121,10 +123,10 @@ pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>
 
 /// The identity of the WAL in a directory; draws a new one if there is none.
 pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
-    let path = dir.to_path_buf();
+    let owned_dir = dir.to_path_buf();
     let file = dir.join(IDENTITY_FILE);
-    let known = disk::blocking("read", &file, move || known_identity(&path)).await?;
-    match known {
+    let existing = disk::blocking("read", &file, move || known_identity(&owned_dir)).await?;
+    match existing {
         Ok(Some(id)) => Ok(id),
         Err(found) => Err(StorageError::NewerVersion {
             path: file,

@@ -51,16 +51,21 @@ impl Inner {
             let mut state = self.store.state.borrow_mut();
             let mut done = self.done.borrow_mut();
             let from = from.max(done.low);
-            let first = state.segments.partition_point(|s| s.totals.end.0 <= from);
-            let in_range = |s: &&mut Segment| s.id.base.0 < until;
-            for s in state.segments[first..].iter_mut().take_while(in_range) {
-                let begin = from.max(s.id.base.0);
-                let end = until.min(s.totals.end.0);
+            let first_index = state
+                .segments
+                .partition_point(|segment| segment.totals.end.0 <= from);
+            let in_range = |segment: &&mut Segment| segment.id.base.0 < until;
+            for segment in state.segments[first_index..]
+                .iter_mut()
+                .take_while(in_range)
+            {
+                let begin = from.max(segment.id.base.0);
+                let end = until.min(segment.totals.end.0);
                 let lost = done.above.add(begin, end);
                 if lost > 0 {
                     done.lost += lost;
                     // A maximum, not a sum: recovery may have counted the same entries.
-                    s.totals.missing = s.totals.missing.max(lost);
+                    segment.totals.missing = segment.totals.missing.max(lost);
                     done.unlisted = true;
                 }
             }

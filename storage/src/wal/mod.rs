@@ -135,10 +135,11 @@ impl Wal {
         disk::create_dir(dir).await?;
         let id = identity(dir).await?;
 
-        let mut log = options.log.clone();
-        log.segment_bytes = log.segment_bytes.min(options.cap_bytes / 4);
-        log.max_record_bytes += ROUTE_BYTES;
-        let (store, report) = Store::open(dir, Owner::Wal(id), Epoch(1), &log, None).await?;
+        let mut log_options = options.log.clone();
+        log_options.segment_bytes = log_options.segment_bytes.min(options.cap_bytes / 4);
+        log_options.max_record_bytes += ROUTE_BYTES;
+        let (store, report) =
+            Store::open(dir, Owner::Wal(id), Epoch(1), &log_options, None).await?;
 
         if report.cut.is_some() {
             match skip_sequences(&store).await {
@@ -150,14 +151,14 @@ impl Wal {
             }
         }
 
-        let low = store.state.borrow().meta.frontier().0;
+        let frontier = store.state.borrow().meta.frontier().0;
         let wal = Self(Rc::new(Inner {
             store,
             id,
             cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
             done: RefCell::new(DoneEntries {
-                low,
+                low: frontier,
                 above: RangeSet::default(),
                 lost: 0,
                 unlisted: false,
@@ -210,25 +211,30 @@ impl Wal {
             && state.queue.bytes() as u64 + bytes <= self.0.store.options.queue_bytes as u64 / 2
     }
 
+    /// Appends entries durably, unless the WAL would outgrow `cap_bytes`. Returns the first
+    /// sequence.
     async fn append_within(
         &self,
         cap_bytes: u64,
         entries: Vec<WalEntry>,
     ) -> Result<WalSeq, AppendError> {
-        let size: usize = entries
+        let entries_bytes: usize = entries
             .iter()
-            .map(|e| e.record.bytes() + ROUTE_BYTES + 16)
+            .map(|entry| entry.record.bytes() + ROUTE_BYTES + 16)
             .sum();
-        let needed = size as u64 + 4096;
-        let used = self.used_bytes();
-        if used + needed > cap_bytes {
+        let needed = entries_bytes as u64 + 4096;
+        let used_bytes = self.used_bytes();
+        if used_bytes + needed > cap_bytes {
             return Err(AppendError::Full {
                 needed,
-                available: cap_bytes.saturating_sub(used),
+                available: cap_bytes.saturating_sub(used_bytes),
             });
         }
 
-        let (appended, done) = self.0.store.submit(entry::batch(&entries, size), None)?;
+        let (appended, done) = self
+            .0
+            .store
+            .submit(entry::batch(&entries, entries_bytes), None)?;
         if let Some(done) = done {
             done.await.unwrap_or_else(|_| {
                 Err(AppendError::Closed {
@@ -247,47 +253,50 @@ impl Wal {
         max_records: usize,
         max_bytes: usize,
     ) -> Result<Vec<(WalSeq, WalEntry)>, StorageError> {
-        let mut out = Vec::new();
-        let mut bytes = 0;
+        let mut entries = Vec::new();
+        let mut total_bytes = 0;
         let mut next = Offset(from.0.saturating_sub(1).max(self.0.done.borrow().low));
-        while out.len() < max_records {
-            let room = max_bytes.saturating_sub(bytes).clamp(1, READ_AHEAD_BYTES);
-            let want = max_records - out.len();
-            let mut batch = self.0.store.read(next, want, room).await?;
+        while entries.len() < max_records {
+            let room_bytes = max_bytes
+                .saturating_sub(total_bytes)
+                .clamp(1, READ_AHEAD_BYTES);
+            let room_records = max_records - entries.len();
+            let mut batch = self.0.store.read(next, room_records, room_bytes).await?;
             if self.0.skips_pending(next.0, &batch) {
                 // A read error may be transient, so entries count as lost only if a second read
                 // misses them too.
                 self.0.store.drop_read_aheads();
-                batch = self.0.store.read(next, want, room).await?;
+                batch = self.0.store.read(next, room_records, room_bytes).await?;
             }
 
-            let mut expected = next.0;
+            let mut expected_offset = next.0;
             let end = batch.next.0;
             for (offset, record) in batch.records {
-                self.0.record_lost(expected, offset.0);
-                expected = offset.0 + 1;
+                // Offsets that the read has skipped are damaged or deleted.
+                self.0.record_lost(expected_offset, offset.0);
+                expected_offset = offset.0 + 1;
                 if self.0.is_done(offset.0) {
                     continue;
                 }
 
-                let size = record.bytes();
-                if bytes > 0 && bytes + size > max_bytes {
-                    return Ok(out);
+                let record_bytes = record.bytes();
+                if total_bytes > 0 && total_bytes + record_bytes > max_bytes {
+                    return Ok(entries);
                 }
                 match WalEntry::from_record(record.get()) {
-                    Some(entry) => out.push((seq_of(offset.0), entry)),
+                    Some(entry) => entries.push((seq_of(offset.0), entry)),
                     None => self.0.record_lost(offset.0, offset.0 + 1),
                 }
-                bytes += size;
+                total_bytes += record_bytes;
             }
 
-            self.0.record_lost(expected, end);
+            self.0.record_lost(expected_offset, end);
             if batch.next == next {
                 break;
             }
             next = batch.next;
         }
-        Ok(out)
+        Ok(entries)
     }
 
     /// The sequence after the last durable entry.
@@ -303,14 +312,14 @@ impl Wal {
     /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash
     /// before that delivers them again.
     pub fn done(&self, seqs: &[WalSeq]) {
-        let durable = self.0.store.state.borrow().meta.durable().0;
+        let durable_end = self.0.store.state.borrow().meta.durable().0;
         {
             let mut done = self.0.done.borrow_mut();
             for seq in seqs {
                 let Some(offset) = seq.0.checked_sub(1) else {
                     continue;
                 };
-                if offset >= done.low && offset < durable {
+                if offset >= done.low && offset < durable_end {
                     done.above.add(offset, offset + 1);
                 }
             }
@@ -319,6 +328,7 @@ impl Wal {
         self.0.advance();
         if self.0.has_finished_segment() {
             let mut done = self.0.done.borrow_mut();
+            // Only one cleaning runs at a time.
             if !std::mem::replace(&mut done.cleaning, true) {
                 drop(done);
                 let wal = self.clone();
