@@ -116,13 +116,15 @@ impl Sources {
             .certs_dir
             .as_deref()
             .filter(|_| self.tls != Some(TlsMode::Off));
-        let secret = |file: &Option<PathBuf>, name| match file {
+        let load_secret = |file: &Option<PathBuf>, name| match file {
             Some(path) => read_secret(path).map(Some),
             None => Ok(variable(name).map(Secret)),
         };
-        let password = secret(&self.password_file, "NARAD_PASSWORD")?;
-        let token = secret(&self.token_file, "NARAD_TOKEN")?;
+        let password = load_secret(&self.password_file, "NARAD_PASSWORD")?;
+        let token = load_secret(&self.token_file, "NARAD_TOKEN")?;
 
+        // In order of precedence: a node's certificate, a password, a token, a user's certificate,
+        // a prompt.
         let (holder, login) = match (&self.as_node, self.user.clone(), password, token) {
             (Some(id), ..) => (Principal::Node(NodeId(id.clone())), None),
             (_, Some(user), Some(password), _) => (Principal::Nobody, Some((user, password))),

@@ -307,7 +307,7 @@ impl From<capnp::Error> for WireError {
         use capnp::ErrorKind as K;
         // Only this text prefix tells a remote exception from a local error in capnp-rpc.
         let reason = error.extra.strip_prefix("remote exception: ");
-        let remote = reason.is_some();
+        let is_remote = reason.is_some();
         match error.kind {
             K::Disconnected if reason == Some(GOODBYE) => Self::Fault(
                 WireFault::new(ErrorCode::ShuttingDown, "this node is shutting down")
@@ -318,7 +318,7 @@ impl From<capnp::Error> for WireError {
             K::Disconnected | K::PrematureEndOfFile => Self::Disconnected {
                 message: error.to_string(),
             },
-            K::Overloaded if !remote => Self::Disconnected {
+            K::Overloaded if !is_remote => Self::Disconnected {
                 message: error.to_string(),
             },
             K::Overloaded => Self::Fault(

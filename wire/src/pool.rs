@@ -126,6 +126,8 @@ impl<R: Runtime> PeerPool<R> {
         Ok((peer, NodeIncarnation(incarnation)))
     }
 
+    /// Connects to a member, checks that it is the one that answers, and returns its peer
+    /// interface.
     async fn greet(
         &self,
         node: &NodeId,
@@ -160,6 +162,7 @@ impl<R: Runtime> PeerPool<R> {
         Ok((peer, conn))
     }
 
+    /// Tells the other node who this one is, in exchange for its peer interface.
     async fn shake_hands(
         &self,
         addr: &str,

@@ -107,7 +107,7 @@ pub(crate) fn connect_and_identify_node<'a>(
     message_loop: MessageLoopKind,
 ) -> LocalBoxFuture<'a, Result<(Link, Option<narad_core::access::Principal>), WireError>> {
     Box::pin(async move {
-        let failed = |message: String| WireError::Connect {
+        let connect_error = |message: String| WireError::Connect {
             addr: addr.to_owned(),
             message,
             retry_after_ms: 0,
@@ -119,7 +119,9 @@ pub(crate) fn connect_and_identify_node<'a>(
                 endpoint.write_preamble(&mut stream).await?;
                 Ok::<_, std::io::Error>(stream)
             };
-            let stream = connected.await.map_err(|error| failed(error.to_string()))?;
+            let stream = connected
+                .await
+                .map_err(|error| connect_error(error.to_string()))?;
             match tls {
                 None => Ok(Stream::Clear(stream)),
                 Some(tls) => {
@@ -132,7 +134,9 @@ pub(crate) fn connect_and_identify_node<'a>(
             }
         });
         let stream = attempt.await.map_err(|error| match error {
-            WireError::Timeout { after_ms } => failed(format!("no answer within {after_ms} ms")),
+            WireError::Timeout { after_ms } => {
+                connect_error(format!("no answer within {after_ms} ms"))
+            }
             other => other,
         })?;
 

@@ -88,12 +88,12 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     let alphabetic = printed().filter(|c| matches!(**c, ..'\u{a00}' | '\u{b00}'..'\u{2000}'));
     // Any two ASCII letters decode as a UTF-16 ideograph, so ideographs suggest UTF-16 only if the
     // bytes are not UTF-8.
-    let east_asian = count >= EVIDENCE_CHARS
+    let is_east_asian = count >= EVIDENCE_CHARS
         && std::str::from_utf8(sample).is_err()
         && printed().all(|c| {
             matches!(*c, ..'\u{100}' | '\u{2000}'..'\u{3100}' | '\u{4e00}'..'\u{d7a4}' | '\u{ff00}'..'\u{fff0}' | '\u{1f000}'..)
         });
-    (2 * alphabetic.count() > count || east_asian).then_some(true)
+    (2 * alphabetic.count() > count || is_east_asian).then_some(true)
 }
 
 /// Why an input is not UTF-8 text. The message never quotes the input.

@@ -247,24 +247,24 @@ impl RangeRequest {
         };
 
         let mut bytes = [0; REQUEST_BYTES];
-        let mut w = Writer {
+        let mut writer = Writer {
             out: &mut bytes,
             at: 0,
         };
-        w.put(&REQUEST_MAGIC);
-        w.put(&VERSION.to_le_bytes());
-        w.put(&number.to_le_bytes());
-        w.put(&self.key.topic.0.to_le_bytes());
-        w.put(&self.key.partition.0.to_le_bytes());
+        writer.put(&REQUEST_MAGIC);
+        writer.put(&VERSION.to_le_bytes());
+        writer.put(&number.to_le_bytes());
+        writer.put(&self.key.topic.0.to_le_bytes());
+        writer.put(&self.key.partition.0.to_le_bytes());
         let flags = kind_flags | if self.drain { FLAG_DRAIN } else { 0 };
-        w.put(&flags.to_le_bytes());
-        w.put(&self.move_id.0.to_le_bytes());
-        w.put(&self.token.to_le_bytes());
-        w.put(&self.segment.base.0.to_le_bytes());
-        w.put(&self.segment.epoch.0.to_le_bytes());
-        w.put(&self.from.to_le_bytes());
-        w.put(&self.len.to_le_bytes());
-        w.put(&[0; 4]);
+        writer.put(&flags.to_le_bytes());
+        writer.put(&self.move_id.0.to_le_bytes());
+        writer.put(&self.token.to_le_bytes());
+        writer.put(&self.segment.base.0.to_le_bytes());
+        writer.put(&self.segment.epoch.0.to_le_bytes());
+        writer.put(&self.from.to_le_bytes());
+        writer.put(&self.len.to_le_bytes());
+        writer.put(&[0; 4]);
         let crc = crc32c::crc32c(&bytes[..REQUEST_BYTES - 4]);
         bytes[REQUEST_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
         (bytes, crc)
@@ -281,13 +281,13 @@ impl RangeRequest {
     pub(super) fn decode_with_kind(
         bytes: &[u8; REQUEST_BYTES],
     ) -> Result<(Self, RequestKind, u32), HeaderError> {
-        let mut r = checked(bytes, REQUEST_MAGIC)?;
-        let number = r.u16();
-        let topic = TopicId(r.u64());
-        let partition = PartitionIndex(r.u32());
+        let mut reader = checked(bytes, REQUEST_MAGIC)?;
+        let number = reader.u16();
+        let topic = TopicId(reader.u64());
+        let partition = PartitionIndex(reader.u32());
 
         // Unknown flags from a newer peer are ignored.
-        let flags = r.u32();
+        let flags = reader.u32();
         let drain = flags & FLAG_DRAIN != 0;
         let kind = match number {
             1 => RequestKind::Range,
@@ -304,18 +304,18 @@ impl RangeRequest {
 
         let request = Self {
             key: PartitionKey { topic, partition },
-            move_id: MoveId(r.u64()),
-            token: r.u64(),
+            move_id: MoveId(reader.u64()),
+            token: reader.u64(),
             segment: SegmentId {
-                base: Offset(r.u64()),
-                epoch: Epoch(r.u64()),
+                base: Offset(reader.u64()),
+                epoch: Epoch(reader.u64()),
             },
-            from: r.u64(),
-            len: r.u64(),
+            from: reader.u64(),
+            len: reader.u64(),
             drain,
         };
-        let _zero = r.u32();
-        Ok((request, kind, r.u32()))
+        let _zero = reader.u32();
+        Ok((request, kind, reader.u32()))
     }
 }
 

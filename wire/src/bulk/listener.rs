@@ -241,6 +241,7 @@ fn choose(options: &BulkOptions, pipes: &SplicePipePool) -> CopyPath {
     }
 }
 
+/// Accepts bulk connections on this thread, and starts a stream for each, until the server stops.
 fn accept_loop(
     shared: &Arc<BulkServerState>,
     listener: &TcpListener,
@@ -249,8 +250,8 @@ fn accept_loop(
     reset_affinity(&shared.cpus);
 
     if let Some((tls, on_unauthenticated)) = tls {
-        let of = shared.clone();
-        let start = move |channel| start_stream(&of, channel);
+        let server = shared.clone();
+        let start = move |channel| start_stream(&server, channel);
         if let Err(error) = tls.run_accept_loop(
             listener,
             &on_unauthenticated,
@@ -285,6 +286,7 @@ fn reset_affinity(cpus: &CpuSet) {
     }
 }
 
+/// Serves a connection on a thread of its own, or refuses it if too many are open.
 fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
     let mut streams = shared.lock_open_streams();
     streams.threads.retain(|_, thread| !thread.is_finished());
@@ -302,16 +304,16 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
     };
     streams.open.insert(id, handle);
 
-    let of = shared.clone();
+    let server = shared.clone();
     let thread = std::thread::Builder::new()
         .name(format!("bulk-{id}"))
         .spawn(move || {
-            reset_affinity(&of.cpus);
-            if let Err(error) = serve_range_requests(&of, &stream) {
+            reset_affinity(&server.cpus);
+            if let Err(error) = serve_range_requests(&server, &stream) {
                 tracing::debug!(%error, "bulk stream ended");
             }
             // The peer sees the end of the stream only once both descriptors are closed.
-            of.lock_open_streams().open.remove(&id);
+            server.lock_open_streams().open.remove(&id);
         });
 
     match thread {

@@ -74,7 +74,7 @@ impl LowWaterReader {
         let len = size_of::<c_int>() as libc::socklen_t;
         // SAFETY: the descriptor belongs to the stream, and the option is a number that lives until
         // the call ends. (The nix crate does not name this option.)
-        let done = unsafe {
+        let status = unsafe {
             libc::setsockopt(
                 socket,
                 libc::SOL_SOCKET,
@@ -83,7 +83,7 @@ impl LowWaterReader {
                 len,
             )
         };
-        if done != 0 {
+        if status != 0 {
             let error = io::Error::last_os_error();
             tracing::debug!(%error, "a bulk stream is read as its bytes come");
         }

@@ -54,24 +54,24 @@ impl SendRateLimiter {
             .lock()
             .expect("no holder of this lock can panic");
         let now = Instant::now();
-        let saved_us = if mid_range {
+        let credit_us = if mid_range {
             limits::BULK_OVERSLEEP_CREDIT_US
         } else {
             limits::BULK_BURST_US
         };
         let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        let mine = due(*paid_at, now, cost, Duration::from_micros(saved_us));
-        *paid_at = Some(mine);
+        let deadline = due(*paid_at, now, cost, Duration::from_micros(credit_us));
+        *paid_at = Some(deadline);
 
         loop {
-            let left = mine.saturating_duration_since(Instant::now());
-            let same_rate = self.bytes_per_s.load(Ordering::Relaxed) == rate;
-            if left.is_zero() || !same_rate || is_released() {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let is_same_rate = self.bytes_per_s.load(Ordering::Relaxed) == rate;
+            if time_left.is_zero() || !is_same_rate || is_released() {
                 return;
             }
             (paid_at, _) = self
                 .changed
-                .wait_timeout(paid_at, left)
+                .wait_timeout(paid_at, time_left)
                 .expect("no holder of this lock can panic");
         }
     }

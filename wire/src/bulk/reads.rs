@@ -115,6 +115,7 @@ impl DiskReadLimiter {
         permit
     }
 
+    /// Waits in line until `bytes` fit within the limit, or the server stops.
     fn acquire_bytes(&self, bytes: u64, stopping: &AtomicBool) -> DiskReadPermit<'_> {
         let permit = DiskReadPermit {
             gate: self,
@@ -140,6 +141,7 @@ impl DiskReadLimiter {
             if stopping.load(Ordering::SeqCst) {
                 let mut state = self.lock();
                 if !waiter.granted.load(Ordering::Acquire) {
+                    // Take the bytes beyond the limit, because dropping the permit gives them back.
                     state.waiters.retain(|other| !Arc::ptr_eq(other, &waiter));
                     state.in_flight_bytes += bytes;
                 }

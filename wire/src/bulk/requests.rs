@@ -188,18 +188,18 @@ impl ServedStream<'_> {
             }
         };
 
-        let answered = match kind {
+        let outcome = match kind {
             RequestKind::Range => self.send_whole(&request, crc),
             RequestKind::Pieces { names_hwm } => self.send_pieces(&request, crc, names_hwm),
         };
-        match answered? {
+        match outcome? {
             Ok(()) => {
                 self.shared.ranges.fetch_add(1, Ordering::Relaxed);
                 Ok(true)
             }
-            Err(refused) => {
-                self.refuse(refused, crc, request.from)?;
-                Ok(!refused.0.ends_connection())
+            Err(refusal) => {
+                self.refuse(refusal, crc, request.from)?;
+                Ok(!refusal.0.ends_connection())
             }
         }
     }
@@ -230,6 +230,8 @@ impl ServedStream<'_> {
             .map(Ok)
     }
 
+    /// Answers a request in pieces as its bytes become durable. The inner error refuses the
+    /// request; the outer one ends the stream.
     fn send_pieces(
         &mut self,
         request: &RangeRequest,
@@ -237,7 +239,7 @@ impl ServedStream<'_> {
         names_hwm: bool,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
         let shared = self.shared;
-        let mut rest = request.len;
+        let mut remaining_len = request.len;
         let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
         let mut last_sent = Instant::now();
         let mut backlog = Backlog::default();
@@ -247,26 +249,29 @@ impl ServedStream<'_> {
                 true => keep_alive.saturating_sub(last_sent.elapsed()),
                 false => Duration::ZERO,
             };
-            let found = shared
+            let position = shared
                 .sessions
-                .locate(request, request.len - rest, patience);
+                .locate(request, request.len - remaining_len, patience);
 
             let mut piece = Piece {
                 segment: request.segment,
                 from: 0,
                 len: 0,
-                rest,
+                rest: remaining_len,
                 is_below_hwm: false,
             };
-            match found {
+            match position {
                 _ if shared.is_stopping() => return Ok(Err((BulkStatus::Stopping, 0))),
                 Err(status) => return Ok(Err((status, 0))),
                 Ok(LogPosition::Unwritten) if last_sent.elapsed() < keep_alive => {
                     backlog.is_caught_up = true;
                     continue;
                 }
+                // The piece stays empty, and only keeps the stream alive.
                 Ok(LogPosition::Unwritten) => {}
-                Ok(LogPosition::Gap(positions)) => piece.rest = rest.saturating_sub(positions),
+                Ok(LogPosition::Gap(positions)) => {
+                    piece.rest = remaining_len.saturating_sub(positions)
+                }
                 Ok(LogPosition::Durable {
                     segment,
                     from,
@@ -277,26 +282,33 @@ impl ServedStream<'_> {
                     shared
                         .longest_range_bytes
                         .fetch_max(available_bytes, Ordering::Relaxed);
-                    let len = available_bytes.min(rest).min(self.piece_max_bytes(request));
+                    let len = available_bytes
+                        .min(remaining_len)
+                        .min(self.piece_max_bytes(request));
                     piece = Piece {
                         segment,
                         from,
                         len,
-                        rest: rest - len,
+                        rest: remaining_len - len,
                         is_below_hwm: names_hwm && is_below_hwm,
                     };
                 }
             }
 
             backlog.continues = self.is_behind;
-            if let Err(refused) = self.send_piece(request, crc, &piece, backlog)? {
-                return Ok(Err(refused));
+            if let Err(refusal) = self.send_piece(request, crc, &piece, backlog)? {
+                return Ok(Err(refusal));
             }
 
-            self.is_behind = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
-            rest = piece.rest;
+            self.is_behind = match position {
+                Ok(LogPosition::Durable {
+                    available_bytes, ..
+                }) => available_bytes > piece.len,
+                _ => false,
+            };
+            remaining_len = piece.rest;
             last_sent = Instant::now();
-            if rest == 0 {
+            if remaining_len == 0 {
                 return Ok(Ok(()));
             }
         }
@@ -314,6 +326,7 @@ impl ServedStream<'_> {
         (send_bytes * limits::BULK_SENDS_PER_PIECE) as u64
     }
 
+    /// Sends a piece's header, its bytes, and a trailer that tells where the time went.
     fn send_piece(
         &mut self,
         request: &RangeRequest,
@@ -324,9 +337,8 @@ impl ServedStream<'_> {
         let mut stream = self.stream;
         if piece.len == 0 {
             let trailer = encode_trailer(SourceTimes::default());
-            return Ok(Ok(
-                stream.write_all(&[piece_header(crc, piece, 0), trailer].concat())?
-            ));
+            stream.write_all(&[piece_header(crc, piece, 0), trailer].concat())?;
+            return Ok(Ok(()));
         }
 
         let range = RangeRequest {
@@ -337,7 +349,7 @@ impl ServedStream<'_> {
         };
         let grant = match self.prepare(&range) {
             Ok(grant) => grant,
-            Err(refused) => return Ok(Err(refused)),
+            Err(refusal) => return Ok(Err(refusal)),
         };
 
         let began = Instant::now();
@@ -346,12 +358,12 @@ impl ServedStream<'_> {
         stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
         self.send(&range, &grant, backlog, &times)?;
 
-        let throttle = times.throttle.get();
-        let disk = times.disk.get();
+        let throttle_time = times.throttle.get();
+        let disk_time = times.disk.get();
         stream.write_all(&encode_trailer(SourceTimes {
-            throttle_us: micros(throttle),
-            disk_us: micros(disk),
-            socket_us: micros(began.elapsed().saturating_sub(throttle + disk)),
+            throttle_us: micros(throttle_time),
+            disk_us: micros(disk_time),
+            socket_us: micros(began.elapsed().saturating_sub(throttle_time + disk_time)),
             busy_us: micros(thread_busy_time().saturating_sub(busy_before)),
         }))?;
         Ok(Ok(()))
@@ -408,6 +420,7 @@ impl ServedStream<'_> {
         sent
     }
 
+    /// Sends a prepared range chunk by chunk. Unless it is urgent, it keeps to the rate limit.
     fn send_chunks(
         &mut self,
         range: &RangeRequest,
@@ -422,70 +435,83 @@ impl ServedStream<'_> {
         let file = &opened.file;
         let unreadable = grant.unreadable;
 
-        let block = if unreadable {
+        let block_bytes = if unreadable {
             limits::BULK_BLOCK_MAX_BYTES
         } else {
             opened.block_bytes
         };
-        let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
+        let whole_blocks = |bytes: usize| (bytes - bytes % block_bytes).max(block_bytes);
         let is_urgent = || range.drain || grant.signals.is_frozen();
 
         let len = range.len;
         let mut sent = 0;
         while sent < len {
-            let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
+            let bytes_left = usize::try_from(len - sent).unwrap_or(usize::MAX);
             let from = range.from + sent;
-            let mut chunk = match (from % block as u64) as usize {
-                0 if !unreadable => left.min(sender.max_chunk_bytes()),
-                inside => left.min(block - inside),
+            // An unaligned start, and a segment with unreadable blocks, go one block at a time.
+            let mut chunk_bytes = match (from % block_bytes as u64) as usize {
+                0 if !unreadable => bytes_left.min(sender.max_chunk_bytes()),
+                block_offset => bytes_left.min(block_bytes - block_offset),
             };
 
-            let mut read_bytes = chunk;
+            let mut read_bytes = chunk_bytes;
             if !is_urgent() {
-                read_bytes = shared.max_read_bytes(chunk);
+                read_bytes = shared.max_read_bytes(chunk_bytes);
                 // Several short reads are sent together, because waking the receiver for each costs
                 // more than the bytes.
-                let gathered = chunk.min(read_bytes.max(limits::BULK_GATHER_BYTES));
+                let gathered_bytes = chunk_bytes.min(read_bytes.max(limits::BULK_GATHER_BYTES));
                 let pacer = &shared.sessions.pacer;
-                chunk = pacer.chunk_bytes(sender.bytes_per_send(gathered, read_bytes));
+                chunk_bytes = pacer.chunk_bytes(sender.bytes_per_send(gathered_bytes, read_bytes));
                 let is_released = || shared.is_stopping() || is_urgent();
                 timed(&times.throttle, || {
-                    pacer.wait_for_rate_limit(chunk, backlog.continues || sent > 0, is_released)
+                    pacer.wait_for_rate_limit(
+                        chunk_bytes,
+                        backlog.continues || sent > 0,
+                        is_released,
+                    )
                 });
             }
 
+            // The session may have closed since the last chunk.
             if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(range).is_err())
             {
                 return Err(BulkStreamEndReason::Closed { sent, len });
             }
 
-            let yields = !is_urgent() && !backlog.is_caught_up;
+            let should_yield = !is_urgent() && !backlog.is_caught_up;
             let reads = DiskReadLimits {
                 piece: whole_blocks(read_bytes),
-                gate: yields.then(|| shared.read_limiter()),
+                gate: should_yield.then(|| shared.read_limiter()),
                 times,
             };
             set_priority_reduction(
-                (yields && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
+                (should_yield && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
             );
 
-            let outcome = if chunk < block || unreadable {
+            let outcome = if chunk_bytes < block_bytes || unreadable {
                 timed(&times.disk, || {
-                    send_partial_block(file, block, from, chunk, unreadable, stream)
+                    send_partial_block(file, block_bytes, from, chunk_bytes, unreadable, stream)
                 })
             } else {
-                let chunk = whole_blocks(chunk);
-                sender.send(file, from, chunk, chunk < left, stream, &reads)
+                let chunk_bytes = whole_blocks(chunk_bytes);
+                sender.send(
+                    file,
+                    from,
+                    chunk_bytes,
+                    chunk_bytes < bytes_left,
+                    stream,
+                    &reads,
+                )
             };
-            let n = outcome.map_err(|error| {
+            let sent_now = outcome.map_err(|error| {
                 if matches!(error, RangeSendError::Read(_)) {
                     tracing::warn!(%error, path = %opened.path.display(), at = from, "a range broke off");
                 }
                 BulkStreamEndReason::Interrupted { sent, len, error }
             })? as u64;
 
-            sent += n;
-            shared.sent_bytes.fetch_add(n, Ordering::Relaxed);
+            sent += sent_now;
+            shared.sent_bytes.fetch_add(sent_now, Ordering::Relaxed);
         }
         Ok(())
     }

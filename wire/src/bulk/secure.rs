@@ -109,27 +109,29 @@ impl BulkTls {
     /// Returns the channel, and whether the caller authenticated as a node.
     async fn admit(&self, socket: tokio::net::TcpStream) -> io::Result<(BulkConnection, bool)> {
         socket.set_nodelay(true)?;
-        let mut first = [0; 2];
-        let got = socket.peek(&mut first).await?;
+        let mut first_bytes = [0; 2];
+        let peeked_len = socket.peek(&mut first_bytes).await?;
         // A request never begins with the first byte of a handshake.
-        let proves = is_hello(&first[..got]).unwrap_or(true);
+        let is_tls = is_hello(&first_bytes[..peeked_len]).unwrap_or(true);
 
-        let (socket, session) = if proves {
+        let (socket, session) = if is_tls {
             let mut stream = Stream::accept(&self.tls, socket.compat())
                 .await
                 .map_err(|(error, _)| error)?;
-            let mut theirs = [0];
+            let mut peer_choice = [0];
             if !matches!(stream.peer(), Some(Principal::Node(_))) {
                 return Err(io::Error::other("no certificate of a node"));
             }
 
-            stream.read_exact(&mut theirs).await?;
+            // Each side sends one byte: 1 if it wants encryption. If neither does, clear text
+            // follows.
+            stream.read_exact(&mut peer_choice).await?;
             stream.write_all(&[self.encrypts.into()]).await?;
             stream.flush().await?;
             let (socket, session) = stream.into_socket_and_session();
             (
                 socket.into_inner(),
-                session.filter(|_| self.encrypts || theirs != [0]),
+                session.filter(|_| self.encrypts || peer_choice != [0]),
             )
         } else if self.tls.mode == TlsMode::Required {
             return Err(io::Error::other("TLS is required"));
@@ -143,7 +145,7 @@ impl BulkTls {
             session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
             channel.session = Some(RefCell::new(session));
         }
-        Ok((channel, proves))
+        Ok((channel, is_tls))
     }
 
     /// Accepts and authenticates bulk connections on this thread until `stopping` returns true.
@@ -162,7 +164,7 @@ impl BulkTls {
                 let listener = tokio::net::TcpListener::from_std(listener.try_clone()?)?;
                 let mut handshakes = VecDeque::<tokio::task::JoinHandle<()>>::new();
                 while !stopping() {
-                    let Ok((socket, from)) = listener.accept().await else {
+                    let Ok((socket, peer_addr)) = listener.accept().await else {
                         tokio::time::sleep(Duration::from_millis(limits::BULK_ACCEPT_PAUSE_MS))
                             .await;
                         continue;
@@ -179,20 +181,16 @@ impl BulkTls {
                     let start = start.clone();
                     let on_unauthenticated = on_unauthenticated.clone();
                     handshakes.push_back(tokio::spawn(async move {
-                        match tokio::time::timeout(
-                            Duration::from_millis(limits::CONNECT_DEADLINE_MS),
-                            security.admit(socket),
-                        )
-                        .await
-                        {
-                            Ok(Ok((channel, proved))) => {
-                                if !proved {
-                                    on_unauthenticated(from, None);
+                        let deadline = Duration::from_millis(limits::CONNECT_DEADLINE_MS);
+                        match tokio::time::timeout(deadline, security.admit(socket)).await {
+                            Ok(Ok((channel, is_authenticated))) => {
+                                if !is_authenticated {
+                                    on_unauthenticated(peer_addr, None);
                                 }
                                 start(channel);
                             }
-                            Ok(Err(error)) => on_unauthenticated(from, Some(error)),
-                            Err(_) => {}
+                            Ok(Err(error)) => on_unauthenticated(peer_addr, Some(error)),
+                            Err(_timed_out) => {}
                         }
                     }));
                 }

@@ -62,23 +62,29 @@ pub(super) struct SplicePipePool {
 }
 
 impl SplicePipePool {
+    /// A pipe from the pool, or a new one that is as large as the user's limit allows, up to a
+    /// chunk.
     pub(super) fn take(&self) -> io::Result<SplicePipe> {
         if let Some(pipe) = self.lock().pop() {
             return Ok(pipe);
         }
 
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-        let mut want = limits::BULK_CHUNK_BYTES;
+        let mut wanted_size = limits::BULK_CHUNK_BYTES;
         let capacity = loop {
-            let size = i32::try_from(want).expect("a chunk fits in 31 bits");
+            let size = i32::try_from(wanted_size).expect("a chunk fits in 31 bits");
             match fcntl(&write, FcntlArg::F_SETPIPE_SZ(size)) {
-                Ok(got) => break usize::try_from(got).unwrap_or(want).min(want),
-                Err(_) if want > limits::PIPE_MIN_BYTES => want /= 2,
+                Ok(actual_size) => {
+                    break usize::try_from(actual_size)
+                        .unwrap_or(wanted_size)
+                        .min(wanted_size);
+                }
+                Err(_) if wanted_size > limits::PIPE_MIN_BYTES => wanted_size /= 2,
                 // Keep the default pipe size, which is at least two pages even beyond the user's
                 // limit.
                 Err(_) => {
-                    let got = fcntl(&write, FcntlArg::F_GETPIPE_SZ)?;
-                    break usize::try_from(got).unwrap_or(limits::PIPE_MIN_BYTES);
+                    let actual_size = fcntl(&write, FcntlArg::F_GETPIPE_SZ)?;
+                    break usize::try_from(actual_size).unwrap_or(limits::PIPE_MIN_BYTES);
                 }
             }
         };
@@ -201,26 +207,26 @@ impl DiskReadLimits<'_> {
         len: usize,
         mut read: impl FnMut(usize, usize) -> io::Result<usize>,
     ) -> io::Result<usize> {
-        let first = self.piece.min(len);
-        let acquire = || self.gate.map(|(gate, stop)| gate.acquire(first, stop));
+        let first_len = self.piece.min(len);
+        let acquire = || self.gate.map(|(gate, stop)| gate.acquire(first_len, stop));
         let permit = timed(&self.times.throttle, acquire);
 
-        let mut all = 0;
-        while all < len {
-            let wanted = self.piece.min(len - all);
-            let got = timed(&self.times.disk, || match &permit {
-                Some(permit) => permit.run_read(|| read(all, wanted)),
-                None => read(all, wanted),
+        let mut total = 0;
+        while total < len {
+            let piece_len = self.piece.min(len - total);
+            let read_len = timed(&self.times.disk, || match &permit {
+                Some(permit) => permit.run_read(|| read(total, piece_len)),
+                None => read(total, piece_len),
             })?;
-            all += got;
-            if got < wanted {
+            total += read_len;
+            if read_len < piece_len {
                 break;
             }
         }
 
-        match all {
+        match total {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            all => Ok(all),
+            total => Ok(total),
         }
     }
 }
@@ -273,20 +279,23 @@ impl FileRangeSender {
         let len = len.min(self.max_chunk_bytes());
         match self {
             Self::Splice(pipe) => {
-                let got = fill(pipe, file, from, len, reads).map_err(RangeSendError::Read)?;
-                empty(pipe, got, more, &socket.socket).map_err(RangeSendError::Socket)?;
-                Ok(got)
+                let read_len = fill(pipe, file, from, len, reads).map_err(RangeSendError::Read)?;
+                empty(pipe, read_len, more, &socket.socket).map_err(RangeSendError::Socket)?;
+                Ok(read_len)
             }
             Self::Pread(buf) => {
                 let bytes = &mut buf.bytes()[..len];
-                let read = |at: usize, piece: usize| {
-                    retry(|| file.read_at(&mut bytes[at..at + piece], from + at as u64))
+                let read = |start: usize, piece_len: usize| {
+                    retry(|| {
+                        file.read_at(&mut bytes[start..start + piece_len], from + start as u64)
+                    })
                 };
-                let got = reads.each(len, read).map_err(RangeSendError::Read)?;
-                let mut out = socket;
-                out.write_all(&bytes[..got])
+                let read_len = reads.each(len, read).map_err(RangeSendError::Read)?;
+                let mut writer = socket;
+                writer
+                    .write_all(&bytes[..read_len])
                     .map_err(RangeSendError::Socket)?;
-                Ok(got)
+                Ok(read_len)
             }
         }
     }
@@ -317,14 +326,14 @@ pub(super) fn send_partial_block(
 
     let mut page = Page([0; _]);
     let skip = (from % block as u64) as usize;
-    let got = retry(|| file.read_at(&mut page.0[..block], from - skip as u64));
-    let got = if or_zeros {
-        page.0[got.unwrap_or(0)..].fill(0);
+    let read_len = retry(|| file.read_at(&mut page.0[..block], from - skip as u64));
+    let read_len = if or_zeros {
+        page.0[read_len.unwrap_or(0)..].fill(0);
         block
     } else {
-        got.map_err(RangeSendError::Read)?
+        read_len.map_err(RangeSendError::Read)?
     };
-    let end = got.min(skip + len);
+    let end = read_len.min(skip + len);
     if end <= skip {
         return Err(RangeSendError::Read(io::ErrorKind::UnexpectedEof.into()));
     }
@@ -399,8 +408,8 @@ pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()>
         let file = open_direct(&path)?;
 
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0))?;
-        let out = TcpStream::connect(listener.local_addr()?)?;
-        let (mut inward, _) = listener.accept()?;
+        let sending_end = TcpStream::connect(listener.local_addr()?)?;
+        let (mut receiving_end, _) = listener.accept()?;
         let pipe = pipes.take()?;
 
         let reads = DiskReadLimits {
@@ -409,14 +418,14 @@ pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()>
             times: &SendTimes::default(),
         };
         for (from, more) in [(0, true), (4096, false)] {
-            let got = fill(&pipe, &file, from, 4096, &reads)?;
-            empty(&pipe, got, more, &out)?;
+            let read_len = fill(&pipe, &file, from, 4096, &reads)?;
+            empty(&pipe, read_len, more, &sending_end)?;
         }
-        drop(out);
+        drop(sending_end);
 
-        let mut arrived = Vec::new();
-        inward.read_to_end(&mut arrived)?;
-        if arrived != bytes {
+        let mut received = Vec::new();
+        receiving_end.read_to_end(&mut received)?;
+        if received != bytes {
             return Err(io::Error::other("spliced bytes differ from the file's"));
         }
         pipes.put(pipe);

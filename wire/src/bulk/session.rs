@@ -58,6 +58,7 @@ impl Session {
         }
     }
 
+    /// Finds a position that counts from the start of the segment `first`, through the later ones.
     fn locate(&self, first: SegmentId, mut position: u64) -> Result<LogPosition, BulkStatus> {
         if !self.segments.contains_key(&first) {
             return Err(BulkStatus::NoSegment);
@@ -74,13 +75,14 @@ impl Session {
                 });
             }
 
-            let next_at = file
+            let next_start = file
                 .durable_len
                 .next_multiple_of(limits::BULK_BLOCK_MAX_BYTES as u64);
-            match position.checked_sub(next_at) {
+            match position.checked_sub(next_start) {
+                // The last segment may still grow, so no gap follows it yet.
                 _ if files.peek().is_none() => {}
                 Some(beyond) => position = beyond,
-                None => return Ok(LogPosition::Gap(next_at - position)),
+                None => return Ok(LogPosition::Gap(next_start - position)),
             }
         }
         Ok(LogPosition::Unwritten)
@@ -208,14 +210,14 @@ impl SessionTable {
             return false;
         };
 
-        let before = std::mem::take(&mut session.segments);
+        let old_segments = std::mem::take(&mut session.segments);
         for (id, path, durable_len) in segments {
-            let known = before.get(&id).map_or(0, |file| file.durable_len);
+            let old_len = old_segments.get(&id).map_or(0, |file| file.durable_len);
             session.segments.insert(
                 id,
                 PublishedFile {
                     path: Arc::new(path),
-                    durable_len: durable_len.max(known),
+                    durable_len: durable_len.max(old_len),
                 },
             );
         }

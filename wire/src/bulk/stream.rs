@@ -213,17 +213,19 @@ impl BulkStream {
         if self.pending.len() >= limits::BULK_PIPELINE {
             return Err(BulkError::PipelineFull);
         }
+
         let (bytes, crc) = request.encode_as(kind);
+        // The stream stays broken if this future is dropped in the middle of the write.
         self.broken = true;
         let stream = &mut self.reader.stream;
-        let sent = async {
+        let write = async {
             stream.write_all(&bytes).await?;
             stream.flush().await
         };
-        let sent = sent.await;
+        let result = write.await;
         self.broken = false;
-        self.is_send_broken = sent.is_err();
-        sent.map_err(|error| BulkError::Interrupted {
+        self.is_send_broken = result.is_err();
+        result.map_err(|error| BulkError::Interrupted {
             request,
             received: 0,
             message: error.to_string(),
@@ -330,13 +332,14 @@ impl BulkStream {
             .filter(|piece| buf.len() as u64 <= piece.len);
         let mut piece = piece.expect("the announced piece holds these bytes");
 
+        // The stream stays broken if a read fails, or this future is dropped.
         self.broken = true;
         let filled = fill(&mut self.reader, buf).await;
-        filled.map_err(|(got, message)| head.interrupted(got, message))?;
-        let got = buf.len() as u64;
-        piece.from += got;
-        piece.len -= got;
-        head.received += got;
+        filled.map_err(|(read_len, message)| head.interrupted(read_len, message))?;
+        let read_len = buf.len() as u64;
+        piece.from += read_len;
+        piece.len -= read_len;
+        head.received += read_len;
 
         let mut times = None;
         if piece.len > 0 {
@@ -417,6 +420,8 @@ impl PendingRange {
         }
     }
 
+    /// The piece that a response announces. Only a request for pieces is told its segment, in bytes
+    /// that follow the header.
     async fn read_place(
         &self,
         reader: &mut LowWaterReader,

@@ -116,12 +116,12 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     let mut params = request.get();
     params.set_topic(topic);
     params.set_hops(hops);
-    params.set_partition(partition.map_or(-1, |p| i32::try_from(p.0).unwrap_or(i32::MAX)));
+    params.set_partition(partition.map_or(-1, |index| i32::try_from(index.0).unwrap_or(i32::MAX)));
     write_records(params.init_records(list_len(count)), records);
 
-    call_on(runtime, deadline, request.send(), |r| {
-        check(r.has_error(), r.get_error())?;
-        let results = r.get_results()?;
+    call_on(runtime, deadline, request.send(), |response| {
+        check(response.has_error(), response.get_error())?;
+        let results = response.get_results()?;
         if results.len() as usize != count {
             return Err(WireError::Protocol {
                 message: format!(
@@ -225,7 +225,7 @@ pub(super) async fn consume_for<R: Runtime>(
     addr: &Rc<str>,
     deadline: Duration,
     topic: &str,
-    ask: ConsumeRequest,
+    options: ConsumeRequest,
     purpose: Purpose<'_>,
 ) -> Result<ConsumeResponse, WireError> {
     let mut request = node.consume_request();
@@ -241,26 +241,26 @@ pub(super) async fn consume_for<R: Runtime>(
         }
     };
     params.set_topic(topic);
-    params.set_max_records(ask.max_records);
-    params.set_max_bytes(ask.max_bytes);
-    params.set_wait_ms(ask.wait_ms);
-    params.set_visibility_ms(ask.visibility_ms);
-    params.set_local_only(ask.local_only);
+    params.set_max_records(options.max_records);
+    params.set_max_bytes(options.max_bytes);
+    params.set_wait_ms(options.wait_ms);
+    params.set_visibility_ms(options.visibility_ms);
+    params.set_local_only(options.local_only);
     params.set_consumer(super::name::consumer_name());
     if !acks.is_empty() {
         write_leases(params.init_acks(list_len(acks.len())), acks);
     }
 
-    let deadline = deadline + Duration::from_millis(ask.wait_ms.into());
-    call_on(runtime, deadline, request.send(), |r| {
-        check(r.has_error(), r.get_error())?;
-        let mut alone = false;
+    let deadline = deadline + Duration::from_millis(options.wait_ms.into());
+    call_on(runtime, deadline, request.send(), |response| {
+        check(response.has_error(), response.get_error())?;
+        let mut runs_alone = false;
 
-        let records = r
+        let records = response
             .get_records()?
             .iter()
             .map(|delivery| {
-                alone |= delivery.get_alone();
+                runs_alone |= delivery.get_alone();
                 let lease = delivery.get_lease()?;
                 Ok(Delivery {
                     lease: Lease {
@@ -276,13 +276,13 @@ pub(super) async fn consume_for<R: Runtime>(
             })
             .collect::<Result<_, WireError>>()?;
 
-        let acked = match r.has_acked() {
-            true => read_settled(r.get_acked()?, acks.len())?,
+        let acked = match response.has_acked() {
+            true => read_settled(response.get_acked()?, acks.len())?,
             false => Vec::new(),
         };
         Ok(ConsumeResponse {
             records,
-            alone,
+            alone: runs_alone,
             acked,
         })
     })
@@ -460,23 +460,23 @@ pub(super) async fn replay_or_peek<R: Runtime>(
     node: &node::Client,
     deadline: Duration,
     topic: &str,
-    ask: ReplayRequest,
+    query: ReplayRequest,
     waiting_only: bool,
 ) -> Result<ReplayBatch<FullRecord>, WireError> {
     let mut request = node.replay_request();
     let mut params = request.get();
     params.set_waiting_only(waiting_only);
     params.set_topic(topic);
-    params.set_partition(ask.partition.0);
-    params.set_from(ask.from.0);
-    params.set_to(ask.to.0);
-    params.set_from_time_ms(ask.from_time.0);
-    params.set_max_records(ask.max_records);
-    params.set_max_bytes(ask.max_bytes);
+    params.set_partition(query.partition.0);
+    params.set_from(query.from.0);
+    params.set_to(query.to.0);
+    params.set_from_time_ms(query.from_time.0);
+    params.set_max_records(query.max_records);
+    params.set_max_bytes(query.max_bytes);
 
-    call_on(runtime, deadline, request.send(), |r| {
-        check(r.has_error(), r.get_error())?;
-        let records = r.get_records()?.iter().map(|replayed| {
+    call_on(runtime, deadline, request.send(), |response| {
+        check(response.has_error(), response.get_error())?;
+        let records = response.get_records()?.iter().map(|replayed| {
             Ok::<_, WireError>(Replayed {
                 offset: Offset(replayed.get_offset()),
                 record: read_full_record(replayed.get_record()?)?,
@@ -484,10 +484,10 @@ pub(super) async fn replay_or_peek<R: Runtime>(
         });
         Ok(ReplayBatch {
             records: records.collect::<Result<_, _>>()?,
-            next: Offset(r.get_next()),
-            start: Offset(r.get_start()),
-            hwm: Offset(r.get_hwm()),
-            skipped: r.get_skipped(),
+            next: Offset(response.get_next()),
+            start: Offset(response.get_start()),
+            hwm: Offset(response.get_hwm()),
+            skipped: response.get_skipped(),
         })
     })
     .await

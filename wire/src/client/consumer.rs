@@ -255,9 +255,12 @@ impl<R: Runtime> Consumer<R> {
     /// As [`Self::next`].
     pub async fn next_full(&mut self) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         self.shared.runs_alone.set(false);
-        if let Some((at, records)) = self.handed.take() {
+        if let Some((handed_at, record_count)) = self.handed.take() {
             let mut pace = self.shared.pace.get();
-            pace.record_processing_time(self.shared.now().saturating_duration_since(at), records);
+            pace.record_processing_time(
+                self.shared.now().saturating_duration_since(handed_at),
+                record_count,
+            );
             self.shared.pace.set(pace);
         }
 
@@ -267,9 +270,9 @@ impl<R: Runtime> Consumer<R> {
             }
 
             self.renew().await;
-            let next = self.shared.waiting.borrow_mut().pop_front();
+            let next_batch = self.shared.waiting.borrow_mut().pop_front();
             self.shared.changed.notify_waiters();
-            if let Some(batch) = next {
+            if let Some(batch) = next_batch {
                 self.shared.runs_alone.set(batch.alone);
                 self.handed = Some((self.shared.now(), batch.records.len()));
                 return Ok(batch.records);
@@ -295,17 +298,17 @@ impl<R: Runtime> Consumer<R> {
     async fn renew(&self) {
         let now = self.shared.now();
         let pace = self.shared.pace.get();
-        let most = self.shared.visibility();
+        let visibility = self.shared.visibility();
         let is_old = |batch: &Waiting| {
             let age = now.saturating_duration_since(batch.at);
             age + pace.estimated_processing_time(batch.records.len())
-                >= most / limits::CONSUMER_RENEW_PART
+                >= visibility / limits::CONSUMER_RENEW_PART
         };
 
         let leases: Vec<NodeLease> = {
             let waiting = self.shared.waiting.borrow();
-            let old = waiting.iter().filter(|batch| is_old(batch));
-            old.flat_map(|batch| held(&batch.records)).collect()
+            let old_batches = waiting.iter().filter(|batch| is_old(batch));
+            old_batches.flat_map(|batch| held(&batch.records)).collect()
         };
         if leases.is_empty() {
             return;
@@ -313,26 +316,26 @@ impl<R: Runtime> Consumer<R> {
 
         let visibility_ms = self.shared.visibility_ms();
         let extend = SettleAction::Settle(Settle::Extend { visibility_ms });
-        let settled = settle_all(&self.shared, &leases, extend).await;
-        let lost: HashSet<Lease> = leases
+        let outcomes = settle_all(&self.shared, &leases, extend).await;
+        let lost_leases: HashSet<Lease> = leases
             .iter()
-            .zip(settled)
-            .filter_map(|((_, lease), settled)| (settled != Settled::Done).then_some(*lease))
+            .zip(outcomes)
+            .filter_map(|((_, lease), outcome)| (outcome != Settled::Done).then_some(*lease))
             .collect();
-        let asked: HashSet<Lease> = leases.iter().map(|(_, lease)| *lease).collect();
+        let sent_leases: HashSet<Lease> = leases.iter().map(|(_, lease)| *lease).collect();
 
         let mut waiting = self.shared.waiting.borrow_mut();
         // Skip batches that arrived during the call that extended the prefetched leases.
-        let was_asked = |batch: &Waiting| {
+        let was_sent = |batch: &Waiting| {
             batch
                 .records
                 .iter()
-                .any(|delivery| asked.contains(&delivery.lease))
+                .any(|delivery| sent_leases.contains(&delivery.lease))
         };
-        for batch in waiting.iter_mut().filter(|batch| was_asked(batch)) {
+        for batch in waiting.iter_mut().filter(|batch| was_sent(batch)) {
             batch
                 .records
-                .retain(|delivery| !lost.contains(&delivery.lease));
+                .retain(|delivery| !lost_leases.contains(&delivery.lease));
             batch.at = now;
         }
         waiting.retain(|batch| !batch.records.is_empty());
@@ -391,23 +394,23 @@ impl<R: Runtime> Consumer<R> {
     async fn try_settle<T>(
         &self,
         deliveries: &[Delivery<T>],
-        how: SettleAction,
+        action: SettleAction,
     ) -> Result<Vec<Settled>, WireError> {
         let locator = &self.shared.locator;
-        let mut all = Vec::new();
+        let mut outcomes = Vec::new();
 
-        for part in deliveries.chunks(limits::BATCH_MAX_RECORDS) {
-            let leases = Vec::from_iter(part.iter().map(|delivery| delivery.lease));
-            let asked = locator.client().settle_with_background_retry(
+        for chunk in deliveries.chunks(limits::BATCH_MAX_RECORDS) {
+            let leases = Vec::from_iter(chunk.iter().map(|delivery| delivery.lease));
+            let call = locator.client().settle_with_background_retry(
                 locator.topic(),
                 &leases,
-                how.clone(),
+                action.clone(),
                 self.shared.patience(),
             );
 
-            match asked.await {
+            match call.await {
                 Err(error) if error.is_transient() => {
-                    all.extend(part.iter().map(|_| Settled::Unknown))
+                    outcomes.extend(chunk.iter().map(|_| Settled::Unknown))
                 }
                 results => {
                     for result in results? {
@@ -415,12 +418,12 @@ impl<R: Runtime> Consumer<R> {
                         if outcome == Settled::Unknown && !is_retryable(&result) {
                             result?;
                         }
-                        all.push(outcome);
+                        outcomes.push(outcome);
                     }
                 }
             }
         }
-        Ok(all)
+        Ok(outcomes)
     }
 
     /// Keeps records invisible to others for `visibility_ms` from now.
@@ -457,13 +460,15 @@ fn held<T>(deliveries: &[Delivery<T>]) -> Vec<NodeLease> {
     held.collect()
 }
 
+/// Settles leases at the nodes that granted them, concurrently. The outcomes are in the order of
+/// the leases.
 async fn settle_all<R: Runtime>(
     shared: &Shared<R>,
-    held: &[NodeLease],
-    how: SettleAction,
+    node_leases: &[NodeLease],
+    action: SettleAction,
 ) -> Vec<Settled> {
     let mut by_node: HashMap<&Rc<str>, Vec<usize>> = HashMap::new();
-    for (index, (node, _)) in held.iter().enumerate() {
+    for (index, (node, _)) in node_leases.iter().enumerate() {
         by_node.entry(node).or_default().push(index);
     }
 
@@ -474,42 +479,44 @@ async fn settle_all<R: Runtime>(
             .collect();
         parts.into_iter().map(move |part| (node, part))
     });
-    let how = &how;
+    let action = &action;
     let calls = calls.map(|(node, indexes)| async move {
-        let leases: Vec<Lease> = indexes.iter().map(|i| held[*i].1).collect();
-        (indexes, settle_at(shared, node, &leases, how).await)
+        let leases: Vec<Lease> = indexes.iter().map(|index| node_leases[*index].1).collect();
+        (indexes, settle_at(shared, node, &leases, action).await)
     });
 
-    let mut out = vec![Settled::Unknown; held.len()];
+    let mut outcomes = vec![Settled::Unknown; node_leases.len()];
     for (indexes, settled) in join_all(calls).await {
         for (index, outcome) in indexes.into_iter().zip(settled) {
-            out[index] = outcome;
+            outcomes[index] = outcome;
         }
     }
-    out
+    outcomes
 }
 
+/// Settles leases at one node, and through any node those that need another try.
 async fn settle_at<R: Runtime>(
     shared: &Shared<R>,
     addr: &Rc<str>,
     leases: &[Lease],
-    how: &SettleAction,
+    action: &SettleAction,
 ) -> Vec<Settled> {
     let client = shared.locator.client();
     let topic = shared.locator.topic();
-    let direct = async {
+    let direct_call = async {
         let node = client.pool().node(addr).await?;
-        let time = client.options().attempt;
-        how.send_to_node(client.runtime(), &node, time, topic, leases)
+        let timeout = client.options().attempt;
+        action
+            .send_to_node(client.runtime(), &node, timeout, topic, leases)
             .await
     };
 
-    let (mut out, open): (_, Vec<usize>) = match direct.await {
+    let (mut outcomes, retry_indexes): (_, Vec<usize>) = match direct_call.await {
         Ok(results) => {
-            let open = (0..leases.len())
-                .filter(|at| is_retryable(&results[*at]))
+            let retry_indexes = (0..leases.len())
+                .filter(|index| is_retryable(&results[*index]))
                 .collect();
-            (results.into_iter().map(settled).collect(), open)
+            (results.into_iter().map(settled).collect(), retry_indexes)
         }
         Err(error) => {
             if error.connection_lost() {
@@ -522,17 +529,17 @@ async fn settle_at<R: Runtime>(
         }
     };
 
-    if !open.is_empty() {
+    if !retry_indexes.is_empty() {
         shared.locator.mark_stale();
-        let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
+        let retry_leases: Vec<Lease> = retry_indexes.iter().map(|index| leases[*index]).collect();
         let results = client
-            .settle_with_background_retry(topic, &again, how.clone(), shared.patience())
+            .settle_with_background_retry(topic, &retry_leases, action.clone(), shared.patience())
             .await;
-        for (at, result) in open.into_iter().zip(results.unwrap_or_default()) {
-            out[at] = settled(result);
+        for (index, result) in retry_indexes.into_iter().zip(results.unwrap_or_default()) {
+            outcomes[index] = settled(result);
         }
     }
-    out
+    outcomes
 }
 
 fn settled(result: Result<(), crate::error::WireFault>) -> Settled {

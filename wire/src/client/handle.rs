@@ -189,6 +189,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
+    /// Calls one node after another until a call succeeds, an error is final, or `deadline` has
+    /// passed.
     pub(super) async fn call_with_failover<T>(
         &self,
         kind: CallIdempotency,
@@ -196,30 +198,30 @@ impl<R: Runtime> Client<R> {
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
         let until = Instant::now() + deadline;
-        let mut elsewhere: Option<Rc<str>> = None;
-        let mut tried = 0usize;
-        let mut last: Option<WireError> = None;
+        let mut redirect: Option<Rc<str>> = None;
+        let mut nodes_tried = 0usize;
+        let mut last_error: Option<WireError> = None;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let least = Duration::from_millis(limits::CLIENT_LEAST_ATTEMPT_MS);
-            if left.is_zero() || (left < least && last.is_some()) {
-                return Err(last.unwrap_or_else(|| WireError::timeout(deadline)));
+            let time_left = until.saturating_duration_since(Instant::now());
+            let min_attempt = Duration::from_millis(limits::CLIENT_LEAST_ATTEMPT_MS);
+            if time_left.is_zero() || (time_left < min_attempt && last_error.is_some()) {
+                return Err(last_error.unwrap_or_else(|| WireError::timeout(deadline)));
             }
 
-            let (addr, is_in_turn) = match elsewhere.take() {
+            let (addr, is_in_turn) = match redirect.take() {
                 Some(addr) => (addr, false),
-                None => (self.nth(tried)?, true),
+                None => (self.nth(nodes_tried)?, true),
             };
-            let time = match kind {
-                CallIdempotency::Query => left.min(self.inner.options.attempt),
-                CallIdempotency::Command => left,
+            let timeout = match kind {
+                CallIdempotency::Query => time_left.min(self.inner.options.attempt),
+                CallIdempotency::Command => time_left,
             };
 
-            let error = match self.attempt(&addr, time, &op).await {
+            let error = match self.attempt(&addr, timeout, &op).await {
                 Ok(value) => {
                     // Switch the preferred node only after a failover, or a finished long poll
                     // would switch back to a node that other calls have abandoned.
-                    if is_in_turn && tried > 0 {
+                    if is_in_turn && nodes_tried > 0 {
                         self.known_nodes().set_preferred_address(&addr);
                     }
                     self.spawn_member_list_refresh();
@@ -228,34 +230,35 @@ impl<R: Runtime> Client<R> {
                 Err(error) => error,
             };
 
-            let again = error.is_transient()
+            let may_retry = error.is_transient()
                 && !self.pool().is_closed()
                 && (kind == CallIdempotency::Query || !error.outcome_unknown())
                 && error.code() != Some(ErrorCode::Refused);
-            if !again {
+            if !may_retry {
                 return Err(whole(error, until, deadline));
             }
 
+            // Follow a fault that names another node, but not twice in a row.
             if let Some(fault) = error.fault()
                 && !fault.node.is_empty()
                 && *fault.node != *addr
                 && is_in_turn
             {
-                elsewhere = Some(Rc::from(fault.node.as_str()));
+                redirect = Some(Rc::from(fault.node.as_str()));
             } else {
-                tried += usize::from(is_in_turn);
-                self.pause(tried, &error, until).await;
+                nodes_tried += usize::from(is_in_turn);
+                self.pause(nodes_tried, &error, until).await;
             }
 
-            last = Some(match (error, last) {
+            last_error = Some(match (error, last_error) {
                 // Keep the earlier error, which is more informative than a timeout.
-                (WireError::Timeout { .. }, Some(told)) => told,
+                (WireError::Timeout { .. }, Some(earlier_error)) => earlier_error,
                 // Behind a proxy, members' advertised addresses are always unreachable, so keep the
                 // earlier error.
-                (WireError::Connect { .. }, Some(told))
+                (WireError::Connect { .. }, Some(earlier_error))
                     if !self.known_nodes().is_bootstrap_address(&addr) =>
                 {
-                    told
+                    earlier_error
                 }
                 (error, _) => whole(error, until, deadline),
             });

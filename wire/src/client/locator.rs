@@ -172,7 +172,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         }
 
         // Check again under the lock: another task may have looked the owners up meanwhile.
-        let _one = self.asking.lock().await;
+        let _lookup_guard = self.asking.lock().await;
         if !self.due() {
             return Ok(self.cached_routing_table());
         }
@@ -182,7 +182,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         state.asked = Some(Instant::now());
         let view = result?;
 
-        let alive: HashMap<&str, &str> = view
+        let live_addresses: HashMap<&str, &str> = view
             .nodes
             .iter()
             .filter(|node| node.status != "dead" && !node.addr.is_empty())
@@ -202,9 +202,13 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         };
 
         for partition in &view.topic.partitions {
-            let owner = alive.get(partition.owner.as_str()).map(|addr| {
-                let known = placement.distinct.iter().find(|known| ***known == **addr);
-                let owner = known.cloned().unwrap_or_else(|| Rc::from(*addr));
+            let owner = live_addresses.get(partition.owner.as_str()).map(|addr| {
+                // Partitions of one owner share its address.
+                let existing = placement
+                    .distinct
+                    .iter()
+                    .find(|existing| ***existing == **addr);
+                let owner = existing.cloned().unwrap_or_else(|| Rc::from(*addr));
                 if !placement.distinct.contains(&owner) {
                     placement.distinct.push(owner.clone());
                 }

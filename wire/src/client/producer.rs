@@ -220,8 +220,8 @@ impl<R: Runtime> Producer<R> {
         // An empty record costs memory too.
         let cost = (bytes + limits::RECORD_COST_BYTES).min(shared.options.pending_bytes);
         let cost = u32::try_from(cost).expect("clamped to what fits");
-        let room = shared.room.clone().acquire_many_owned(cost).await;
-        let room = room.expect("the semaphore is never closed");
+        let memory_permit = shared.room.clone().acquire_many_owned(cost).await;
+        let memory_permit = memory_permit.expect("the semaphore is never closed");
 
         // Wait for a lookup while no owner is known, as for the first record, or a dead one is.
         let mut placement = shared.locator.cached_routing_table();
@@ -232,13 +232,13 @@ impl<R: Runtime> Producer<R> {
         }
 
         let key = record.as_ref().routing_key();
-        let home = key.and_then(|key| placement.partition_of_key(key));
+        let key_partition = key.and_then(|key| placement.partition_of_key(key));
         let route = |owner: Option<Rc<str>>| Route {
             owner,
             partition,
             is_serial: false,
         };
-        let route = match (partition.or(home), key) {
+        let route = match (partition.or(key_partition), key) {
             // The owner is looked up per batch, so that a partition's records stay in one send
             // queue when the partition moves.
             (Some(index), _) if placement.is_ordered => {
@@ -249,6 +249,8 @@ impl<R: Runtime> Producer<R> {
                 }
             }
             (Some(index), _) => route(placement.owner_of_partition(index).cloned()),
+            // Until the partitions are known, keyed records go one batch at a time, in case the
+            // topic is ordered.
             (None, Some(_)) => BLIND,
             (None, None) => route(self.unkeyed(bytes)),
         };
@@ -258,7 +260,7 @@ impl<R: Runtime> Producer<R> {
         let pending = PendingRecord {
             record,
             done,
-            _room: room,
+            _room: memory_permit,
         };
         self.enqueue(route, pending, bytes);
         Ok(Receipt(receipt, PhantomData))
@@ -351,7 +353,8 @@ impl Drop for Countdown<'_> {
 async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
     let runtime = shared.locator.client().runtime().clone();
     loop {
-        let full = {
+        // `None` if the batch is to be sent at once.
+        let full_signal = {
             let mut queues = shared.queues.borrow_mut();
             let Some(queue) = queues.get(&route) else {
                 return;
@@ -367,16 +370,16 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             (!is_full).then(|| queue.full.clone())
         };
 
-        if full.is_some() && shared.options.linger.is_zero() {
+        if full_signal.is_some() && shared.options.linger.is_zero() {
             others_first().await;
-        } else if let Some(full) = full {
+        } else if let Some(full_signal) = full_signal {
             let linger = runtime.sleep(shared.options.linger);
-            let _ = select(pin!(full.notified()), linger).await;
+            let _ = select(pin!(full_signal.notified()), linger).await;
         }
 
         // The batch keeps growing while it waits for an in-flight permit.
-        let flight = shared.flights.clone().acquire_owned().await;
-        let flight = flight.expect("the semaphore is never closed");
+        let flight_permit = shared.flights.clone().acquire_owned().await;
+        let flight_permit = flight_permit.expect("the semaphore is never closed");
         let records = take_batch(&shared, &route);
         if records.is_empty() {
             continue;
@@ -396,15 +399,15 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             partition: route.partition,
         };
 
-        let of = shared.clone();
+        let producer = shared.clone();
         let task = async move {
             let report = |pending: PendingRecord, outcome| {
                 let _ = pending.done.send(outcome);
-                of.pending.set(of.pending.get() - 1);
+                producer.pending.set(producer.pending.get() - 1);
             };
-            send_batch_with_retries(&of.locator, &of.options, batch, report).await;
-            drop(flight);
-            of.settled.notify_waiters();
+            send_batch_with_retries(&producer.locator, &producer.options, batch, report).await;
+            drop(flight_permit);
+            producer.settled.notify_waiters();
         };
         if route.is_serial {
             task.await;

@@ -12,18 +12,18 @@ pub(super) fn check_settings_applied(
 ) -> Result<(), WireError> {
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
-    let got = &created.all_settings;
+    let applied = &created.all_settings;
 
-    if (wanted.ordered && !got.ordered)
-        || ![0, got.dedup_window_ms].contains(&wanted.dedup_window_ms)
-    {
+    let lacks_dedup_window =
+        wanted.dedup_window_ms != 0 && wanted.dedup_window_ms != applied.dedup_window_ms;
+    if (wanted.ordered && !applied.ordered) || lacks_dedup_window {
         return Err(left_out(
             "not ordered and without its dedup window: the node's release does not know those",
             "delete the topic, upgrade every member, and create it again",
         ));
     }
 
-    let later = |settings: &Settings| {
+    let newer_settings = |settings: &Settings| {
         (
             settings.quota_bytes,
             settings.delete_acked,
@@ -32,14 +32,16 @@ pub(super) fn check_settings_applied(
             settings.dedup_until_done,
         )
     };
-    if (has_backoff(wanted) && !has_backoff(got)) || later(wanted) != later(got) {
+    if (has_backoff(wanted) && !has_backoff(applied))
+        || newer_settings(wanted) != newer_settings(applied)
+    {
         return Err(left_out(
             "without its retry backoff or quota, delete_acked, feed_only, paused or dedup_until_done: the node's release does not know those",
             "upgrade every member, then alter the topic",
         ));
     }
 
-    if wanted.has_max_rate() && !got.has_max_rate() {
+    if wanted.has_max_rate() && !applied.has_max_rate() {
         return Err(left_out(
             "without its max_rate, so nothing limits its deliveries: the node's release does not know that",
             "upgrade every member to 0.16.0, then alter the topic",

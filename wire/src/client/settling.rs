@@ -55,29 +55,29 @@ impl SettleAction {
         &self,
         runtime: &R,
         node: &node::Client,
-        time: Duration,
+        timeout: Duration,
         topic: &str,
         leases: &[Lease],
     ) -> Result<Results, WireError> {
         match self {
-            Self::Settle(how) => calls::settle(runtime, node, time, topic, leases, *how).await,
+            Self::Settle(how) => calls::settle(runtime, node, timeout, topic, leases, *how).await,
             Self::Failed(delay_ms, reason) => {
                 calls::nack(
                     runtime,
                     node,
-                    time,
+                    timeout,
                     topic,
                     leases,
                     Some((*delay_ms, reason)),
                 )
                 .await
             }
-            Self::Unread => calls::nack(runtime, node, time, topic, leases, None).await,
+            Self::Unread => calls::nack(runtime, node, timeout, topic, leases, None).await,
             Self::Postponed(delay_ms) => {
-                calls::postpone(runtime, node, time, topic, leases, *delay_ms).await
+                calls::postpone(runtime, node, timeout, topic, leases, *delay_ms).await
             }
             Self::Rejected(reason) => {
-                calls::reject(runtime, node, time, topic, leases, reason).await
+                calls::reject(runtime, node, timeout, topic, leases, reason).await
             }
         }
     }
@@ -177,6 +177,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
+    /// Settles leases, and goes on in the background with those that need another try.
     pub(super) async fn settle_with_background_retry(
         &self,
         topic: &str,
@@ -184,8 +185,9 @@ impl<R: Runtime> Client<R> {
         verdict: SettleAction,
         patience: Duration,
     ) -> Result<Results, WireError> {
-        let repeating = self.background_settle_retry_count();
-        let patience = if repeating.get() == 0 {
+        let background_retries = self.background_settle_retry_count();
+        // While earlier calls are still retried in the background, this one does not wait again.
+        let patience = if background_retries.get() == 0 {
             patience
         } else {
             Duration::ZERO
@@ -195,7 +197,7 @@ impl<R: Runtime> Client<R> {
             .settle_with_timeout(topic, leases, &verdict, patience)
             .await;
 
-        let open: Vec<Lease> = match &answer {
+        let unsettled: Vec<Lease> = match &answer {
             Ok(results) => leases
                 .iter()
                 .zip(results)
@@ -208,25 +210,29 @@ impl<R: Runtime> Client<R> {
 
         // A late extension would prolong a lease that its consumer has given up.
         let is_extend = matches!(verdict, SettleAction::Settle(Settle::Extend { .. }));
-        if !open.is_empty() && !is_extend && repeating.get() < limits::BACKGROUND_SETTLE_CALLS_MAX {
-            repeating.update(|count| count + 1);
+        if !unsettled.is_empty()
+            && !is_extend
+            && background_retries.get() < limits::BACKGROUND_SETTLE_CALLS_MAX
+        {
+            background_retries.update(|count| count + 1);
             let client = self.clone();
             let topic = topic.to_owned();
-            let repeat = async move {
+            let retry = async move {
                 let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
                 // If the background retries fail too, the records are redelivered.
                 let _ = client
-                    .settle_with_timeout(&topic, &open, &verdict, patience)
+                    .settle_with_timeout(&topic, &unsettled, &verdict, patience)
                     .await;
                 client
                     .background_settle_retry_count()
                     .update(|count| count - 1);
             };
-            self.runtime().spawn(repeat.boxed_local());
+            self.runtime().spawn(retry.boxed_local());
         }
         answer
     }
 
+    /// Settles leases, and repeats those with a transient failure until `patience` has run out.
     pub(super) async fn settle_with_timeout(
         &self,
         topic: &str,
@@ -234,26 +240,30 @@ impl<R: Runtime> Client<R> {
         verdict: &SettleAction,
         patience: Duration,
     ) -> Result<Results, WireError> {
-        let until = Instant::now() + patience;
-        let ask = async |leases: &[Lease]| {
+        let give_up_at = Instant::now() + patience;
+        let send = async |leases: &[Lease]| {
             let options = self.options();
-            let left = until.saturating_duration_since(Instant::now());
-            let deadline = left.max(options.attempt.min(options.deadline));
-            self.call_with_failover(CallIdempotency::Query, deadline, async |node, _, time| {
-                verdict
-                    .send_to_node(self.runtime(), &node, time, topic, leases)
-                    .await
-            })
+            let time_left = give_up_at.saturating_duration_since(Instant::now());
+            let deadline = time_left.max(options.attempt.min(options.deadline));
+            self.call_with_failover(
+                CallIdempotency::Query,
+                deadline,
+                async |node, _, timeout| {
+                    verdict
+                        .send_to_node(self.runtime(), &node, timeout, topic, leases)
+                        .await
+                },
+            )
             .await
         };
 
-        let mut results = ask(leases).await?;
+        let mut results = send(leases).await?;
         let mut pause = Duration::from_millis(limits::CLIENT_PAUSE_MS);
         loop {
-            let open: Vec<usize> = (0..leases.len())
-                .filter(|at| is_retryable(&results[*at]))
+            let retry_indexes: Vec<usize> = (0..leases.len())
+                .filter(|index| is_retryable(&results[*index]))
                 .collect();
-            if open.is_empty() || Instant::now() + pause >= until {
+            if retry_indexes.is_empty() || Instant::now() + pause >= give_up_at {
                 return Ok(results);
             }
 
@@ -263,9 +273,13 @@ impl<R: Runtime> Client<R> {
             self.prefer_next_node();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
 
-            let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
-            for (at, result) in open.into_iter().zip(ask(&again).await.unwrap_or_default()) {
-                results[at] = result;
+            let retry_leases: Vec<Lease> =
+                retry_indexes.iter().map(|index| leases[*index]).collect();
+            for (index, result) in retry_indexes
+                .into_iter()
+                .zip(send(&retry_leases).await.unwrap_or_default())
+            {
+                results[index] = result;
             }
         }
     }

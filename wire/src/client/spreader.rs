@@ -48,10 +48,18 @@ impl<R: Runtime> RoundRobinProducer<R> {
         if let Some(addr) = self.owner_for(records).await
             && let Some(node) = self.reach(&addr).await
         {
-            let time = client.options().deadline;
-            let all = records.iter().map(FullRecord::as_ref);
-            let sent =
-                calls::produce_with_hops(client.runtime(), &node, time, topic, all, None, 0).await;
+            let timeout = client.options().deadline;
+            let record_refs = records.iter().map(FullRecord::as_ref);
+            let response = calls::produce_with_hops(
+                client.runtime(),
+                &node,
+                timeout,
+                topic,
+                record_refs,
+                None,
+                0,
+            )
+            .await;
 
             let is_troubled = |outcomes: &Vec<_>| {
                 let mut faults = outcomes
@@ -59,15 +67,20 @@ impl<R: Runtime> RoundRobinProducer<R> {
                     .filter_map(|outcome| Result::as_ref(outcome).err());
                 faults.any(|fault: &crate::error::WireFault| code_is_transient(fault.code))
             };
-            if sent.as_ref().map_or(true, is_troubled) {
+            if response.as_ref().map_or(true, is_troubled) {
                 self.rest(&addr);
             }
-            if sent.as_ref().is_err_and(WireError::connection_lost) {
+            if response.as_ref().is_err_and(WireError::connection_lost) {
                 client.pool().failed(&addr);
             }
 
-            if sent.as_ref().err().is_none_or(WireError::outcome_unknown) {
-                return sent;
+            // The batch goes to another node only if this one certainly has not stored it.
+            if response
+                .as_ref()
+                .err()
+                .is_none_or(WireError::outcome_unknown)
+            {
+                return response;
             }
         }
 

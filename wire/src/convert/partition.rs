@@ -203,17 +203,17 @@ pub fn write_copy_manifest(mut builder: manifest::Builder<'_>, copy: &CopyManife
 /// their lengths cannot be added up.
 pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError> {
     let segments: Vec<SegmentState> = reader.get_segments()?.iter().map(read_segment).collect();
-    let ordered = segments
+    let is_ordered = segments
         .windows(2)
         .all(|pair| pair[0].id < pair[1].id && pair[0].end <= pair[1].id.base);
-    if !ordered || segments.iter().any(|s| s.end < s.id.base) {
+    if !is_ordered || segments.iter().any(|segment| segment.end < segment.id.base) {
         return Err(WireError::Protocol {
             message: "a manifest whose segments are not in offset order".into(),
         });
     }
 
-    let mut lens = segments.iter().map(|s| s.durable_len);
-    if lens.try_fold(0, u64::checked_add).is_none() {
+    let mut lengths = segments.iter().map(|segment| segment.durable_len);
+    if lengths.try_fold(0, u64::checked_add).is_none() {
         return Err(WireError::Protocol {
             message: "a manifest of more bytes than a number holds".into(),
         });
@@ -222,7 +222,7 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
     let acked = read_ranges(reader.get_acked()?, defaults::ACKED_AHEAD_MAX);
     let stored = segments
         .iter()
-        .map(|s| s.id)
+        .map(|segment| segment.id)
         .zip(reader.get_stored_ms()?.iter().map(WallMs))
         .collect();
     if !are_valid_acked_ranges(&acked, Offset(reader.get_hwm())) {
@@ -282,13 +282,14 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
         &manifest.acked,
     );
 
-    let stored = |segment: &SegmentState| {
-        let at = manifest
+    let store_time = |segment: &SegmentState| {
+        let position = manifest
             .stored
             .binary_search_by_key(&segment.id, |(id, _)| *id);
-        Some(manifest.stored[at.ok()?].1)
+        Some(manifest.stored[position.ok()?].1)
     };
-    let times: Vec<WallMs> = manifest.segments.iter().map_while(stored).collect();
+    // The times are matched to the segments by position, so they end at the first without one.
+    let times: Vec<WallMs> = manifest.segments.iter().map_while(store_time).collect();
     let mut list = builder.reborrow().init_stored_ms(list_len(times.len()));
     for (index, time) in (0u32..).zip(times) {
         list.set(index, time.0);

@@ -158,7 +158,7 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> {
-    let told = |value| (!reader.get_untold()).then_some(value);
+    let if_reported = |value| (!reader.get_untold()).then_some(value);
     Ok(MemberView {
         id: text(reader.get_id()?)?,
         addr: text(reader.get_addr()?)?,
@@ -172,9 +172,9 @@ pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> 
         outbound: reader.get_outbound(),
         shards: reader.get_shards(),
         version: text(reader.get_version()?)?,
-        disk_free_bytes: told(reader.get_disk_free_bytes()),
-        disk_used_bytes: told(reader.get_disk_used_bytes()),
-        undispatched: told(reader.get_undispatched()),
+        disk_free_bytes: if_reported(reader.get_disk_free_bytes()),
+        disk_used_bytes: if_reported(reader.get_disk_used_bytes()),
+        undispatched: if_reported(reader.get_undispatched()),
         held: text(reader.get_held()?)?,
         holds: Vec::from_iter(reader.get_holds()?.iter().map(|hold| DrainBlockerView {
             kind: hold.get_kind().unwrap_or(HoldKind::Other),

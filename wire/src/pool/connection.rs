@@ -158,6 +158,8 @@ async fn login(
     .await
 }
 
+/// Connects to one endpoint, checks the node against its certificate and the known members, and
+/// logs in.
 async fn establish_at(
     dialler: &Dialler,
     addr: &str,
@@ -166,7 +168,7 @@ async fn establish_at(
 ) -> Outcome {
     let runtime = &dialler.runtime;
     let deadline = dialler.options.connect_deadline;
-    let (link, certified) = connect_and_identify_node(
+    let (link, certified_as) = connect_and_identify_node(
         runtime,
         addr,
         deadline,
@@ -176,8 +178,8 @@ async fn establish_at(
     )
     .await?;
 
-    let asked = within(runtime, deadline, link.node().info_request().send().promise);
-    let (info, cluster) = match asked.await {
+    let info_call = within(runtime, deadline, link.node().info_request().send().promise);
+    let (info, cluster) = match info_call.await {
         Ok(response) => {
             let results = response.get()?;
             (Some(read_node(results.get_info()?)?), results.get_cluster())
@@ -186,7 +188,7 @@ async fn establish_at(
         Err(error) => return Err(error),
     };
 
-    if let Some(holder) = certified
+    if let Some(holder) = certified_as
         && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)
     {
         return Err(WireError::Connect {

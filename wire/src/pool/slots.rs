@@ -143,6 +143,8 @@ impl<R: Runtime> NodePool<R> {
         Ok(self.get_or_connect(addr).await?.remote_node_info().cloned())
     }
 
+    /// The live connection to `addr`, or the outcome of an attempt that concurrent callers share.
+    /// Fails at once during the backoff after a failed attempt.
     pub(crate) async fn get_or_connect(&self, addr: &str) -> Outcome {
         self.check_open()?;
         if addr.is_empty() {
@@ -159,11 +161,12 @@ impl<R: Runtime> NodePool<R> {
                 Some(State::Live(conn)) if !conn.link.is_closed() => return Ok(conn.clone()),
                 Some(State::Connecting(attempt)) => attempt.clone(),
                 Some(State::Waiting { until, message }) if Instant::now() < *until => {
-                    let left = until.saturating_duration_since(Instant::now());
+                    let time_left = until.saturating_duration_since(Instant::now());
                     return Err(WireError::Connect {
                         addr: addr.to_owned(),
                         message: message.clone(),
-                        retry_after_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX) + 1,
+                        retry_after_ms: u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX)
+                            + 1,
                     });
                 }
                 Some(State::Live(_) | State::Waiting { .. } | State::Idle) | None => {
@@ -172,11 +175,11 @@ impl<R: Runtime> NodePool<R> {
                         state: State::Idle,
                         failures: 0,
                     });
-                    let (done, attempt) = oneshot::channel();
+                    let (sender, attempt) = oneshot::channel();
                     let attempt = attempt.shared();
                     slot.state = State::Connecting(attempt.clone());
                     drop(slots);
-                    self.inner.attempt(addr.to_owned(), done);
+                    self.inner.attempt(addr.to_owned(), sender);
                     attempt
                 }
             }
@@ -286,7 +289,7 @@ impl<R: Runtime> NodePool<R> {
 
 impl Inner {
     /// Connects in a separate task, so that no caller's cancellation aborts the shared attempt.
-    fn attempt(self: &Rc<Self>, addr: String, done: oneshot::Sender<Outcome>) {
+    fn attempt(self: &Rc<Self>, addr: String, sender: oneshot::Sender<Outcome>) {
         let inner = self.clone();
         let task = async move {
             let result = establish(&inner.dialler, &addr).await;
@@ -309,8 +312,8 @@ impl Inner {
                     (Err(error), Some(slot)) => {
                         slot.failures = slot.failures.saturating_add(1);
                         inner.draws.set(inner.draws.get() + 1);
-                        let draw = inner.hasher.hash_one((&addr, inner.draws.get()));
-                        let wait = backoff(&inner.dialler.options, slot.failures, draw);
+                        let jitter = inner.hasher.hash_one((&addr, inner.draws.get()));
+                        let wait = backoff(&inner.dialler.options, slot.failures, jitter);
                         slot.state = State::Waiting {
                             until: Instant::now() + wait,
                             message: message_of(&error),
@@ -325,7 +328,7 @@ impl Inner {
                 }
             };
 
-            let _ = done.send(outcome);
+            let _ = sender.send(outcome);
         };
         self.dialler.runtime.spawn(task.boxed_local());
     }

@@ -89,8 +89,9 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
         return Ok(Head::Short(8));
     }
 
-    let count = u32_at(bytes, 0).saturating_add(1);
-    if count > limits::MESSAGE_MAX_SEGMENTS {
+    let segment_count = u32_at(bytes, 0).saturating_add(1);
+    if segment_count > limits::MESSAGE_MAX_SEGMENTS {
+        // The first bytes of another protocol read as a huge count.
         if bytes.starts_with(b"HTTP/") {
             let why = "it answers in HTTP, as a node's admin port (--http) does; name the node's --listen address";
             return Err(Error::failed(why.into()));
@@ -101,21 +102,21 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
             ));
         }
         return Err(Error::failed(format!(
-            "a message of {count} segments; {} are allowed",
+            "a message of {segment_count} segments; {} are allowed",
             limits::MESSAGE_MAX_SEGMENTS
         )));
     }
 
     // The segment table's first word holds the segment count and the first length; each further
     // word holds two lengths.
-    let table = (count / 2 + 1) * 8;
-    if bytes.len() < table {
-        return Ok(Head::Short(table));
+    let table_bytes = (segment_count / 2 + 1) * 8;
+    if bytes.len() < table_bytes {
+        return Ok(Head::Short(table_bytes));
     }
 
-    let mut segments = Vec::with_capacity(count);
-    let mut end = table;
-    for segment in 0..count {
+    let mut segments = Vec::with_capacity(segment_count);
+    let mut end = table_bytes;
+    for segment in 0..segment_count {
         let begin = end;
         // The sum cannot overflow: a message has at most 512 segments of 32 GiB each.
         end += u32_at(bytes, 4 + segment * 4) * 8;
@@ -123,11 +124,11 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
     }
 
     if let Some(limit) = options.traversal_limit_in_words
-        && (end - table) / 8 > limit
+        && (end - table_bytes) / 8 > limit
     {
         return Err(Error::failed(format!(
             "a message of {} words; {limit} are allowed",
-            (end - table) / 8
+            (end - table_bytes) / 8
         )));
     }
     Ok(Head::Whole { segments, len: end })
@@ -209,6 +210,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         Poll::Ready(next)
     }
 
+    /// Reads until a whole message is buffered and its memory is reserved. `None`: the stream has
+    /// ended between messages.
     fn poll_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -223,13 +226,13 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         }
 
         loop {
-            let read = self.unread();
+            let buffered = self.unread();
             let allowance = self.line.unauthenticated_bytes_left();
-            let head = head(read, &self.options)?;
-            let read_len = read.len();
+            let head = head(buffered, &self.options)?;
+            let buffered_len = buffered.len();
 
             let needed = match head {
-                Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
+                Head::Whole { len, .. } if allowance.is_some_and(|bytes_left| len > bytes_left) => {
                     // A running login may lift the limit. The message loop reads again after every
                     // answer.
                     if self.line.has_unanswered_calls() {
@@ -244,12 +247,13 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                         let bytes = (len + limits::CALL_COST_BYTES) as u64;
                         self.charge = Some(ready!(self.poll_charge(cx, bytes)));
                     }
-                    if read_len < len {
+                    if buffered_len < len {
                         self.line.set_incoming_request_bytes(len as u64);
                         len
                     } else {
-                        self.line
-                            .set_unauthenticated_byte_limit(allowance.map(|left| left - len));
+                        self.line.set_unauthenticated_byte_limit(
+                            allowance.map(|bytes_left| bytes_left - len),
+                        );
                         self.line.set_incoming_request_bytes(0);
                         let mut buffer = self.take(segments, len);
                         buffer.charge = self.charge.take().unwrap_or_default();
@@ -263,9 +267,9 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             match Pin::new(&mut self.read).poll_read(cx, room) {
                 Poll::Pending => {
                     self.rest();
-                    let held = self.words.len() * 8;
-                    self.unfinished = (held > limits::RPC_READ_BUFFER_BYTES)
-                        .then(|| PartialMessage::new(held, cx.waker()));
+                    let buffer_bytes = self.words.len() * 8;
+                    self.unfinished = (buffer_bytes > limits::RPC_READ_BUFFER_BYTES)
+                        .then(|| PartialMessage::new(buffer_bytes, cx.waker()));
                     return Poll::Pending;
                 }
                 Poll::Ready(Ok(0)) if self.filled == self.at => {
@@ -346,6 +350,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         let begin = self.at;
         self.at += len;
 
+        // A message that fills less than half of the buffer is copied out of it.
         if 2 * len < self.words.len() * 8 {
             let message = &Word::words_to_bytes(&self.words)[begin..begin + len];
             let mut words = if len < limits::RPC_READ_BUFFER_BYTES / 2 {
@@ -362,20 +367,21 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             };
         }
 
+        // A larger one takes the buffer along, and the bytes behind it move to a new one.
         for (from, to) in &mut segments {
             *from += begin;
             *to += begin;
         }
 
         let words = std::mem::take(&mut self.words);
-        let left = &Word::words_to_bytes(&words)[self.at..self.filled];
-        if !left.is_empty() {
-            self.words = buffer_pool::take_or_allocate(left.len());
-            Word::words_to_bytes_mut(&mut self.words)[..left.len()].copy_from_slice(left);
+        let unread = &Word::words_to_bytes(&words)[self.at..self.filled];
+        if !unread.is_empty() {
+            self.words = buffer_pool::take_or_allocate(unread.len());
+            Word::words_to_bytes_mut(&mut self.words)[..unread.len()].copy_from_slice(unread);
         }
-        let left = left.len();
+        let unread_len = unread.len();
         self.at = 0;
-        self.filled = left;
+        self.filled = unread_len;
 
         ReceivedSegments {
             words,

@@ -125,8 +125,8 @@ impl Link {
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
 
-        let system = CatchCapnpRpcPanic::new(system).map(|ended| {
-            ended.map_err(|_| {
+        let system = CatchCapnpRpcPanic::new(system).map(|outcome| {
+            outcome.map_err(|_| {
                 tracing::error!("a connection was ended because its peer's answer panicked")
             })
         });

@@ -53,17 +53,18 @@ impl<M> OutgoingMessageQueue<M> {
             let segments = built(first).get_segments_for_output();
             write_table(&mut self.table, &segments);
 
-            let mut skip = self.written_bytes;
+            // An earlier poll may have written a part of this message.
+            let mut skip_bytes = self.written_bytes;
             for piece in std::iter::once(&self.table[..]).chain(segments.iter().copied()) {
-                let mut rest = piece.get(skip..).unwrap_or_default();
-                skip = skip.saturating_sub(piece.len());
+                let mut rest = piece.get(skip_bytes..).unwrap_or_default();
+                skip_bytes = skip_bytes.saturating_sub(piece.len());
                 while !rest.is_empty() {
-                    let taken = ready!(Pin::new(&mut *stream).poll_write(cx, rest))?;
-                    if taken == 0 {
+                    let accepted_bytes = ready!(Pin::new(&mut *stream).poll_write(cx, rest))?;
+                    if accepted_bytes == 0 {
                         return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                     }
-                    self.written_bytes += taken;
-                    rest = &rest[taken..];
+                    self.written_bytes += accepted_bytes;
+                    rest = &rest[accepted_bytes..];
                 }
             }
 

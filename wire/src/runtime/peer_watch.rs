@@ -44,6 +44,7 @@ impl Drop for PeerWatch {
     }
 }
 
+/// Shuts the socket down once its peer has left data or probes unanswered for the whole timeout.
 async fn watch(socket: BorrowedFd<'_>) {
     let mut left_ms = TCP_USER_TIMEOUT_MS;
     loop {

@@ -182,7 +182,7 @@ fn identity(
     move_leaf_to_front(&mut chain, who).map_err(|why| crt.error(why))?;
 
     let verified = |side| verify(&chain[0], &chain[1..], authorities, side, UnixTime::now());
-    let unfit = match who {
+    let rejection = match who {
         Principal::Node(_) => verified(Side::Server).err(),
         // With optional TLS the nodes may use clear text, so the user's certificate is not checked.
         _ if mode == TlsMode::Optional => None,
@@ -191,8 +191,8 @@ fn identity(
             .err()
             .filter(CertificateRejection::applies_to_all_peers),
     };
-    if let Some(unfit) = unfit {
-        return Err(crt.error(unfit));
+    if let Some(rejection) = rejection {
+        return Err(crt.error(rejection));
     }
 
     let identity = CertifiedKey::new(chain, signing_key(key)?);
@@ -202,6 +202,8 @@ fn identity(
     Ok(identity)
 }
 
+/// Builds the client's TLS configuration, and for a node the server's too. `files` has the
+/// authorities, and then optionally a certificate and its key.
 fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificates, TlsError> {
     let provider = Arc::new(provider());
     let versions = [&rustls::version::TLS13];
@@ -216,7 +218,7 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
     }
     let roots = Arc::new(roots);
 
-    let dialing = ClientConfig::builder_with_provider(provider.clone())
+    let client_builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
         .expect("ring has TLS 1.3")
         .with_root_certificates(roots.clone());
@@ -229,14 +231,15 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
         let identity = Arc::new(SingleCertAndKey::from(identity));
 
         if let Principal::Node(_) = who {
-            let callers = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
-                .allow_unauthenticated()
-                .build()
-                .map_err(|error| ca.error(error))?;
+            let client_verifier =
+                WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
+                    .allow_unauthenticated()
+                    .build()
+                    .map_err(|error| ca.error(error))?;
             let mut config = ServerConfig::builder_with_provider(provider)
                 .with_protocol_versions(&versions)
                 .expect("ring has TLS 1.3")
-                .with_client_cert_verifier(callers)
+                .with_client_cert_verifier(client_verifier)
                 .with_cert_resolver(identity.clone());
             // Disable TLS session resumption, which would skip verifying the peer's certificate
             // again.
@@ -244,9 +247,9 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
             config.ignore_client_order = true;
             server = Some(Arc::new(config));
         }
-        dialing.with_client_cert_resolver(identity)
+        client_builder.with_client_cert_resolver(identity)
     } else {
-        dialing.with_no_client_auth()
+        client_builder.with_no_client_auth()
     };
 
     client.resumption = Resumption::disabled();

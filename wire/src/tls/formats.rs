@@ -67,14 +67,14 @@ impl File {
             };
         };
 
-        let all: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
+        let certificates: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|_| self.error("a PEM block is damaged or cut short"))?;
-        if !all.is_empty() {
-            return Ok(all);
+        if !certificates.is_empty() {
+            return Ok(certificates);
         }
 
-        let instead = [
+        let hint = [
             ("PKCS7", "; openssl pkcs7 -print_certs unpacks this bundle"),
             (
                 "TRUSTED CERTIFICATE",
@@ -83,9 +83,9 @@ impl File {
             ("CERTIFICATE REQUEST", ", only a request for one"),
             ("PRIVATE KEY", ", only a key"),
         ];
-        let instead = instead.iter().find(|(label, _)| text.contains(label));
-        let instead = instead.map_or("", |(_, words)| words);
-        Err(self.error(format!("no certificate in PEM format{instead}")))
+        let hint = hint.iter().find(|(label, _)| text.contains(label));
+        let hint = hint.map_or("", |(_, words)| words);
+        Err(self.error(format!("no certificate in PEM format{hint}")))
     }
 
     /// Parses the file's private key: PKCS #8, PKCS #1 or SEC1.

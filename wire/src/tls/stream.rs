@@ -206,6 +206,7 @@ pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
     }
 }
 
+/// Explains a TLS error to an operator, with its remedy where one is known.
 fn words(error: &rustls::Error) -> String {
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
     let words = match error {

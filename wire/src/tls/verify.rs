@@ -149,7 +149,7 @@ pub fn verify(
     side: Side,
     now: UnixTime,
 ) -> Result<(), CertificateRejection> {
-    let unfit = |error, in_leaf| CertificateRejection {
+    let rejection = |error, in_leaf| CertificateRejection {
         error,
         side,
         in_leaf,
@@ -160,7 +160,7 @@ pub fn verify(
         },
     };
 
-    let leaf = EndEntityCert::try_from(leaf).map_err(|error| unfit(error, true))?;
+    let leaf = EndEntityCert::try_from(leaf).map_err(|error| rejection(error, true))?;
     let anchors: Vec<_> = authorities
         .iter()
         .filter_map(|der| webpki::anchor_from_trusted_cert(der).ok())
@@ -178,12 +178,12 @@ pub fn verify(
     if let Some(error) = refusal(&anchors, intermediates) {
         // The leaf is checked before its issuer is looked for.
         let in_leaf = refusal(&[], &[]) != Some(Error::UnknownIssuer);
-        return Err(unfit(error, in_leaf));
+        return Err(rejection(error, in_leaf));
     }
 
     if side == Side::Server {
         leaf.verify_is_valid_for_subject_name(&shared_tls_server_name())
-            .map_err(|error| unfit(error, true))?;
+            .map_err(|error| rejection(error, true))?;
     }
     Ok(())
 }
@@ -194,8 +194,8 @@ pub(super) fn move_leaf_to_front(
     chain: &mut [CertificateDer<'_>],
     who: &Principal,
 ) -> Result<(), String> {
-    if let Some(at) = chain.iter().position(|der| holder(der) == *who) {
-        chain[..=at].rotate_right(1);
+    if let Some(index) = chain.iter().position(|der| holder(der) == *who) {
+        chain[..=index].rotate_right(1);
         return Ok(());
     }
 

@@ -115,20 +115,20 @@ impl TouchView {
     /// topic and its dead-letter sources, with statistics.
     pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let name = &topic.name;
-        let mut touches = Vec::new();
+        let mut effects = Vec::new();
 
         let unacked = Count::sum(topic, PartitionView::unfinished);
         if unacked != Count::Exactly(0) {
             let note = format!("{name} loses {}", unacked.of("unacked record"));
-            touches.push(Self::new(name, Relation::Itself, unacked, note));
+            effects.push(Self::new(name, Relation::Itself, unacked, note));
         }
 
         let sources = topics
             .iter()
             .filter(|source| source.settings.dead_letter == *name);
-        touches.extend(sources.map(|source| deprived(source, name)));
+        effects.extend(sources.map(|source| deprived(source, name)));
 
-        touches.extend(topic.children.iter().map(|child| {
+        effects.extend(topic.children.iter().map(|child| {
             let (count, records) = pending(child);
             let note = format!(
                 "the child {} is detached and loses {records}; a new topic named {name} does not feed it",
@@ -137,7 +137,7 @@ impl TouchView {
             Self::new(&child.name, Relation::Child, count, note)
         }));
 
-        touches.extend(link(topic, topics).map(|(parent, child)| {
+        effects.extend(link(topic, topics).map(|(parent, child)| {
             let (count, records) = pending(child);
             let note = format!(
                 "the parent {parent} stops feeding {name}, which lacks {records}; a new topic of that name is not attached"
@@ -145,8 +145,8 @@ impl TouchView {
             Self::new(parent, Relation::Parent, count, note)
         }));
 
-        touches.extend(left_behind(topic, topics));
-        touches
+        effects.extend(left_behind(topic, topics));
+        effects
     }
 
     /// Lists the effects of detaching `topic`; empty if it is not attached. `topics` must include

@@ -38,15 +38,15 @@ pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
             Err(error) => shared.fail(error),
         }
 
-        let look = runtime.sleep(Duration::from_millis(limits::CONSUMER_OWNER_REFRESH_MS));
-        let _ = select(pin!(shared.look.notified()), look).await;
+        let refresh_timer = runtime.sleep(Duration::from_millis(limits::CONSUMER_OWNER_REFRESH_MS));
+        let _ = select(pin!(shared.look.notified()), refresh_timer).await;
         // Clients are not notified of partition moves, so look the owners up again; that is cheap
         // for a node.
         shared.locator.mark_stale();
     }
 
-    for end in shared.pollers.borrow().values() {
-        end.set(true);
+    for stop_flag in shared.pollers.borrow().values() {
+        stop_flag.set(true);
     }
     // Return the records that were still prefetched when the consumer was dropped.
     for batch in shared.waiting.take() {
@@ -56,15 +56,15 @@ pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
 
 /// Starts and stops polling tasks to match the topic's current partition owners.
 fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
-    let any: Rc<str> = Rc::from(ANY_NODE);
-    let detour = owners.is_empty()
+    let any_node: Rc<str> = Rc::from(ANY_NODE);
+    let needs_detour = owners.is_empty()
         || owners
             .iter()
             .any(|owner| shared.unreachable.borrow().contains(owner));
-    let wanted: HashSet<Rc<str>> = owners
+    let wanted_nodes: HashSet<Rc<str>> = owners
         .iter()
         .cloned()
-        .chain(detour.then(|| any.clone()))
+        .chain(needs_detour.then(|| any_node.clone()))
         .collect();
 
     shared
@@ -73,25 +73,25 @@ fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
         .retain(|node| owners.contains(node));
 
     let mut pollers = shared.pollers.borrow_mut();
-    let mut start = Vec::new();
-    for (node, end) in pollers.iter() {
-        end.set(!wanted.contains(node));
+    let mut new_pollers = Vec::new();
+    for (node, stop_flag) in pollers.iter() {
+        stop_flag.set(!wanted_nodes.contains(node));
     }
-    for node in wanted {
+    for node in wanted_nodes {
         if !pollers.contains_key(&node) && pollers.len() < limits::CONSUMER_MAX_POLLERS {
-            let end = Rc::new(Cell::new(false));
-            pollers.insert(node.clone(), end.clone());
-            start.push((node, end));
+            let stop_flag = Rc::new(Cell::new(false));
+            pollers.insert(node.clone(), stop_flag.clone());
+            new_pollers.push((node, stop_flag));
         }
     }
     drop(pollers);
 
-    for (node, end) in start {
-        let of = shared.clone();
+    for (node, stop_flag) in new_pollers {
+        let consumer = shared.clone();
         let task = async move {
-            poll(&of, &node, &end).await;
-            of.pollers.borrow_mut().remove(&node);
-            of.look.notify_one();
+            poll(&consumer, &node, &stop_flag).await;
+            consumer.pollers.borrow_mut().remove(&node);
+            consumer.look.notify_one();
         };
         let runtime = shared.locator.client().runtime();
         runtime.spawn(task.boxed_local());
@@ -108,43 +108,44 @@ struct PollPermit<'a> {
 }
 
 /// Waits until it makes sense to poll this node; `None` when there will be no more polls.
-async fn leave<'a, R: Runtime>(
+async fn wait_for_permit<'a, R: Runtime>(
     shared: &'a Shared<R>,
     node: &Rc<str>,
-    end: &Cell<bool>,
-    failing: bool,
+    stop_flag: &Cell<bool>,
+    is_failing: bool,
 ) -> Option<PollPermit<'a>> {
-    let parked = |records| PollPermit {
+    let long_poll = |records| PollPermit {
         records,
         wait_ms: shared.options.wait_ms,
         turn: None,
     };
 
     loop {
-        if end.get() || shared.closing.get() {
+        if stop_flag.get() || shared.closing.get() {
             return None;
         }
 
-        let has_one = shared
+        let has_prefetched = shared
             .waiting
             .borrow()
             .iter()
             .any(|batch| batch.from == *node);
-        let short = shared.is_short();
+        let is_starved = shared.is_short();
         // After an empty round over all nodes, every poller long-polls, so the first record on any
         // node arrives at once.
-        let idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
+        let is_idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
 
         match shared.ask() {
-            _ if has_one || shared.is_isolating() => shared.changed.notified().await,
-            PollSize::Concurrent(records) => return Some(parked(records)),
-            PollSize::Sequential(_) if !short => shared.changed.notified().await,
+            _ if has_prefetched || shared.is_isolating() => shared.changed.notified().await,
+            PollSize::Concurrent(records) => return Some(long_poll(records)),
+            PollSize::Sequential(_) if !is_starved => shared.changed.notified().await,
             // A failing node is polled without waiting for its turn, so that it cannot block the
             // polls of other nodes.
-            PollSize::Sequential(_) if idle || failing => return Some(parked(1)),
+            PollSize::Sequential(_) if is_idle || is_failing => return Some(long_poll(1)),
             PollSize::Sequential(records) => {
                 let turn = shared.turn.acquire().await.ok()?;
-                if shared.is_short() && !end.get() {
+                // Another node may have delivered records during the wait for the turn.
+                if shared.is_short() && !stop_flag.get() {
                     return Some(PollPermit {
                         records,
                         wait_ms: 0,
@@ -156,28 +157,28 @@ async fn leave<'a, R: Runtime>(
     }
 }
 
-/// Polls one node until `end` is set or the consumer closes.
-async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) {
+/// Polls one node until `stop_flag` is set or the consumer closes.
+async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, stop_flag: &Cell<bool>) {
     let client = shared.locator.client();
     let runtime = client.runtime();
     let mut failures = 0u32;
-    while let Some(leave) = leave(shared, node, end, failures > 0).await {
+    while let Some(permit) = wait_for_permit(shared, node, stop_flag, failures > 0).await {
         let began = Instant::now();
-        let in_turn = leave.turn.is_some();
-        let fetched = fetch(shared, node, leave.records, leave.wait_ms).await;
-        match fetched {
+        let is_sequential = permit.turn.is_some();
+        let response = fetch(shared, node, permit.records, permit.wait_ms).await;
+        match response {
             Ok(batch) if batch.records.is_empty() => {
                 failures = 0;
                 reached(shared, node);
                 shared
                     .empty_turns
-                    .set(shared.empty_turns.get() + usize::from(in_turn));
-                drop(leave);
+                    .set(shared.empty_turns.get() + usize::from(is_sequential));
+                drop(permit);
 
                 // A node that answers an empty poll at once must not be asked in a tight loop.
-                let least = Duration::from_millis(limits::CLIENT_PAUSE_MS);
-                if let Some(rest) = least.checked_sub(began.elapsed()) {
-                    runtime.sleep(rest).await;
+                let min_duration = Duration::from_millis(limits::CLIENT_PAUSE_MS);
+                if let Some(pause_left) = min_duration.checked_sub(began.elapsed()) {
+                    runtime.sleep(pause_left).await;
                 }
             }
             Ok(batch) => {
@@ -197,16 +198,16 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
                 if failures >= limits::CONSUMER_UNREACHABLE_FAILURES && **node != *ANY_NODE {
                     shared.unreachable.borrow_mut().insert(node.clone());
                 }
-                drop(leave);
+                drop(permit);
 
                 shared.locator.mark_stale();
                 shared.look.notify_one();
-                let grown = limits::CLIENT_PAUSE_MS << failures.min(8);
-                let pause = grown.min(limits::CLIENT_PAUSE_MAX_MS);
+                let backoff_ms = limits::CLIENT_PAUSE_MS << failures.min(8);
+                let pause = backoff_ms.min(limits::CLIENT_PAUSE_MAX_MS);
                 runtime.sleep(Duration::from_millis(pause)).await;
             }
             Err(error) => {
-                drop(leave);
+                drop(permit);
                 shared.fail(error);
                 let pause = Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS);
                 runtime.sleep(pause).await;
@@ -251,6 +252,7 @@ fn reached<R: Runtime>(shared: &Shared<R>, node: &Rc<str>) {
     shared.unreachable.borrow_mut().remove(node);
 }
 
+/// Polls a node for the records of its own partitions, or any node for all records.
 async fn fetch<R: Runtime>(
     shared: &Shared<R>,
     node: &Rc<str>,
@@ -259,7 +261,7 @@ async fn fetch<R: Runtime>(
 ) -> Result<ConsumeResponse, WireError> {
     let client = shared.locator.client();
     let topic = shared.locator.topic();
-    let mut ask = ConsumeRequest {
+    let mut request = ConsumeRequest {
         max_records,
         max_bytes: shared.options.max_bytes,
         wait_ms,
@@ -268,16 +270,25 @@ async fn fetch<R: Runtime>(
     };
 
     if **node == *ANY_NODE {
-        ask.local_only = false;
-        return client.consume_via_any_node(topic, ask).await;
+        request.local_only = false;
+        return client.consume_via_any_node(topic, request).await;
     }
 
-    let result = async {
-        let to = client.pool().node(node).await?;
+    let call = async {
+        let connection = client.pool().node(node).await?;
         let deadline = client.options().attempt;
-        calls::consume_with_acks(client.runtime(), &to, node, deadline, topic, ask, &[]).await
+        calls::consume_with_acks(
+            client.runtime(),
+            &connection,
+            node,
+            deadline,
+            topic,
+            request,
+            &[],
+        )
+        .await
     };
-    let result = result.await;
+    let result = call.await;
     if result.as_ref().is_err_and(WireError::connection_lost) {
         client.pool().failed(node);
     }

@@ -203,7 +203,7 @@ impl<R: Runtime> Client<R> {
     /// A worker for one topic, or for a list of [`Topics`] as in `urgent,normal`. It leases nothing
     /// before [`Worker::run`].
     pub fn worker(&self, topics: &str, options: WorkerOptions) -> Worker<R> {
-        let leasing = ConsumerOptions {
+        let consumer_options = ConsumerOptions {
             visibility_ms: options.visibility_ms,
             ..ConsumerOptions::default()
         };
@@ -212,7 +212,7 @@ impl<R: Runtime> Client<R> {
         let source = |(index, topic): (usize, &str)| Source {
             index,
             topic: topic.into(),
-            consumer: self.consumer_without_polls(topic, leasing),
+            consumer: self.consumer_without_polls(topic, consumer_options),
             refreshed: Cell::new(Instant::now()),
             is_paused: Cell::new(false),
             is_cut_off: Cell::new(false),
@@ -303,11 +303,11 @@ impl<R: Runtime> Worker<R> {
             pending::<std::convert::Infallible>().await
         };
 
-        let all = Box::pin(join3(fetching, working, self.run_long_polls()));
+        let tasks = Box::pin(join3(fetching, working, self.run_long_polls()));
         let sending = Box::pin(self.send_acks());
-        let all = until(all, sending).map(|all| all.expect("sending acks never ends"));
+        let tasks = until(tasks, sending).map(|tasks| tasks.expect("sending acks never ends"));
         // Poll the stop signal first, so that no handler starts after it.
-        let result = match select(pin!(stopping), pin!(all)).await {
+        let result = match select(pin!(stopping), pin!(tasks)).await {
             Either::Left((never, _)) => match never {},
             Either::Right(((result, ..), _)) => result,
         };
@@ -316,43 +316,46 @@ impl<R: Runtime> Worker<R> {
         (self.worked.take(), self.obstacle.take().map_or(result, Err))
     }
 
+    /// Leases records and starts their jobs, until the worker stops or an exit condition is met.
     async fn fetch(&self, mut arrivals: Arrivals) -> Result<(), WireError> {
         self.options.check()?;
         let topics = self.topics.clone()?;
         topics.warnings().for_each(|text| (self.warn)(&text));
         let mut schedule = topics::TopicPollScheduler::new(&topics);
-        let count = self.options.count.unwrap_or(u64::MAX);
-        let mut stall = empty_check::BlockedRecordsTimer::default();
+        let max_jobs = self.options.count.unwrap_or(u64::MAX);
+        let mut stall_timer = empty_check::BlockedRecordsTimer::default();
 
-        while arrivals.count < count {
+        while arrivals.count < max_jobs {
             until(self.when_free(), self.reached(Phase::Stopping)).await;
             if self.is_stopping() {
                 break;
             }
 
-            let wanted = count - arrivals.count;
-            let room = self.free_slots(&self.held.borrow()).min(wanted);
-            let parks = self.prepare_acks().await;
+            let jobs_left = max_jobs - arrivals.count;
+            let slots = self.free_slots(&self.held.borrow()).min(jobs_left);
+            let may_wait = self.prepare_acks().await;
             let may_end = self.may_end();
             if may_end {
-                stall.resume();
+                stall_timer.resume();
             }
 
-            let polling = self.poll_for_records(room, wanted, &mut schedule);
+            let polling = self.poll_for_records(slots, jobs_left, &mut schedule);
             match until(polling, self.last_call()).await {
                 None => break,
                 Some(Ok(Some(batch))) => {
-                    stall.pause();
-                    self.start(batch, room, &mut arrivals).await;
+                    stall_timer.pause();
+                    self.start(batch, slots, &mut arrivals).await;
                 }
-                Some(Ok(None)) if !parks => {}
+                // This poll did not wait for records, so it says little; poll again at once.
+                Some(Ok(None)) if !may_wait => {}
                 Some(Ok(None)) => {
                     if may_end {
-                        let looked = until(
-                            self.topics_are_empty(&mut stall),
+                        let check = until(
+                            self.topics_are_empty(&mut stall_timer),
                             self.reached(Phase::Stopping),
                         );
-                        if looked.await.unwrap_or(Ok(true))? {
+                        // A stop during the check ends the loop too.
+                        if check.await.unwrap_or(Ok(true))? {
                             break;
                         }
                     }

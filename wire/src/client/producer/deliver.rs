@@ -48,17 +48,17 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         partition,
     } = batch;
     let client = locator.client();
-    let until = Instant::now() + options.give_up;
+    let deadline = Instant::now() + options.give_up;
     let mut attempt = 0usize;
     let mut turns = 0..;
-    let mut failed = None;
-    let mut doubt = None;
+    let mut failed_node = None;
+    let mut uncertain_error = None;
 
     loop {
         let addr = owner
             .take()
-            .or_else(|| any_node(client, &mut turns, failed.as_ref()));
-        let sent = match &addr {
+            .or_else(|| any_node(client, &mut turns, failed_node.as_ref()));
+        let response = match &addr {
             Some(addr) => send(locator, options, addr, &left, partition).await,
             None => Err(WireError::Connect {
                 addr: String::new(),
@@ -67,8 +67,8 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
             }),
         };
 
-        let error = match sent {
-            Ok(outcomes) => match sort(&mut left, outcomes, locator, &report) {
+        let error = match response {
+            Ok(outcomes) => match report_final_results(&mut left, outcomes, locator, &report) {
                 Some(error) => error,
                 None => {
                     // This looks the owners up only if the cache is stale or has expired.
@@ -82,13 +82,14 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         // An older node refuses the whole call if any record has headers, a delay or a dedup id.
         // Fail those records and resend the rest.
         if error.code() == Some(ErrorCode::Unsupported) {
-            let full = left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
-            if full
-                .map(|pending| report(pending, Err(error.clone())))
-                .count()
-                > 0
-                && !left.is_empty()
-            {
+            let with_extras =
+                left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
+            let mut has_failed_any = false;
+            for pending in with_extras {
+                report(pending, Err(error.clone()));
+                has_failed_any = true;
+            }
+            if has_failed_any && !left.is_empty() {
                 owner = addr;
                 continue;
             }
@@ -96,14 +97,16 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
 
         // A permanent error of the whole call would be the same at every node, so it is not
         // retried.
-        let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
+        let is_permanent = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
         if error.outcome_unknown() {
-            doubt = Some(error.clone());
+            uncertain_error = Some(error.clone());
         }
-        if lasting || Instant::now() >= until {
+        if is_permanent || Instant::now() >= deadline {
             // If the client was closed after an attempt with an unknown outcome, report that
             // attempt: it may have stored the records.
-            let error = doubt.filter(|_| client.pool().is_closed()).unwrap_or(error);
+            let error = uncertain_error
+                .filter(|_| client.pool().is_closed())
+                .unwrap_or(error);
             for pending in left {
                 report(pending, Err(error.clone()));
             }
@@ -113,8 +116,9 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
         locator.mark_stale();
         attempt += 1;
-        failed = addr;
+        failed_node = addr;
         pause(client, &error, attempt).await;
+        // Only the first retry looks for the owner; later ones go to any node.
         if attempt == 1 {
             owner = relocate(locator, &left, partition).await;
         }
@@ -125,39 +129,40 @@ async fn send<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
     addr: &Rc<str>,
-    left: &[PendingRecord],
+    batch: &[PendingRecord],
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
     let client = locator.client();
     let node = client.pool().node(addr).await?;
-    let records = left.iter().map(|pending| pending.record.as_ref());
+    let records = batch.iter().map(|pending| pending.record.as_ref());
     let runtime = client.runtime();
     let topic = locator.topic();
-    let sent = calls::produce_with_hops(
+    let hops = 0;
+    let response = calls::produce_with_hops(
         runtime,
         &node,
         options.attempt,
         topic,
         records,
         partition,
-        0,
+        hops,
     )
     .await;
-    if sent.as_ref().is_err_and(WireError::connection_lost) {
+    if response.as_ref().is_err_and(WireError::connection_lost) {
         client.pool().failed(addr);
     }
-    sent
+    response
 }
 
 /// Reports final results and keeps retryable records in `left`. Returns one of their errors.
-fn sort<R: Runtime>(
+fn report_final_results<R: Runtime>(
     left: &mut Vec<PendingRecord>,
     outcomes: Vec<Result<Stored, crate::error::WireFault>>,
     locator: &PartitionOwnerCache<R>,
     report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) -> Option<WireError> {
-    let mut again = Vec::new();
-    let mut reason = None;
+    let mut retries = Vec::new();
+    let mut retry_error = None;
     for (pending, outcome) in std::mem::take(left).into_iter().zip(outcomes) {
         match outcome {
             Ok(produced) => {
@@ -170,16 +175,16 @@ fn sort<R: Runtime>(
             Err(fault) => {
                 let error = WireError::Fault(fault);
                 if error.is_transient() {
-                    reason = Some(error);
-                    again.push(pending);
+                    retry_error = Some(error);
+                    retries.push(pending);
                 } else {
                     report(pending, Err(error));
                 }
             }
         }
     }
-    *left = again;
-    reason
+    *left = retries;
+    retry_error
 }
 
 /// Refreshes the owners, and returns the node that owns the partitions of all remaining records, if

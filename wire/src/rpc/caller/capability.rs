@@ -55,6 +55,8 @@ impl Capability {
         Box::new(Self(Rc::new((question.clone(), address))))
     }
 
+    /// Names the capability that a call goes to: by its export id if that is known, or else by its
+    /// path in the answer that will carry it.
     fn write_target(&self, mut target: message_target::Builder<'_>) {
         let (question, path) = match &*self.0 {
             (_, Address::Export(id)) => return target.set_imported_cap(*id),

@@ -312,6 +312,8 @@ impl ServerCallTable {
         }
     }
 
+    /// Sends a call's results. Capabilities among them are exported, and remembered with the
+    /// question.
     fn send_results(&mut self, question: u32, mut reply: RpcResponseBuilder) {
         let mut answer = return_message_builder(&mut reply.built);
         let caps = reply.caps;

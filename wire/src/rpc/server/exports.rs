@@ -86,6 +86,7 @@ impl ExportTable {
         line: &ConnectionState,
     ) -> u32 {
         let id = *self.ids.entry(cap.get_ptr()).or_insert_with(|| {
+            // Ids wrap around, so skip those that are still in use.
             loop {
                 let id = self.issued as u32;
                 self.issued += 1;

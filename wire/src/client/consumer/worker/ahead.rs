@@ -35,24 +35,29 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Returns when each record has become a job, or has gone back.
-    pub(super) async fn start(&self, mut batch: LeasedBatch, room: u64, arrivals: &mut Arrivals) {
+    pub(super) async fn start(&self, mut batch: LeasedBatch, slots: u64, arrivals: &mut Arrivals) {
         let records = std::mem::take(&mut batch.leased.records);
         if records.last().is_some_and(|last| last.deliveries > 1) {
             self.window.borrow_mut().note_retries();
         }
 
         let mut records = records.into_iter();
-        self.admit(&batch, records.by_ref().take(room as usize), arrivals);
+        self.admit(&batch, records.by_ref().take(slots as usize), arrivals);
         if records.len() == 0 {
             return;
         }
 
+        // The remaining records were leased ahead. They wait briefly for a slot, or else go back.
         let deadline = Instant::now() + Duration::from_millis(WORKER_AHEAD_HOLD_MS);
-        let overdue = self.sleep(WORKER_AHEAD_HOLD_MS);
-        let mut over = pin!(until(overdue, self.reached(Phase::Stopping)));
+        let hold_timer = self.sleep(WORKER_AHEAD_HOLD_MS);
+        let mut hold_end = pin!(until(hold_timer, self.reached(Phase::Stopping)));
         while records.len() > 0 {
             self.acks.enable();
-            let freed = until(self.when_held(|held| self.free_slots(held) > 0), &mut over).await;
+            let freed = until(
+                self.when_held(|held| self.free_slots(held) > 0),
+                &mut hold_end,
+            )
+            .await;
 
             // A handler may have blocked this thread, and with it the timer.
             if freed.is_none() || self.is_stopping() || Instant::now() >= deadline {
@@ -62,8 +67,8 @@ impl<R: Runtime> Worker<R> {
                 return;
             }
 
-            let room = self.free_slots(&self.held.borrow());
-            self.admit(&batch, records.by_ref().take(room as usize), arrivals);
+            let slots = self.free_slots(&self.held.borrow());
+            self.admit(&batch, records.by_ref().take(slots as usize), arrivals);
         }
     }
 
@@ -81,6 +86,7 @@ impl<R: Runtime> Worker<R> {
         let _ = returning.await;
     }
 
+    /// Notes each record as held, and queues its job.
     fn admit(
         &self,
         batch: &LeasedBatch,
@@ -88,13 +94,17 @@ impl<R: Runtime> Worker<R> {
         arrivals: &mut Arrivals,
     ) {
         let source = batch.source;
-        let table = self.sources[source].locator().cached_routing_table();
+        let routing_table = self.sources[source].locator().cached_routing_table();
 
         for delivery in records {
             let number = arrivals.count;
             arrivals.count += 1;
 
-            let key = delivery.record.key.as_ref().filter(|_| table.is_ordered);
+            let key = delivery
+                .record
+                .key
+                .as_ref()
+                .filter(|_| routing_table.is_ordered);
             let entry = Held {
                 key: key.map(|key| (source, key.clone())),
                 alone: batch.leased.alone,

@@ -41,15 +41,15 @@ fn obstacle(
         return Some((Passes::Perhaps, format!("{place} cannot be reached")));
     }
 
-    let due = partition.ready().saturating_add(backlog.blocked);
-    let named = backlog.blocked_by.map_or_else(
+    let due_count = partition.ready().saturating_add(backlog.blocked);
+    let reported_cause = backlog.blocked_by.map_or_else(
         || "their owner does not deliver them".to_owned(),
         |cause| format!("they are {cause}"),
     );
     let (passes, why) = match (backlog.blocked, backlog.in_flight, backlog.behind_key) {
-        _ if due == 0 => return None,
+        _ if due_count == 0 => return None,
         _ if topic.all_settings.paused => (Passes::WithACommand, "the topic is paused"),
-        _ if backlog.blocked_by == Some(Block::Rate) => (Passes::WithTime, &*named),
+        _ if backlog.blocked_by == Some(Block::Rate) => (Passes::WithTime, &*reported_cause),
         (1.., 1.., _) => (
             Passes::WithOthersJobs,
             "they wait for records that other consumers hold",
@@ -58,11 +58,11 @@ fn obstacle(
             Passes::Perhaps,
             "they wait for an earlier record of their key",
         ),
-        _ => (Passes::Perhaps, &*named),
+        _ => (Passes::Perhaps, &*reported_cause),
     };
     Some((
         passes,
-        format!("{place} has due records ({due}), but {why}"),
+        format!("{place} has due records ({due_count}), but {why}"),
     ))
 }
 
@@ -130,27 +130,36 @@ impl<R: Runtime> Worker<R> {
             return;
         }
 
-        let mut seen = self.postponements.borrow_mut();
-        let place = (id.source, id.lease.partition);
+        let mut postponements = self.postponements.borrow_mut();
+        let partition_key = (id.source, id.lease.partition);
         let offset = id.lease.offset;
-        if !is_postponed || seen.highest.get(&place) < Some(&offset) {
-            seen.highest.extend(is_postponed.then_some((place, offset)));
-            seen.since = None;
-            seen.awaited = None;
+        if !is_postponed || postponements.highest.get(&partition_key) < Some(&offset) {
+            // Any other end, or a job that is postponed for the first time, is progress.
+            postponements
+                .highest
+                .extend(is_postponed.then_some((partition_key, offset)));
+            postponements.since = None;
+            postponements.awaited = None;
             return;
         }
 
-        if seen.since.get_or_insert_with(Instant::now).elapsed() < self.client.options().deadline {
+        if postponements
+            .since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            < self.client.options().deadline
+        {
             return;
         }
 
+        // Jobs that were running at the deadline may still succeed, so they are waited for.
         let running = Vec::from_iter(self.held.borrow().keys().copied());
-        let awaited = *seen
+        let last_awaited = *postponements
             .awaited
             .get_or_insert(running.last().copied().unwrap_or(id.number));
         if running
             .iter()
-            .all(|number| *number == id.number || *number > awaited)
+            .all(|number| *number == id.number || *number > last_awaited)
         {
             let name = &self.sources[id.source].topic;
             self.stop_with(not_empty(name, "its jobs are postponed again and again"));
@@ -176,7 +185,7 @@ impl<R: Runtime> Worker<R> {
     async fn is_empty(
         &self,
         source: &Source<R>,
-        stall: &mut BlockedRecordsTimer,
+        stall_timer: &mut BlockedRecordsTimer,
     ) -> Result<bool, WireError> {
         let locator = source.locator();
         let name = &source.topic;
@@ -193,11 +202,12 @@ impl<R: Runtime> Worker<R> {
         let partitions = topic.partitions.iter();
         let obstacles =
             partitions.filter_map(|partition| obstacle(&topic, partition, is_alive(partition)));
+        // The most persistent obstacle sorts first.
         let Some((passes, why)) = obstacles.min() else {
             return Ok(true);
         };
 
-        let worked = *self.worked.borrow();
+        let stats = *self.worked.borrow();
         let blocked = topic
             .partitions
             .iter()
@@ -205,21 +215,19 @@ impl<R: Runtime> Worker<R> {
             .fold(0, u64::saturating_add);
         // The first check does not warn, because it may have seen a record that arrived just after
         // the poll.
-        let is_first = stall.observe(
-            worked.acknowledged + worked.rejected + worked.failed,
-            blocked,
-        );
+        let is_first =
+            stall_timer.observe(stats.acknowledged + stats.rejected + stats.failed, blocked);
         if is_first || passes >= Passes::WithOthersJobs {
-            stall.waited = Duration::ZERO;
+            stall_timer.waited = Duration::ZERO;
         }
 
         let deadline = self.client.options().deadline;
-        let is_overdue = stall.waited >= deadline;
+        let is_overdue = stall_timer.waited >= deadline;
         if is_overdue || passes == Passes::WithACommand {
             return Err(not_empty(name, &why).into());
         }
 
-        if !is_first && !std::mem::replace(&mut stall.has_warned, true) {
+        if !is_first && !std::mem::replace(&mut stall_timer.has_warned, true) {
             (self.warn)(&format!("waiting for {name}: {why}"));
         }
         Ok(false)

@@ -30,6 +30,7 @@ pub(super) struct LeasedJob {
 }
 
 impl<R: Runtime> Worker<R> {
+    /// Runs a job's handler while its lease is kept alive, then settles and counts the job.
     pub(super) async fn run_job(
         &self,
         mut job: LeasedJob,
@@ -45,32 +46,32 @@ impl<R: Runtime> Worker<R> {
             state: state.clone(),
         };
 
-        let handled = {
+        let verdict = {
             let handling = pin!(self.handle(id, task, handler));
-            let keeping = self.keep_lease_alive(&job, &state.is_lost);
-            until(handling, pin!(keeping.then(|()| pending::<()>()))).await
+            let lease_renewal = self.keep_lease_alive(&job, &state.is_lost);
+            until(handling, pin!(lease_renewal.then(|()| pending::<()>()))).await
         };
-        let handled = handled.expect("a lost lease does not end the handler");
-        let has_begun = handled.is_some();
+        let verdict = verdict.expect("a lost lease does not end the handler");
+        let has_begun = verdict.is_some();
 
-        let taken = match state.is_lost.load(Ordering::Relaxed) {
+        let outcome = match state.is_lost.load(Ordering::Relaxed) {
             true => None,
             false => {
-                self.settle(&job, handled.unwrap_or(SettleAction::Unread))
+                self.settle(&job, verdict.unwrap_or(SettleAction::Unread))
                     .await
             }
         };
 
         if has_begun {
-            self.watch_postponements(id, matches!(taken, Some(SettleAction::Postponed(_))));
-            let mut worked = self.worked.borrow_mut();
-            match taken {
-                None => worked.unsettled += 1,
-                Some(SettleAction::Unread) => worked.given_back += 1,
-                Some(SettleAction::Failed(..)) => worked.failed += 1,
-                Some(SettleAction::Postponed(_)) => worked.postponed += 1,
-                Some(SettleAction::Rejected(_)) => worked.rejected += 1,
-                Some(SettleAction::Settle(_)) => worked.acknowledged += 1,
+            self.watch_postponements(id, matches!(outcome, Some(SettleAction::Postponed(_))));
+            let mut stats = self.worked.borrow_mut();
+            match outcome {
+                None => stats.unsettled += 1,
+                Some(SettleAction::Unread) => stats.given_back += 1,
+                Some(SettleAction::Failed(..)) => stats.failed += 1,
+                Some(SettleAction::Postponed(_)) => stats.postponed += 1,
+                Some(SettleAction::Rejected(_)) => stats.rejected += 1,
+                Some(SettleAction::Settle(_)) => stats.acknowledged += 1,
             }
         }
 
@@ -98,12 +99,12 @@ impl<R: Runtime> Worker<R> {
         }
 
         let began_s = self.created.elapsed().as_secs_f64();
-        let ended = {
+        let outcome = {
             let running = pin!(self.run_in_time(task, handler));
             let running = AssertUnwindSafe(running).catch_unwind();
             until(running, self.reached(Phase::Over)).await
         };
-        let failure = match ended {
+        let failure = match outcome {
             Some(Ok(Ok(()))) => {
                 let ended_s = self.created.elapsed().as_secs_f64();
                 self.window.borrow_mut().note_success(began_s, ended_s);
@@ -184,7 +185,7 @@ impl<R: Runtime> Worker<R> {
             Some(delay_ms) => delay_ms,
             None => self.retry_delay_ms(id, deliveries).await,
         };
-        let doubt_ms = match (failure.delay, delay_ms) {
+        let signal_wait_ms = match (failure.delay, delay_ms) {
             _ if self.is_last(id, deliveries) => limits::WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS,
             // Keep the handler's explicit delay: treating the failure as a shutdown would redeliver
             // the record at once.
@@ -194,9 +195,13 @@ impl<R: Runtime> Worker<R> {
         };
 
         self.change_held(id.number, |held| held.is_slow = !held.alone);
-        let stopped = until(self.reached(Phase::Stopping), self.sleep(doubt_ms.into()));
-        let left_ms = delay_ms.saturating_sub(doubt_ms).max(delay_ms.min(1));
-        stopped.await.is_none().then_some(left_ms)
+        let stop_signal = until(
+            self.reached(Phase::Stopping),
+            self.sleep(signal_wait_ms.into()),
+        );
+        // The wait is deducted from the delay, but a delay never becomes 0.
+        let left_ms = delay_ms.saturating_sub(signal_wait_ms).max(delay_ms.min(1));
+        stop_signal.await.is_none().then_some(left_ms)
     }
 
     /// Waits for earlier jobs with the same key, or for all if this one must run alone. The owner
@@ -247,27 +252,28 @@ impl<R: Runtime> Worker<R> {
     /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable
     /// the lease is not lost, since no other consumer can get the record.
     async fn keep_lease_alive(&self, job: &LeasedJob, lost: &AtomicBool) {
-        let every_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
+        let interval_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
             .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
         let id = job.id;
         let delivery = std::slice::from_ref(&job.delivery);
 
-        let mut is_away = false;
+        let mut is_owner_away = false;
         loop {
             // Retry sooner while the owner is unavailable, because after a restart it keeps leases
             // for only a few seconds.
-            let soon_ms = every_ms.min(limits::CLIENT_PAUSE_MAX_MS);
-            self.sleep(if is_away { soon_ms } else { every_ms }).await;
+            let retry_ms = interval_ms.min(limits::CLIENT_PAUSE_MAX_MS);
+            self.sleep(if is_owner_away { retry_ms } else { interval_ms })
+                .await;
 
             match self.sources[id.source]
                 .consumer
                 .extend(delivery, job.visibility_ms)
                 .await[0]
             {
-                Settled::Done => is_away = false,
-                Settled::Unknown if is_away => {}
+                Settled::Done => is_owner_away = false,
+                Settled::Unknown if is_owner_away => {}
                 Settled::Unknown => {
-                    is_away = true;
+                    is_owner_away = true;
                     self.warn_about_job(id, "cannot have its lease extended, still trying");
                 }
                 Settled::Stale => break,
@@ -327,11 +333,13 @@ impl<R: Runtime> Worker<R> {
             {
                 // A stale lease may mean success: the client retries after a lost response, and the
                 // retry finds the lease settled.
-                let told = "has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it";
-                self.warn_about_job(id, told);
+                let warning = "has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it";
+                self.warn_about_job(id, warning);
                 return None;
             }
 
+            // A refused postpone or reject is replaced by another verdict, which the next round
+            // sends.
             verdict = match verdict {
                 SettleAction::Postponed(delay_ms) if !error.is_transient() => {
                     if !self.hold_postponed(job, delay_ms, &error).await {
@@ -369,7 +377,7 @@ impl<R: Runtime> Worker<R> {
         let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
         let leases = [lease];
 
-        let asking = async {
+        let call = async {
             if matches!(verdict, SettleAction::Settle(Settle::Ack))
                 && let Some(acked) = self.piggyback_ack_on_poll(id).await
             {
@@ -382,17 +390,18 @@ impl<R: Runtime> Worker<R> {
 
         // Keep trying through the grace period: the owner may be restarting too, and an unsettled
         // job runs again.
-        let too_late = async {
+        let cutoff = async {
             self.reached(Phase::Over).await;
             self.sleep(limits::WORKER_LAST_CALL_MS).await;
         };
 
-        let mut asking = pin!(until(asking, too_late));
-        let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
+        let mut call = pin!(until(call, cutoff));
+        let answer = match until(&mut call, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
             Some(answer) => answer,
             None => {
+                // Let another record use the slot while the owner is slow.
                 self.change_held(number, |held| held.is_slow = true);
-                asking.await
+                call.await
             }
         };
         answer.map(|results| Ok(results?.remove(0)?))

@@ -81,19 +81,19 @@ impl<R: Runtime> Source<R> {
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Leases records for `room` slots and for the window, `wanted` at most; `None` if no record
-    /// arrived in time.
+    /// Leases records for the free `slots` and for the window, `max_records` at most; `None` if no
+    /// record arrived in time.
     pub(super) async fn poll_for_records(
         &self,
-        room: u64,
-        wanted: u64,
+        slots: u64,
+        max_records: u64,
         schedule: &mut TopicPollScheduler,
     ) -> Result<Option<LeasedBatch>, WireError> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic
         // would hide.
         for source in &self.sources {
-            let located = self.look_up(source).await;
-            located.inspect_err(|error| self.report_outage(source, Some(error)))?;
+            let lookup = self.look_up(source).await;
+            lookup.inspect_err(|error| self.report_outage(source, Some(error)))?;
         }
 
         if let [source] = &self.sources[..] {
@@ -105,17 +105,18 @@ impl<R: Runtime> Worker<R> {
                 self.acks.disable();
                 limits::WORKER_WAIT_MS
             };
-            let ahead = self.window_for(source, wanted - room);
+            let ahead = self.window_for(source, max_records - slots);
             let leased = self
-                .lease(source, source.request(room, wait_ms), ahead, |_| false)
+                .lease(source, source.request(slots, wait_ms), ahead, |_| false)
                 .await;
             self.report_outage(source, leased.as_ref().err());
             return leased;
         }
 
-        for (index, records) in schedule.poll_order(room) {
+        // Probe the topics in turn, and wait for records only when all of them are empty.
+        for (index, records) in schedule.poll_order(slots) {
             let source = &self.sources[index];
-            let window = self.window_for(source, wanted - room);
+            let window = self.window_for(source, max_records - slots);
             let ahead = schedule.share_of(index, window);
 
             self.when_long_polls(|polls| polls.returning == 0).await;
@@ -181,14 +182,15 @@ impl<R: Runtime> Worker<R> {
         // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask
         // for a 1 ms long poll.
         let is_hurried = source.hurry_until.get().is_some_and(|end| began < end);
-        let ask = source.request(records, is_hurried.into());
+        let wait_ms = u32::from(is_hurried);
+        let request = source.request(records, wait_ms);
 
         let is_unreadable = |error: &WireError| {
             error
                 .fault()
                 .is_some_and(|fault| fault.detail == UNREADABLE)
         };
-        let leased = self.lease(source, ask, ahead, is_unreadable).await;
+        let leased = self.lease(source, request, ahead, is_unreadable).await;
 
         self.report_outage(source, leased.as_ref().err());
         if began.elapsed() >= ms(limits::WORKER_SLOW_PROBE_MS) {
@@ -208,19 +210,19 @@ impl<R: Runtime> Worker<R> {
     async fn lease(
         &self,
         source: &Source<R>,
-        ask: ConsumeRequest,
+        request: ConsumeRequest,
         ahead: u32,
         is_final: impl Fn(&WireError) -> bool,
     ) -> Result<Option<LeasedBatch>, WireError> {
         // A long poll of one of several topics can begin just after the worker has found work.
-        let acks = match ask.wait_ms {
+        let acks = match request.wait_ms {
             0 | 1 => self.acks.take_for_poll(source.index),
             _ => Vec::new(),
         };
         let owner = last_partition(&acks).and_then(|partition| self.owner_of(source, partition));
         let acks = RefCell::new(acks);
 
-        let poll = async |node: node::Client, addr: Rc<str>, time| {
+        let poll = async |node: node::Client, addr: Rc<str>, timeout| {
             let acks = acks.take();
             let leases = leases_of(&acks);
             let runtime = self.client.runtime();
@@ -228,27 +230,36 @@ impl<R: Runtime> Worker<R> {
                 ahead,
                 acks: &leases,
             };
-            let polled =
-                calls::consume_for(runtime, &node, &addr, time, &source.topic, ask, purpose);
+            let call = calls::consume_for(
+                runtime,
+                &node,
+                &addr,
+                timeout,
+                &source.topic,
+                request,
+                purpose,
+            );
 
-            let mut leased = polled.await.inspect_err(|_| self.acks.disable())?;
+            let mut leased = call.await.inspect_err(|_| self.acks.disable())?;
             self.answer_acks(source, acks, std::mem::take(&mut leased.acked));
-            Ok(source.batch(ask, leased))
+            Ok(source.batch(request, leased))
         };
 
         if let Some(owner) = owner {
-            let time = Duration::from_millis(limits::WORKER_OWNER_CALL_MS);
-            match poll(owner.node, owner.addr.clone(), time).await {
+            let timeout = Duration::from_millis(limits::WORKER_OWNER_CALL_MS);
+            match poll(owner.node, owner.addr.clone(), timeout).await {
                 Ok(batch) => return Ok(batch),
                 Err(error) => self.leave_owner(&owner.addr, &error),
             }
         }
 
-        let attempt = async |node, addr, time| match poll(node, addr, time).await {
+        // A final error is wrapped in `Ok`, which ends the failover.
+        let attempt = async |node, addr, timeout| match poll(node, addr, timeout).await {
             Err(error) if !is_final(&error) => Err(error),
             answer => Ok(answer),
         };
-        let deadline = self.client.options().deadline + Duration::from_millis(ask.wait_ms.into());
+        let deadline =
+            self.client.options().deadline + Duration::from_millis(request.wait_ms.into());
         self.client
             .call_with_failover(CallIdempotency::Query, deadline, attempt)
             .await?
@@ -292,17 +303,18 @@ impl<R: Runtime> Worker<R> {
         join_all(loops).await;
     }
 
+    /// Waits for one record of a topic, and hands it to the idle worker.
     async fn long_poll(&self, source: &Source<R>) {
         let began = Instant::now();
-        let polled = async {
+        let call = async {
             self.look_up(source).await?;
             // The long poll is not retried: after an outage, the first topic to respond need not be
             // the most urgent.
-            let ask = source.request(1, limits::WORKER_WAIT_MS);
-            self.lease(source, ask, 0, |_| true).await
+            let request = source.request(1, limits::WORKER_WAIT_MS);
+            self.lease(source, request, 0, |_| true).await
         };
 
-        let Some(answer) = polled.await.transpose() else {
+        let Some(answer) = call.await.transpose() else {
             // A node that answers an empty poll at once must not be asked in a tight loop.
             if began.elapsed() < Duration::from_millis(limits::CLIENT_PAUSE_MS) {
                 self.sleep(limits::CLIENT_PAUSE_MS).await;
@@ -310,11 +322,12 @@ impl<R: Runtime> Worker<R> {
             return;
         };
 
-        let mut wake = None;
+        let mut waiter = None;
         self.long_polls
-            .send_modify(|polls| wake = polls.wake.take());
-        let surplus = match (answer, wake) {
-            (Ok(batch), Some(wake)) => wake.send(batch).err(),
+            .send_modify(|polls| waiter = polls.wake.take());
+        // The worker may have found other work meanwhile; then the record goes back.
+        let surplus = match (answer, waiter) {
+            (Ok(batch), Some(waiter)) => waiter.send(batch).err(),
             (answer, _) => answer.ok(),
         };
 

@@ -58,10 +58,11 @@ impl<R: Runtime> Worker<R> {
         });
 
         let mut latest = self.starts.latest.subscribe();
-        let later_began = async { drop(latest.wait_for(|latest| *latest > id.number).await) };
-        let judged = until(later_began, self.nothing_else_comes());
-        match until(judged, self.reached(Phase::Stopping)).await {
+        let later_job_started = async { drop(latest.wait_for(|latest| *latest > id.number).await) };
+        let evidence = until(later_job_started, self.nothing_else_comes());
+        match until(evidence, self.reached(Phase::Stopping)).await {
             Some(Some(())) => {
+                // A later job has started, so this record is at fault.
                 let mut blamed = self.starts.blamed.borrow_mut();
                 blamed.push_front((id.source, id.lease.partition, id.lease.offset));
                 blamed.truncate(WORKER_UNSTARTABLE_RECORDS_MAX);

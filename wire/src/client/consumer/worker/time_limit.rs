@@ -58,13 +58,13 @@ impl<R: Runtime> Worker<R> {
         };
 
         let patience = limit.saturating_mul(HUNG_LIMITS).min(HUNG_MAX);
-        let all_overrun = || self.overrunning.get() >= self.options.concurrency as usize;
+        let are_all_overrunning = || self.overrunning.get() >= self.options.concurrency as usize;
         loop {
             // A handler that was dropped counts as overrunning until its job is settled.
-            self.when_held(|held| held.is_empty() && all_overrun())
+            self.when_held(|held| held.is_empty() && are_all_overrunning())
                 .await;
-            let freed = self.when_held(|held| !held.is_empty() || !all_overrun());
-            if until(freed, self.client.runtime().sleep(patience))
+            let slot_freed = self.when_held(|held| !held.is_empty() || !are_all_overrunning());
+            if until(slot_freed, self.client.runtime().sleep(patience))
                 .await
                 .is_none()
             {
