@@ -108,7 +108,7 @@ impl Api {
     /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
     async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
         self.memory_slot.credit.charge_for_call();
-        let call = self.gate.acquire_call_permit().await?;
+        let call_permit = self.gate.acquire_call_permit().await?;
         if self.connection.is_closing() {
             return Err(faults::shutting_down());
         }
@@ -129,7 +129,7 @@ impl Api {
             );
         }
 
-        let list = match operation {
+        let list_permit = match operation {
             Operation::Look => Some(
                 self.gate
                     .reserve_response_memory(LargeResponseKind::List, &self.connection)
@@ -147,8 +147,8 @@ impl Api {
         };
 
         Ok(CallPermits {
-            _call: call,
-            _list: list,
+            _call: call_permit,
+            _list: list_permit,
         })
     }
 

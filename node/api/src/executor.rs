@@ -54,6 +54,7 @@ impl UnstartedShard {
     }
 }
 
+/// Opens a shard, serves its clients until the node stops, and closes it.
 async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> {
     let UnstartedShard {
         ctx,
@@ -66,13 +67,13 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
 
     // HTTP starts first and ends last: health probes get answers during a long recovery and a slow
     // stop.
-    let (opened, opening) = oneshot::channel();
-    let _http = http.map(|listener| {
+    let (frontend_sender, frontend_receiver) = oneshot::channel();
+    let _http_task = http.map(|listener| {
         // SAFETY: the descriptor is a listening socket, and its owner gives it up here.
         let listener = unsafe { TcpListener::from_raw_fd(listener.into_raw_fd()) };
         cold::spawn(http::accept_http_connections(
             ctx.clone(),
-            opening.shared(),
+            frontend_receiver.shared(),
             listener,
         ))
     });
@@ -86,20 +87,21 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
     tracing::info!(shard = %index, %listen, "shard started");
 
     let router = ConsumeRouter::new(shard.clone());
-    let announcing = cold::spawn(narad_shard::consumers::announce_owner_changes(
+    let announcer_task = cold::spawn(narad_shard::consumers::announce_owner_changes(
         shard.clone(),
     ));
     let frontend = Frontend { router, hosts };
-    let _ = opened.send(frontend.clone());
+    let _ = frontend_sender.send(frontend.clone());
 
-    let redrives =
+    // The first shard runs all of the node's redrives.
+    let redrive_task =
         (index.0 == 0).then(|| cold::spawn(redrive::run_active_redrives(frontend.clone())));
-    let hosting = cold::spawn(relocation::host_connections(frontend.clone(), arrivals));
-    let rpc = cold::spawn(rpc::accept_rpc_connections(frontend, listener));
+    let hosting_task = cold::spawn(relocation::host_connections(frontend.clone(), arrivals));
+    let rpc_task = cold::spawn(rpc::accept_rpc_connections(frontend, listener));
 
     lifecycle::run_shard(shard.clone(), requests).await;
-    drop((redrives, hosting, announcing));
-    rpc.cancel().await;
+    drop((redrive_task, hosting_task, announcer_task));
+    rpc_task.cancel().await;
     lifecycle::close_shard(&shard).await;
     Ok(())
 }

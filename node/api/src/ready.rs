@@ -23,25 +23,27 @@ pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String
     if failures.is_empty() {
         return Ok(());
     }
-    let failed = format!(
+
+    let summary = format!(
         "{} of this node's partitions failed, the others are served",
         failures.len()
     );
     // Unauthenticated clients can call the readiness check, so private topic names are left out.
     if ctx.config.security.private_topics {
-        return Err(format!("{failed}. The log names them"));
+        return Err(format!("{summary}. The log names them"));
     }
+
     failures.sort_unstable();
     let state = ctx.applied_metadata();
-    let name = |(key, why): &(PartitionKey, String)| {
+    let describe = |(key, why): &(PartitionKey, String)| {
         format!(
             "{}/{}: {why}",
             topic_name_of_partition(&state, *key),
             key.partition
         )
     };
-    let named: Vec<String> = failures.iter().take(NAMED_MAX).map(name).collect();
-    Err(format!("{failed}. {}", named.join("; ")))
+    let descriptions: Vec<String> = failures.iter().take(NAMED_MAX).map(describe).collect();
+    Err(format!("{summary}. {}", descriptions.join("; ")))
 }
 
 /// Returns the failed partitions once startup has finished, or else what startup is waiting for.

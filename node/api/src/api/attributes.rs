@@ -104,34 +104,37 @@ impl Api {
     pub(crate) async fn list_sqs_queue_names(
         &self,
         after: &str,
-        max: usize,
-        wanted: QueueListing<'_>,
+        max_names: usize,
+        listing: QueueListing<'_>,
     ) -> Result<Vec<String>, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         self.catch_up().await?;
-        let _room = self
+        let _response_memory = self
             .connection
-            .reserve_memory(MemoryShare::Answers, max as u64 * LIST_RESPONSE_ITEM_BYTES)
+            .reserve_memory(
+                MemoryShare::Answers,
+                max_names as u64 * LIST_RESPONSE_ITEM_BYTES,
+            )
             .await;
         let state = self.ctx().applied_metadata();
 
-        let page = |names: &mut dyn Iterator<Item = &str>| {
-            let shown = names.filter(|name| *name > after && is_queue(name));
-            let shown = shown.filter(|name| self.may_see_topic(name));
-            shown.take(max).map(String::from).collect()
+        let take_page = |names: &mut dyn Iterator<Item = &str>| {
+            let queues = names.filter(|name| *name > after && is_queue(name));
+            let queues = queues.filter(|name| self.may_see_topic(name));
+            queues.take(max_names).map(String::from).collect()
         };
 
-        Ok(match wanted {
+        Ok(match listing {
             QueueListing::Prefix(prefix) => {
                 let topics = topics_by_name_from(&state, after.max(prefix));
                 let names = topics.map(|topic| topic.name.as_str());
-                page(&mut names.take_while(|name| name.starts_with(prefix)))
+                take_page(&mut names.take_while(|name| name.starts_with(prefix)))
             }
             QueueListing::DeadLetterSources(target) => {
                 let sources = state.dead_letter_sources(target);
                 let mut names: Vec<_> = sources.iter().map(|source| source.name.as_str()).collect();
                 names.sort_unstable();
-                page(&mut names.into_iter())
+                take_page(&mut names.into_iter())
             }
         })
     }
@@ -171,10 +174,11 @@ impl Api {
             change: create.into(),
         };
         match self.propose_topic_creation(command).await {
+            // Another caller has taken the name since the check above.
             Err(fault) if fault.code == ErrorCode::TopicExists => {
                 resolve_topic(self.ctx(), name.as_str()).await.map(Some)
             }
-            created => created.map(|_| None),
+            outcome => outcome.map(|_| None),
         }
     }
 
@@ -188,6 +192,7 @@ impl Api {
         self.catch_up().await?;
         self.require(Feature::Sqs).await?;
 
+        // The edit starts again from the latest topic whenever another change gets in first.
         for _ in 0..UPDATE_CONFLICT_ATTEMPTS_MAX {
             let topic = resolve_topic(self.ctx(), name).await?;
             self.may_still_change(name)?;
@@ -198,21 +203,17 @@ impl Api {
                 return Ok(());
             }
 
+            // A topic that SQS has changed behaves as a queue from then on.
             draft.queue.only_redrives = false;
-            let mut changed = TopicSettings::default();
+            let mut changed_settings = TopicSettings::default();
             draft
                 .settings
                 .differences(&topic.settings)
-                .for_each(|setting| changed.adopt(setting, &draft.settings));
-            self.check_topic_settings(name, &changed).await?;
+                .for_each(|setting| changed_settings.adopt(setting, &draft.settings));
+            self.check_topic_settings(name, &changed_settings).await?;
 
-            let reply = self
-                .propose(build_set_attributes_command(
-                    &topic,
-                    draft.queue,
-                    &draft.settings,
-                ))
-                .await?;
+            let command = build_set_attributes_command(&topic, draft.queue, &draft.settings);
+            let reply = self.propose(command).await?;
             if !is_write_conflict(&reply) {
                 return Ok(self.done(reply).map(drop)?);
             }
@@ -277,9 +278,10 @@ impl Api {
             .describe_topics(&[topic], Retention::default())
             .await
             .pop();
-        let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
-        let (known, unknown): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|partition| partition.known);
+        let partitions = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
+        let (known, unknown): (Vec<_>, Vec<_>) = partitions
+            .into_iter()
+            .partition(|partition| partition.known);
 
         let mut counts = QueueCounts::default();
         for partition in &known {
@@ -291,10 +293,11 @@ impl Api {
             counts.delayed += backlog.scheduled;
         }
 
-        let failed = unknown
+        // A failed partition is an error only if no other partition could be counted.
+        let first_failed = unknown
             .iter()
             .find(|partition| !partition.failure.is_empty());
-        if let Some(partition) = failed.filter(|_| known.is_empty()) {
+        if let Some(partition) = first_failed.filter(|_| known.is_empty()) {
             let message = format!(
                 "partition {} has failed: {}",
                 partition.index, partition.failure
@@ -304,13 +307,13 @@ impl Api {
         }
 
         let state = self.ctx().applied_metadata();
-        let awaited = unknown
+        let awaited_count = unknown
             .iter()
             .filter(|partition| state.is_alive(&NodeId(partition.owner.clone())))
             .count();
         counts.partitions = known;
         counts.unknown = unknown;
-        Ok((counts, awaited))
+        Ok((counts, awaited_count))
     }
 
     /// The message id of the original record that a duplicate was dropped for. `None` if the

@@ -69,6 +69,8 @@ fn moving() -> WireFault {
 }
 
 impl Api {
+    /// The first step of a backup: blocks moves, and copies the ack frontiers, cursors and WAL
+    /// checkpoints into `dir`.
     pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<NodeBackupInProgress, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
@@ -84,62 +86,64 @@ impl Api {
             return Err(fault.hint("back up each of the others with --node ID"));
         }
 
-        let settled = || {
+        let metadata_without_moves = || {
             let state = ctx.applied_metadata();
-            let here = state.partition_counts(&ctx.id);
-            (here.inbound + here.outbound + here.ended == 0)
+            let counts = state.partition_counts(&ctx.id);
+            (counts.inbound + counts.outbound + counts.ended == 0)
                 .then_some(state)
                 .ok_or_else(moving)
         };
 
         ctx.raft_read_barrier().await?;
-        settled()?;
+        metadata_without_moves()?;
 
-        let held = try_join_all(ctx.shards.iter().map(async |shard| {
+        let pins = try_join_all(ctx.shards.iter().map(async |shard| {
             shard
                 .send_and_await_reply(|answer| ShardAdminRequest::PinForBackup { answer })
                 .await?
         }))
         .await?;
         // A move may have opened its copy session before the backup blocked moves.
-        let began = settled()?;
+        let metadata_at_start = metadata_without_moves()?;
 
         self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
         let from = ctx.config.data_dir.clone();
         let to = dir.join(ctx.id.as_str());
-        let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
+        let dirs: Vec<PathBuf> = pins.iter().flat_map(|pin| pin.dirs.clone()).collect();
 
-        let copying = on_thread(move |_| {
+        let copy = on_thread(move |_| {
             check_place(&to)?;
-            let copying = DirectoryCopy::begin(&from, &to)?;
+            let copy = DirectoryCopy::begin(&from, &to)?;
             // A path with `..` after a new directory can be resolved only now that the directory
             // exists.
-            check_place(&copying.partial)?;
+            check_place(&copy.partial)?;
 
             for dir in dirs {
-                copying.copy_files_when_stable(&dir, |name| {
+                copy.copy_files_when_stable(&dir, |name| {
                     ["meta", "acked", "segments.list", "identity"].contains(&name)
                         || narad_storage::format::journal::FILES.contains(&name)
                 })?;
             }
-            Ok(copying)
+            Ok(copy)
         })
         .await?;
 
         Ok(NodeBackupInProgress {
             api: self.clone(),
-            began,
-            parts: Cell::new(Some((copying, held))),
+            began: metadata_at_start,
+            parts: Cell::new(Some((copy, pins))),
             holds: RefCell::default(),
         })
     }
 }
 
 impl NodeBackupInProgress {
+    /// The second step of a backup: copies the metadata, the WALs and the logs, verifies the copy,
+    /// and gives it its final name.
     pub(crate) async fn complete(&self) -> Result<BackupView, WireFault> {
         let _permit = self.api.enter(Operation::Order, "").await?;
         let ctx = self.api.shard().ctx.clone();
-        let (copying, held) = self
+        let (copy, pins) = self
             .parts
             .take()
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
@@ -151,31 +155,35 @@ impl NodeBackupInProgress {
         let mut wals = SegmentFileList::new();
         let mut logs = SegmentFileList::new();
         let mut wal_holds = Vec::new();
-        for shard in held {
-            let (answer, cut) = oneshot::channel();
-            let _ = shard.list_files.send(answer).await;
-            let [of_wals, of_logs] = cut.await.map_err(|_| faults::shutting_down())??;
-            wals.extend(of_wals);
-            logs.extend(of_logs);
-            wal_holds.push(shard.wal_guard);
-            self.holds.borrow_mut().push(Box::new(shard.list_files));
+        for pin in pins {
+            let (answer, file_lists) = oneshot::channel();
+            let _ = pin.list_files.send(answer).await;
+            let [wal_files, log_files] =
+                file_lists.await.map_err(|_| faults::shutting_down())??;
+            wals.extend(wal_files);
+            logs.extend(log_files);
+            wal_holds.push(pin.wal_guard);
+            self.holds.borrow_mut().push(Box::new(pin.list_files));
         }
 
-        let began = self.began.clone();
-        on_thread(move |waits| {
+        let metadata_at_start = self.began.clone();
+        on_thread(move |is_caller_waiting| {
             let root = &ctx.config.data_dir;
-            copying.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
+            copy.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
 
-            copying.copy_files_when_stable(root, |name| name.ends_with(".json"))?;
-            copying.copy_files_when_stable(&root.join("raft"), |name| {
+            copy.copy_files_when_stable(root, |name| name.ends_with(".json"))?;
+            copy.copy_files_when_stable(&root.join("raft"), |name| {
                 name != "spare" && !name.ends_with(".tmp")
             })?;
 
-            let now = ctx.applied_metadata();
-            let arrived = now.partitions_owned_by(&ctx.id).any(|(key, now)| {
-                began.assignment(key).map_or(now.born, |then| then.epoch) != now.epoch
+            // The first step has saved nothing of a partition that has moved here since.
+            let state = ctx.applied_metadata();
+            let has_new_partition = state.partitions_owned_by(&ctx.id).any(|(key, assignment)| {
+                let assignment_at_start = metadata_at_start.assignment(key);
+                let first_epoch = assignment_at_start.map_or(assignment.born, |old| old.epoch);
+                first_epoch != assignment.epoch
             });
-            if arrived {
+            if has_new_partition {
                 return Err(io::Error::other(
                     "a partition has moved here meanwhile; try again",
                 ));
@@ -183,24 +191,24 @@ impl NodeBackupInProgress {
 
             // The WALs come first, so that they are released before the long copy of the logs.
             wals.iter()
-                .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
+                .try_for_each(|(path, bytes)| copy.copy_file(path, *bytes, is_caller_waiting))?;
             drop(wal_holds);
             logs.iter()
-                .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
+                .try_for_each(|(path, bytes)| copy.copy_file(path, *bytes, is_caller_waiting))?;
 
-            let logs = narad_storage::offline::verify(&copying.partial)
+            let logs = narad_storage::offline::verify(&copy.partial)
                 .map_err(io::Error::other)?
                 .logs;
-            narad_base::data_dir::contents::save_backup_totals(&copying.partial)
+            narad_base::data_dir::contents::save_backup_totals(&copy.partial)
                 .map_err(io::Error::other)?;
 
-            let danger = VolatileStorageKind::detect(&copying.partial);
-            copying.sync_and_rename()?;
+            let volatility = VolatileStorageKind::detect(&copy.partial);
+            copy.sync_and_rename()?;
 
             let damaged = logs.iter().filter_map(|log| {
                 Some(format!(
                     "{}: {}",
-                    log.path.strip_prefix(&copying.partial).ok()?.display(),
+                    log.path.strip_prefix(&copy.partial).ok()?.display(),
                     log.problems.first()?
                 ))
             });
@@ -208,8 +216,9 @@ impl NodeBackupInProgress {
                 records: logs.iter().map(|log| log.records).sum(),
                 bytes: logs.iter().map(|log| log.bytes).sum(),
                 damaged: damaged.collect(),
-                warning: danger
-                    .map_or_else(String::new, |danger| format!("the backup is {danger}")),
+                warning: volatility.map_or_else(String::new, |volatility| {
+                    format!("the backup is {volatility}")
+                }),
             })
         })
         .await

@@ -47,12 +47,12 @@ fn check_bounds(key: Option<&[u8]>, dedup_id: &[u8]) -> Result<(), WireFault> {
 }
 
 impl Api {
-    /// Ends the unfinished job with this key and id. `named` is the partition that its producer has
-    /// named.
+    /// Ends the unfinished job with this key and id. `named_partition` is the one that its producer
+    /// has named.
     pub(crate) async fn cancel_by_dedup_id(
         &self,
         name: &str,
-        named: Option<PartitionIndex>,
+        named_partition: Option<PartitionIndex>,
         key: Option<Vec<u8>>,
         dedup_id: Vec<u8>,
     ) -> Result<CancelOutcome, WireFault> {
@@ -62,23 +62,25 @@ impl Api {
         check_bounds(key.as_deref(), &dedup_id)?;
         self.require(Feature::JobControl).await?;
 
-        if !resolve_topic(self.ctx(), name)
+        let has_setting = resolve_topic(self.ctx(), name)
             .await?
             .settings
-            .dedup_until_done
-        {
+            .dedup_until_done;
+        if !has_setting {
+            // The setting may just have been turned on through another node.
             self.catch_up().await?;
         }
-        let topic = resolve_topic_with_partition(self.ctx(), name, named).await?;
+        let topic = resolve_topic_with_partition(self.ctx(), name, named_partition).await?;
         if !topic.settings.dedup_until_done {
             return Err(faults::cancel_needs_dedup_until_done());
         }
 
-        let count = topic.partitions.len();
-        let partition = named
-            .unwrap_or_else(|| partition_for_key(key.as_ref().unwrap_or(&dedup_id), count as u32));
-        if partition.0 as usize >= count {
-            return Err(faults::unknown_partition(name, partition, count));
+        let partition_count = topic.partitions.len();
+        let partition = named_partition.unwrap_or_else(|| {
+            partition_for_key(key.as_ref().unwrap_or(&dedup_id), partition_count as u32)
+        });
+        if partition.0 as usize >= partition_count {
+            return Err(faults::unknown_partition(name, partition, partition_count));
         }
 
         let id = String::from_utf8_lossy(&dedup_id);
@@ -86,6 +88,7 @@ impl Api {
             json!({ "command": "cancel", "name": name, "partition": partition, "dedup_id": id }),
         );
 
+        // The job may still be on its way from this shard's ingress WAL to the owner.
         self.shard()
             .wait_for_wal_dispatch(topic.id, Some(partition), WAL_DISPATCH_WAIT_MS)
             .await;
@@ -97,7 +100,7 @@ impl Api {
         };
         match self.cancel_at_owner(&topic, partition, &command).await? {
             CancelOutcome::NotFound => self.cancel_after_ingress(name, partition, &command).await,
-            found => Ok(found),
+            outcome => Ok(outcome),
         }
     }
 
@@ -113,12 +116,13 @@ impl Api {
         self.catch_up().await?;
         let topic = resolve_topic_with_partition(self.ctx(), name, Some(partition)).await?;
 
-        let mut missing = UnreachedNodes::default();
-        self.ask_ingress_wals(&topic, true, Some(partition), &mut missing)
+        let mut unreached = UnreachedNodes::default();
+        let should_wait = true;
+        self.ask_ingress_wals(&topic, should_wait, Some(partition), &mut unreached)
             .await;
 
         let outcome = self.cancel_at_owner(&topic, partition, command).await?;
-        match (outcome, missing.into_views().first()) {
+        match (outcome, unreached.into_views().first()) {
             (CancelOutcome::NotFound, Some(Unreached { node, reason })) => {
                 let message = format!(
                     "nothing is cancelled: the job is not at its partition's owner, but may still wait at {node}: {reason}"
@@ -139,19 +143,19 @@ impl Api {
         partition: PartitionIndex,
         command: &QueueCommand,
     ) -> Result<CancelOutcome, WireFault> {
-        let home = PartitionKey {
+        let key = PartitionKey {
             topic: topic.id,
             partition,
         };
-        let until = mono_ms().plus_ms(PARTITION_OPEN_WAIT_MS);
+        let deadline = mono_ms().plus_ms(PARTITION_OPEN_WAIT_MS);
 
         loop {
             let state = self.ctx().applied_metadata();
-            let now = state
-                .assignment(home)
-                .ok_or_else(|| faults::partition_topic_deleted(home))?;
+            let assignment = state
+                .assignment(key)
+                .ok_or_else(|| faults::partition_topic_deleted(key))?;
             let fault = match self
-                .send_command_to_node(&now.owner, topic, command.clone())
+                .send_command_to_node(&assignment.owner, topic, command.clone())
                 .await
             {
                 Ok(outcome) => {
@@ -162,16 +166,17 @@ impl Api {
                 Err(fault) => fault,
             };
 
-            let may_pass = matches!(
+            let may_be_transient = matches!(
                 fault.code,
                 ErrorCode::Frozen | ErrorCode::NotOwner | ErrorCode::Unavailable
             );
             // An error with a detail is permanent, so it is not retried.
-            if !may_pass || (fault.code == ErrorCode::Unavailable && !fault.detail.is_empty()) {
+            let is_permanent = fault.code == ErrorCode::Unavailable && !fault.detail.is_empty();
+            if !may_be_transient || is_permanent {
                 return Err(fault);
             }
 
-            if mono_ms() >= until {
+            if mono_ms() >= deadline {
                 let message = format!("nothing is cancelled: {}", fault.message);
                 return Err(WireFault::new(ErrorCode::Unavailable, message)
                     .hint("try again shortly")

@@ -53,7 +53,7 @@ impl Api {
                     partitions: match partitions {
                         0 if settings.max_rate.is_some() => 1,
                         0 => parent.partitions.len() as u32,
-                        named => named,
+                        count => count,
                     },
                     settings: settings.clone(),
                     full: Vec::new(),
@@ -169,7 +169,7 @@ impl Api {
         &self,
         name: &str,
         attach: &Attach,
-        command: impl Fn(&Topic, ChildAttachmentSpec) -> Command,
+        build_command: impl Fn(&Topic, ChildAttachmentSpec) -> Command,
     ) -> Result<AttachedView, WireFault> {
         // A child topic reads all of its parent's records, and delays their deletion.
         self.authorize(Operation::ChangeTopic, &attach.parent)
@@ -183,15 +183,15 @@ impl Api {
             let parent = topic_in_local_metadata(&ctx.applied_metadata(), &attach.parent)?;
             self.may_still_change(&attach.parent)?;
 
-            let described = match attach.from_start {
+            let parent_view = match attach.from_start {
                 true => None,
                 false => self
                     .describe_topics(&[parent.id], Retention::default())
                     .await
                     .pop(),
             };
-            let partitions = described.iter().flat_map(|parent| &parent.partitions);
-            let tails: Vec<_> = partitions
+            let partitions = parent_view.iter().flat_map(|parent| &parent.partitions);
+            let end_offsets: Vec<_> = partitions
                 .map(|partition| {
                     partition
                         .known
@@ -199,22 +199,24 @@ impl Api {
                 })
                 .collect();
 
-            let all_answered = !tails.contains(&None);
-            if !all_answered && tries_left > 0 {
+            // The last try goes on without the owners that do not answer.
+            let have_all_answered = !end_offsets.contains(&None);
+            if !have_all_answered && tries_left > 0 {
                 glommio::timer::sleep(Duration::from_millis(ATTACH_CHILD_RETRY_MS)).await;
                 continue;
             }
 
-            if let Some(described) = &described
+            if let Some(parent_view) = &parent_view
                 && parent.settings.feed_only
                 && parent.children.is_empty()
             {
-                refuse_to_skip_waiting(described)?;
+                refuse_to_skip_waiting(parent_view)?;
             }
 
             // Owners that did not respond start the child at this time, and would skip records if
             // it were in the future.
-            let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
+            let Some(attach_time) = ctx.clock.now().or_else(|| have_all_answered.then(wall_ms))
+            else {
                 let fault = WireFault::new(
                     ErrorCode::Unavailable,
                     "an owner of the parent does not answer, and this node doubts its clock",
@@ -225,10 +227,12 @@ impl Api {
             let attachment = ChildAttachmentSpec {
                 parent: parent.id,
                 delay_ms: attach.delay_ms,
-                at,
-                tails,
+                at: attach_time,
+                tails: end_offsets,
             };
-            match self.propose(command(&parent, attachment)).await? {
+            match self.propose(build_command(&parent, attachment)).await? {
+                // An owner has changed since its end offset was read, so the offsets are read
+                // again.
                 Reply::Refused {
                     refusal: Refusal::ChangedSince { .. },
                 } => {}

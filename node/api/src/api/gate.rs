@@ -112,10 +112,10 @@ impl CallLimiter {
     /// Waits until the answer fits its budget and the peer has read most of the earlier answers.
     pub(crate) async fn reserve_response_memory(
         &self,
-        answer: LargeResponseKind,
+        response_kind: LargeResponseKind,
         connection: &ConnectionState,
     ) -> Result<CallAdmissionPermit, WireFault> {
-        let (kind, bytes) = match answer {
+        let (budget_index, bytes) = match response_kind {
             LargeResponseKind::Leases { max_bytes } => (0, max_bytes),
             LargeResponseKind::Replay { max_bytes } => (1, max_bytes),
             LargeResponseKind::List => (2, READ_MAX_BYTES),
@@ -123,7 +123,7 @@ impl CallLimiter {
         // The first record is sent whatever its size.
         let bytes = bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES);
 
-        let budget = self.answer_budgets[kind].clone();
+        let budget = self.answer_budgets[budget_index].clone();
         let permit = budget
             .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
             .await
@@ -134,7 +134,7 @@ impl CallLimiter {
             .await;
 
         // Topic listings reserve more response memory once their size is known.
-        let bytes = if matches!(answer, LargeResponseKind::List) {
+        let bytes = if matches!(response_kind, LargeResponseKind::List) {
             LIST_RESPONSE_BASE_BYTES
         } else {
             bytes as u64

@@ -52,8 +52,8 @@ impl Api {
         name: &str,
         search: JobSearch,
     ) -> Result<FoundJobs<StoredRecord>, WireFault> {
-        let only = search.partition.map(PartitionIndex);
-        let (_permits, topic) = self.look_at("list_jobs", name, only).await?;
+        let only_partition = search.partition.map(PartitionIndex);
+        let (_permits, topic) = self.look_at("list_jobs", name, only_partition).await?;
 
         let text = search.text.as_deref().map(SearchText::new).transpose();
         let text =
@@ -63,11 +63,13 @@ impl Api {
             self.require(Feature::JobSearch).await?;
         }
 
-        let room = LargeResponseKind::Replay {
+        let response_kind = LargeResponseKind::Replay {
             max_bytes: narad_wire::limits::READ_MAX_BYTES,
         };
-        let reserved = self.gate.reserve_response_memory(room, &self.connection);
-        let _room = reserved.await?;
+        let _response_memory = self
+            .gate
+            .reserve_response_memory(response_kind, &self.connection)
+            .await?;
 
         let mut listing = Listing {
             api: self,
@@ -83,13 +85,13 @@ impl Api {
         listing.add_details(&mut cursor).await;
         let holders = listing.lease_holders().await;
 
-        let mut found = FoundJobs::default();
-        found.scanned = listing.page.scanned;
-        found.next_page_token = cursor.to_token();
-        found.unreached = listing.missing.into_views();
+        let mut response = FoundJobs::default();
+        response.scanned = listing.page.scanned;
+        response.next_page_token = cursor.to_token();
+        response.unreached = listing.missing.into_views();
         let jobs = listing.page.jobs.into_iter();
-        found.jobs = jobs.map(|job| job.into_view(&holders)).collect();
-        Ok(found)
+        response.jobs = jobs.map(|job| job.into_view(&holders)).collect();
+        Ok(response)
     }
 }
 
@@ -115,7 +117,7 @@ impl Listing<'_> {
         next: &mut Option<RecordPosition>,
         last: PartitionIndex,
     ) -> Result<(), WireFault> {
-        let batch = self.page.jobs_to_scan().min(LISTED_JOBS_MAX);
+        let batch_size = self.page.jobs_to_scan().min(LISTED_JOBS_MAX);
 
         while let Some(from) = *next
             && self.page.wants_more()
@@ -125,18 +127,19 @@ impl Listing<'_> {
                 state: self.state,
                 from,
                 last,
-                max: batch + 1,
+                max: batch_size + 1,
             };
-            let wanted = |index| (from.0..=last).contains(&index);
-            let found = self.ask(&command, &wanted).await;
+            let is_wanted = |index| (from.0..=last).contains(&index);
+            let listing = self.ask(&command, &is_wanted).await;
 
-            let jobs = &found.jobs[..batch.min(found.jobs.len())];
-            let (read, passed) = self.read_jobs(jobs, &found, PAGE_MAX_BYTES).await?;
-            let unread = found.jobs.get(passed);
-            *next = unread.map(|(partition, job)| (*partition, job.offset));
-            self.page.count_read(&read);
+            let jobs = &listing.jobs[..batch_size.min(listing.jobs.len())];
+            let (loaded_jobs, covered_count) =
+                self.read_jobs(jobs, &listing, PAGE_MAX_BYTES).await?;
+            let first_unread = listing.jobs.get(covered_count);
+            *next = first_unread.map(|(partition, job)| (*partition, job.offset));
+            self.page.count_read(&loaded_jobs);
 
-            for job in read {
+            for job in loaded_jobs {
                 if self.page.is_full() {
                     *next = Some(job.place());
                     break;
@@ -158,24 +161,28 @@ impl Listing<'_> {
         }
 
         let jobs = self.page.jobs.iter().enumerate();
-        let failed = jobs.filter(|(_, job)| job.may_have_detail());
-        let failed: Vec<_> = failed.map(|(index, job)| (index, job.place())).collect();
+        let retries = jobs.filter(|(_, job)| job.may_have_detail());
+        let retries: Vec<_> = retries.map(|(index, job)| (index, job.place())).collect();
 
-        let mut bytes = 0;
-        for batch in failed.chunks(DETAILS_BATCH) {
-            if bytes >= DETAILS_MAX_BYTES {
+        let mut detail_bytes = 0;
+        for batch in retries.chunks(DETAILS_BATCH) {
+            if detail_bytes >= DETAILS_MAX_BYTES {
                 let left_out = self.page.jobs.split_off(batch[0].0);
                 left_out.iter().for_each(|job| cursor.put_back(job.place()));
                 return;
             }
 
             let places = batch.iter().map(|(_, place)| *place).collect();
-            let wanted = |index| batch.iter().any(|(_, place)| place.0 == index);
-            let found = self.ask(&QueueCommand::Details { places }, &wanted).await;
+            let is_wanted = |index| batch.iter().any(|(_, place)| place.0 == index);
+            let response = self
+                .ask(&QueueCommand::Details { places }, &is_wanted)
+                .await;
 
-            for (place, detail) in found.details {
-                if let Some((index, _)) = batch.iter().find(|(_, asked)| *asked == place) {
-                    bytes += detail.len();
+            for (place, detail) in response.details {
+                if let Some((index, _)) =
+                    batch.iter().find(|(_, retry_place)| *retry_place == place)
+                {
+                    detail_bytes += detail.len();
                     self.page.jobs[*index].detail = Some(detail);
                 }
             }

@@ -44,31 +44,31 @@ impl Api {
     ) -> Result<Option<AccessKeyUser>, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
 
-        let find = || {
+        let find_user = || {
             self.ctx()
                 .applied_metadata()
                 .access
                 .users
                 .iter()
                 .find_map(|(name, user)| {
-                    let secret =
-                        Secret(secrets::secret_of_access_key(user.hash.as_ref()?, id)?.into());
-                    let who = Principal::User {
+                    let hash = user.hash.as_ref()?;
+                    let secret = Secret(secrets::secret_of_access_key(hash, id)?.into());
+                    let principal = Principal::User {
                         name: name.clone(),
                         secret: Some(user.secret_changed),
                     };
-                    Some((who, secret))
+                    Some((principal, secret))
                 })
         };
 
-        if ask_leader && find().is_none() {
+        if ask_leader && find_user().is_none() {
             self.catch_up().await?;
         }
 
-        let holder = find().map(|(who, secret)| {
-            self.new_session_for(who)
-                .map(|session| AccessKeyUser { session, secret })
-        });
-        holder.transpose()
+        let Some((principal, secret)) = find_user() else {
+            return Ok(None);
+        };
+        let session = self.new_session_for(principal)?;
+        Ok(Some(AccessKeyUser { session, secret }))
     }
 }

@@ -23,12 +23,12 @@ const CONSUMERS_LISTED_MAX: usize = 1_000;
 
 impl Api {
     /// Returns the lease holder id for this caller and consumer name. Records the consumer as
-    /// active, unless `only` is a different id.
+    /// active, unless `only_holder` is a different id.
     pub(super) fn record_consumer_activity(
         &self,
         topic: TopicId,
         name: &str,
-        only: Option<LeaseHolderHash>,
+        only_holder: Option<LeaseHolderHash>,
     ) -> Result<LeaseHolderHash, WireFault> {
         if name.len() > NAME_MAX_BYTES || name.contains(char::is_control) {
             let message = format!(
@@ -45,7 +45,7 @@ impl Api {
         };
         let holder = LeaseHolderHash::from_identity([name.as_bytes(), user.as_bytes(), &octets]);
 
-        if only.is_none_or(|only| only == holder) {
+        if only_holder.is_none_or(|only| only == holder) {
             let identity = || Identity {
                 name: faults::truncated_and_redacted(name).into(),
                 user: user.into(),
@@ -103,50 +103,53 @@ impl Api {
     /// The consumers that hold records or have called lately, the oldest lease first.
     pub(crate) async fn list_consumers(&self, name: &str) -> Result<ConsumersView, WireFault> {
         let (_permits, topic) = self.look_at("list_consumers", name, None).await?;
-        let _room = self
+        let _response_memory = self
             .gate
             .reserve_response_memory(LargeResponseKind::List, &self.connection)
             .await?;
 
-        let (mut found, missing) = self.sightings(&topic, |_| true).await;
-        let recent = found
+        let (mut outcome, unreached) = self.sightings(&topic, |_| true).await;
+        let recent_sightings = outcome
             .seen
             .iter()
             .filter(|(_, sighting)| sighting.idle_ms < IDLE_CONSUMER_LISTED_MS);
-        let holders: BTreeSet<LeaseHolderHash> = recent
+        let holders: BTreeSet<LeaseHolderHash> = recent_sightings
             .map(|(holder, _)| holder)
-            .chain(found.held.keys())
+            .chain(outcome.held.keys())
             .copied()
             .collect();
 
         let views = holders.into_iter().map(|holder| {
-            let seen = found.seen.remove(&holder).unwrap_or_default();
+            let activity = outcome.seen.remove(&holder).unwrap_or_default();
             let Identity {
                 name,
                 user,
                 address,
-            } = seen.identity.unwrap_or_default();
-            let held = found.held.remove(&holder).unwrap_or_default();
-            let (oldest_lease_ms, (partition, offset)) = held.oldest;
+            } = activity.identity.unwrap_or_default();
+            let leases = outcome.held.remove(&holder).unwrap_or_default();
+            let (oldest_lease_ms, (partition, offset)) = leases.oldest;
             ConsumerView {
                 name,
                 user,
                 address,
-                held: held.records,
+                held: leases.records,
                 oldest_lease_ms,
                 oldest_partition: partition.0,
                 oldest_offset: offset.0,
-                acks_per_s: (seen.acks_per_s * 10.0).round() / 10.0,
-                idle_ms: seen.idle_ms,
+                acks_per_s: (activity.acks_per_s * 10.0).round() / 10.0,
+                idle_ms: activity.idle_ms,
             }
         });
 
         let mut consumers: Vec<_> = views.collect();
-        consumers.sort_by(|a, b| (b.oldest_lease_ms, &a.name).cmp(&(a.oldest_lease_ms, &b.name)));
+        consumers.sort_by(|a, b| {
+            let oldest_lease_first = b.oldest_lease_ms.cmp(&a.oldest_lease_ms);
+            oldest_lease_first.then_with(|| a.name.cmp(&b.name))
+        });
         consumers.truncate(CONSUMERS_LISTED_MAX);
         Ok(ConsumersView {
             consumers,
-            unreached: missing.into_views(),
+            unreached: unreached.into_views(),
         })
     }
 }

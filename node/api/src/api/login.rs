@@ -93,6 +93,7 @@ impl Api {
         denied.get_or_create(&[("reason", reason)]).inc();
     }
 
+    /// Checks a password or token, within the connection's limits of attempts and sessions.
     async fn try_secret(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
         // The reference count already includes the new session.
         if self.attempts.get() >= ATTEMPTS_MAX
@@ -100,9 +101,10 @@ impl Api {
         {
             return Err(secrets::too_many_logins_error());
         }
+        // The attempt counts from now on, so that concurrent guesses are limited too.
         self.attempts.update(|attempts| attempts + 1);
 
-        let find = || {
+        let find_user = || {
             self.ctx()
                 .applied_metadata()
                 .access
@@ -111,17 +113,18 @@ impl Api {
                 .cloned()
         };
 
-        let mut user = find();
-        let mut right = self.verify(name, user.as_deref(), secret).await?;
-        if !right {
+        let mut user = find_user();
+        let mut is_valid = self.verify(name, user.as_deref(), secret).await?;
+        if !is_valid {
+            // The user or its secret may just have been changed through another node.
             self.catch_up().await?;
-            if find() != user {
-                user = find();
-                right = self.verify(name, user.as_deref(), secret).await?;
+            if find_user() != user {
+                user = find_user();
+                is_valid = self.verify(name, user.as_deref(), secret).await?;
             }
         }
 
-        let Some(user) = user.as_ref().filter(|_| right) else {
+        let Some(user) = user.as_ref().filter(|_| is_valid) else {
             let message = if name.is_empty() || secrets::token_user(secret).is_some() {
                 "wrong token"
             } else {
@@ -134,6 +137,7 @@ impl Api {
             ));
         };
 
+        // Only failed attempts stay counted.
         self.attempts.update(|attempts| attempts - 1);
         Ok(Principal::User {
             name: name.into(),

@@ -35,25 +35,25 @@ pub(crate) async fn inbound_moves(ctx: &NodeContext) -> FullMovesView {
 /// The moves of the whole cluster: every living node is asked for those into it.
 async fn all(shard: &Rc<Shard>) -> FullMovesView {
     let state = shard.ctx.applied_metadata();
-    let asked = state.members.values().map(|member| async move {
+    let requests = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
             return inbound_moves(&shard.ctx).await;
         }
         if member.status == MemberStatus::Dead {
             return FullMovesView::default();
         }
-        let deadline = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
-        peers::fetch_inbound_moves(&shard.pool, member, deadline)
+        let timeout = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+        peers::fetch_inbound_moves(&shard.pool, member, timeout)
             .await
             .unwrap_or_default()
     });
 
     let mut all = FullMovesView::default();
-    for view in cold::join_all(asked).await {
+    for view in cold::join_all(requests).await {
         all.moves.extend(view.moves);
         all.finished.extend(view.finished);
     }
-    add_untold(&state, &mut all);
+    add_unreported_moves(&state, &mut all);
 
     all.moves
         .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
@@ -63,21 +63,21 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
 
 /// Adds moves that are in the metadata but whose target did not report them: it is dead,
 /// unreachable or has not begun.
-fn add_untold(state: &MetaState, all: &mut FullMovesView) {
-    let told: HashSet<u64> = all.moves.iter().map(|view| view.move_id).collect();
+fn add_unreported_moves(state: &MetaState, all: &mut FullMovesView) {
+    let reported_ids: HashSet<u64> = all.moves.iter().map(|view| view.move_id).collect();
     for (key, assignment) in state.moving_partitions() {
         let Some(target) = &assignment.target else {
             continue;
         };
-        if told.contains(&target.move_id.0) {
+        if reported_ids.contains(&target.move_id.0) {
             continue;
         }
 
-        let alive = state
+        let is_target_alive = state
             .members
             .get(&target.node)
             .is_some_and(|member| member.status == MemberStatus::Alive);
-        let untold = MoveView {
+        let unreported = MoveView {
             topic: state
                 .topics
                 .get(&key.topic)
@@ -89,25 +89,29 @@ fn add_untold(state: &MetaState, all: &mut FullMovesView) {
             handoff_id: target.handoff.map_or(0, |id| id.0),
             phase: "waiting".into(),
             manual: target.manual,
-            last_error: if alive {
+            last_error: if is_target_alive {
                 "the target has not reported on it yet".into()
             } else {
                 "the target is dead".into()
             },
             ..MoveView::default()
         };
-        all.moves.push(untold.into());
+        all.moves.push(unreported.into());
     }
 }
 
-struct Named {
+struct NamedPartition {
     state: Arc<MetaState>,
     key: PartitionKey,
     assignment: Assignment,
 }
 
 /// Looks up the partition that an operator names, after a Raft read barrier.
-async fn named(ctx: &NodeContext, topic: &str, partition: u32) -> Result<Named, WireFault> {
+async fn look_up_partition(
+    ctx: &NodeContext,
+    topic: &str,
+    partition: u32,
+) -> Result<NamedPartition, WireFault> {
     ctx.raft_read_barrier().await?;
     let state = ctx.applied_metadata();
     let found = topic_in_local_metadata(&state, topic)?;
@@ -117,7 +121,7 @@ async fn named(ctx: &NodeContext, topic: &str, partition: u32) -> Result<Named, 
         .get(partition as usize)
         .cloned()
         .ok_or_else(|| faults::unknown_partition(topic, index, found.partitions.len()))?;
-    Ok(Named {
+    Ok(NamedPartition {
         key: PartitionKey {
             topic: found.id,
             partition: index,
@@ -128,12 +132,16 @@ async fn named(ctx: &NodeContext, topic: &str, partition: u32) -> Result<Named, 
 }
 
 /// Refuses what the metadata would refuse for certain, without an entry in the Raft log.
-fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFault> {
-    let Named {
+fn check_move_may_begin(
+    partition: &NamedPartition,
+    topic: &str,
+    target: &NodeId,
+) -> Result<(), WireFault> {
+    let NamedPartition {
         state,
         key,
         assignment,
-    } = named;
+    } = partition;
     let refuse = |refusal| Err(refusal::refusal_to_wire_fault(&refusal));
 
     if state.removed.contains_key(target) {
@@ -149,9 +157,9 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         let fault = refusal::refusal_to_wire_fault(&Refusal::TargetIsOwner);
         return Err(match &assignment.target {
             None => fault,
-            Some(running) => fault.hint(format!(
+            Some(running_move) => fault.hint(format!(
                 "it is moving to {}: narad cluster cancel-move {topic}/{} makes it stay",
-                running.node, key.partition
+                running_move.node, key.partition
             )),
         });
     }
@@ -160,14 +168,14 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         return refuse(Refusal::OwnerDead);
     }
     if !state.can_receive_partitions(target) {
-        let (is, hint) = match state.is_alive(target) {
+        let (status, hint) = match state.is_alive(target) {
             true => (
                 "draining",
                 "choose another node, or cancel its decommission",
             ),
             false => ("marked dead", "choose another node, or start it again"),
         };
-        let message = format!("{target} is {is} and cannot receive partitions");
+        let message = format!("{target} is {status} and cannot receive partitions");
         let fault = refusal::refusal_to_wire_fault(&Refusal::CannotReceive).hint(hint);
         return Err(WireFault { message, ..fault });
     }
@@ -177,36 +185,39 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
 
 /// The error for a command that lost a race with the planner, a finishing move or another operator.
 /// `None` for other refusals.
-fn overtaken(
+fn lost_race_error(
     state: &MetaState,
     topic: &str,
     key: PartitionKey,
     refusal: &Refusal,
 ) -> Option<WireFault> {
-    let overtaken = matches!(
+    let has_lost_race = matches!(
         refusal,
         Refusal::NotOwner { .. } | Refusal::OtherMove { .. } | Refusal::ChangedSince { .. }
     );
-    let now = state.assignment(key).filter(|_| overtaken)?;
+    let assignment = state.assignment(key).filter(|_| has_lost_race)?;
 
-    let place = match &now.target {
-        None => format!("it is on {} now", now.owner),
-        Some(target) => format!("it is on {} now and moves to {}", now.owner, target.node),
+    let location = match &assignment.target {
+        None => format!("it is on {} now", assignment.owner),
+        Some(target) => format!(
+            "it is on {} now and moves to {}",
+            assignment.owner, target.node
+        ),
     };
-    let changed = Refusal::ChangedSince {
-        changed: now.changed,
+    let detail = Refusal::ChangedSince {
+        changed: assignment.changed,
     };
 
     Some(
         WireFault::new(
             ErrorCode::Refused,
             format!(
-                "{topic}/{} was changed while this command ran: {place}",
+                "{topic}/{} was changed while this command ran: {location}",
                 key.partition
             ),
         )
         .hint("repeat the command if it is still wanted; pause rebalancing to keep the planner off")
-        .detail(serde_json::to_string(&changed).unwrap_or_default()),
+        .detail(serde_json::to_string(&detail).unwrap_or_default()),
     )
 }
 
@@ -226,14 +237,18 @@ impl super::Api {
     ) -> Result<MoveId, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
-        let named = named(ctx, topic, partition).await?;
-        may_begin(&named, topic, &target)?;
+        let named = look_up_partition(ctx, topic, partition).await?;
+        check_move_may_begin(&named, topic, &target)?;
 
         let command = Command::SetTarget {
             key: named.key,
             owner: named.assignment.owner.clone(),
             epoch: named.assignment.epoch,
-            replaces: named.assignment.target.as_ref().map(|t| t.move_id),
+            replaces: named
+                .assignment
+                .target
+                .as_ref()
+                .map(|running_move| running_move.move_id),
             seen: named.state.applied,
             target,
             manual: true,
@@ -243,7 +258,7 @@ impl super::Api {
             Reply::Done { index } => Ok(MoveId(index.0)),
             Reply::Refused { refusal } => {
                 Err(
-                    overtaken(&ctx.applied_metadata(), topic, named.key, &refusal)
+                    lost_race_error(&ctx.applied_metadata(), topic, named.key, &refusal)
                         .unwrap_or_else(|| refusal::refusal_to_wire_fault(&refusal)),
                 )
             }
@@ -254,7 +269,7 @@ impl super::Api {
     pub(crate) async fn cancel_move(&self, topic: &str, partition: u32) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
-        let named = named(ctx, topic, partition).await?;
+        let named = look_up_partition(ctx, topic, partition).await?;
         let key = named.key;
         let Some(target) = named.assignment.target else {
             return Err(WireFault::new(
@@ -354,7 +369,7 @@ mod tests {
         ];
 
         for refusal in faster {
-            let fault = overtaken(&state, "orders", key, &refusal).expect("it was faster");
+            let fault = lost_race_error(&state, "orders", key, &refusal).expect("it was faster");
             assert_eq!(fault.code, ErrorCode::Refused, "{refusal:?}");
             assert!(fault.detail.contains("changed_since"), "{}", fault.detail);
             let place = format!("on {} now and moves to {target}", now.owner);
@@ -364,7 +379,7 @@ mod tests {
 
         // What has another reason keeps its own words.
         for refusal in [Refusal::CannotReceive, Refusal::HandoffRecorded] {
-            assert_eq!(overtaken(&state, "orders", key, &refusal), None);
+            assert_eq!(lost_race_error(&state, "orders", key, &refusal), None);
         }
     }
 }

@@ -130,24 +130,25 @@ impl Api {
         command: QueueCommand,
     ) -> Result<QueueCommandOutcome, WireFault> {
         let state = self.ctx().applied_metadata();
-        let order = QueueCommandRequest {
+        let request = QueueCommandRequest {
             topic: topic.id,
             applied: state.applied,
             what: command,
         };
 
         match state.members.get(node) {
-            _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &order).await,
+            _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &request).await,
             Some(member) if state.is_alive(node) => {
-                let deadline = Duration::from_millis(match order.what {
+                let timeout = Duration::from_millis(match request.what {
                     QueueCommand::Consumers
                     | QueueCommand::Jobs { .. }
                     | QueueCommand::NewestJobs { .. }
                     | QueueCommand::Details { .. } => PEER_STATS_TIMEOUT_MS,
                     _ => COMMAND_CALL_TIMEOUT_MS,
                 });
-                let asked = peers::send_queue_command(&self.shard().pool, member, &order, deadline);
-                asked.await.map_err(WireError::into_fault)
+                let response =
+                    peers::send_queue_command(&self.shard().pool, member, &request, timeout);
+                response.await.map_err(WireError::into_fault)
             }
             _ => Err(
                 WireFault::new(ErrorCode::Dead, format!("{node} is marked dead"))
@@ -162,39 +163,36 @@ impl Api {
         nodes: impl IntoIterator<Item = NodeId>,
         topic: &Topic,
         command: &QueueCommand,
-        missing: &mut UnreachedNodes,
+        unreached: &mut UnreachedNodes,
     ) -> QueueCommandOutcome {
-        let asked = nodes.into_iter().map(async |node| {
+        let requests = nodes.into_iter().map(async |node| {
             let outcome = self
                 .send_command_to_node(&node, topic, command.clone())
                 .await;
             (node, outcome)
         });
 
-        let mut all = QueueCommandOutcome::default();
-        for (node, outcome) in cold::join_all(asked).await {
+        let mut merged = QueueCommandOutcome::default();
+        for (node, outcome) in cold::join_all(requests).await {
             match outcome {
+                // Records that are still in a node's ingress WAL after the wait make it count as
+                // unreached.
                 Ok(QueueCommandOutcome {
-                    records: left @ 1..,
+                    records: undispatched @ 1..,
                     ..
                 }) if matches!(command, QueueCommand::Ingress { wait: true, .. }) => {
-                    missing.add(
-                        &node,
-                        format!(
-                            "its ingress WAL has {} not take",
-                            count_with_noun(
-                                left,
-                                "record that its owner does",
-                                "records that their owners do"
-                            )
-                        ),
+                    let records = count_with_noun(
+                        undispatched,
+                        "record that its owner does",
+                        "records that their owners do",
                     );
+                    unreached.add(&node, format!("its ingress WAL has {records} not take"));
                 }
-                Ok(outcome) => all.merge(outcome),
-                Err(fault) => missing.add(&node, fault.message),
+                Ok(outcome) => merged.merge(outcome),
+                Err(fault) => unreached.add(&node, fault.message),
             }
         }
-        all
+        merged
     }
 
     /// Sends [`QueueCommand::Ingress`] to every member. Those that may still hold confirmed records
@@ -248,17 +246,17 @@ impl Api {
         }
     }
 
-    /// Sends a command to the owners of the `wanted` partitions and to `others`. Retries for
+    /// Sends a command to the owners of the wanted partitions and to `others`. Retries for
     /// partitions that move meanwhile.
     pub(super) async fn send_command_to_owners(
         &self,
         topic: &Arc<Topic>,
         command: &QueueCommand,
-        wanted: impl Fn(PartitionIndex) -> bool,
+        is_wanted: impl Fn(PartitionIndex) -> bool,
         others: &[NodeId],
     ) -> (QueueCommandOutcome, UnreachedNodes) {
-        let ask = async || {
-            let now = self
+        let send_to_owners = async || {
+            let latest_topic = self
                 .ctx()
                 .applied_metadata()
                 .topics
@@ -266,26 +264,35 @@ impl Api {
                 .unwrap_or(topic)
                 .clone();
 
-            let partitions = (0..).map(PartitionIndex).zip(now.partitions.iter());
+            let partitions = (0..)
+                .map(PartitionIndex)
+                .zip(latest_topic.partitions.iter());
             let owners = partitions
-                .filter(|(index, _)| wanted(*index))
+                .filter(|(index, _)| is_wanted(*index))
                 .map(|(_, assignment)| &assignment.owner);
             let nodes: BTreeSet<_> = owners.chain(others).cloned().collect();
 
-            let mut missing = UnreachedNodes::default();
-            let outcome = self.order_all(nodes, &now, command, &mut missing).await;
-            (now, outcome, missing)
+            let mut unreached = UnreachedNodes::default();
+            let outcome = self
+                .order_all(nodes, &latest_topic, command, &mut unreached)
+                .await;
+            (latest_topic, outcome, unreached)
         };
 
-        let lacks = |(now, outcome, _): &(Arc<Topic>, QueueCommandOutcome, UnreachedNodes)| {
-            let lacking = silent(now, outcome).filter(|(index, _)| wanted(*index));
-            lacking.map(|(index, _)| key(now, index)).collect()
-        };
+        let missing_partitions =
+            |(latest_topic, outcome, _): &(Arc<Topic>, QueueCommandOutcome, UnreachedNodes)| {
+                let silent_partitions =
+                    silent(latest_topic, outcome).filter(|(index, _)| is_wanted(*index));
+                silent_partitions
+                    .map(|(index, _)| key(latest_topic, index))
+                    .collect()
+            };
 
-        let (now, outcome, mut missing) = retry_during_moves(self.ctx(), ask, lacks).await;
-        self.name_silent(&now, &outcome, &wanted, &mut missing)
+        let (latest_topic, outcome, mut unreached) =
+            retry_during_moves(self.ctx(), send_to_owners, missing_partitions).await;
+        self.name_silent(&latest_topic, &outcome, &is_wanted, &mut unreached)
             .await;
-        (outcome, missing)
+        (outcome, unreached)
     }
 
     /// The topic as a leader has just confirmed it, for a caller who may change it.
@@ -314,7 +321,7 @@ impl Api {
     ) -> Result<PurgeOutcome, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let topic = self.confirmed(name).await?;
-        let mut missing = UnreachedNodes::default();
+        let mut unreached = UnreachedNodes::default();
         if forget_ids {
             self.require(Feature::JobControl).await?;
         }
@@ -323,31 +330,38 @@ impl Api {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
 
+        // Confirmed records may still wait in an ingress WAL, and must reach their partitions
+        // first.
         let mut outcome = self
-            .ask_ingress_wals(&topic, !dry_run, None, &mut missing)
+            .ask_ingress_wals(&topic, !dry_run, None, &mut unreached)
             .await;
+        // From here on, only partitions that the purge itself has reached may be listed.
         outcome.partitions.clear();
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
 
         let ends = RefCell::new(Ends::new());
-        let round =
-            async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
-                let purged = self.purge_round(now, dry_run, outcome, missing).await;
-                ends.borrow_mut().extend(purged);
-            };
-        let now = self
-            .at_every_partition(&topic, &mut outcome, &mut missing, round)
+        let round = async |latest_topic: &Topic,
+                           outcome: &mut QueueCommandOutcome,
+                           unreached: &mut UnreachedNodes| {
+            let purged_ends = self
+                .purge_round(latest_topic, dry_run, outcome, unreached)
+                .await;
+            ends.borrow_mut().extend(purged_ends);
+        };
+        let latest_topic = self
+            .at_every_partition(&topic, &mut outcome, &mut unreached, round)
             .await?;
 
-        missing.add_unsalvaged(&now, None);
-        if forget_ids && !now.settings.dedup_until_done {
-            self.forget_ids(&now, ends.take(), &mut missing).await?;
+        unreached.add_unsalvaged(&latest_topic, None);
+        if forget_ids && !latest_topic.settings.dedup_until_done {
+            self.forget_ids(&latest_topic, ends.take(), &mut unreached)
+                .await?;
         }
         Ok(PurgeOutcome {
             view: PurgeView {
                 records: outcome.records,
-                unreached: missing.into_views(),
+                unreached: unreached.into_views(),
             },
             ids_still_count: outcome.has_ids && !forget_ids,
         })
@@ -358,24 +372,24 @@ impl Api {
         &self,
         topic: &Topic,
         ends: Ends,
-        missing: &mut UnreachedNodes,
+        unreached: &mut UnreachedNodes,
     ) -> Result<(), WireFault> {
         if ends.is_empty() {
             return Ok(());
         }
 
-        let at = narad_base::clock::wall_ms();
-        let purged = ends
+        let now = narad_base::clock::wall_ms();
+        let ranges = ends
             .into_iter()
             .map(|(partition, (epoch, end))| PurgedDedupRange {
                 partition,
                 epoch,
                 end,
-                at,
+                at: now,
             });
         let command = Command::ForgetIds {
             topic: topic.id,
-            purged: purged.collect(),
+            purged: ranges.collect(),
         };
 
         // The purge has already taken effect, so the error must not be one that clients retry.
@@ -387,7 +401,7 @@ impl Api {
             WireFault::new(ErrorCode::UnknownOutcome, message)
                 .hint("purge again; that also ends the records that have come since")
         })?;
-        self.await_owners(topic, missing).await
+        self.await_owners(topic, unreached).await
     }
 
     /// Waits until the partition owners have applied this node's metadata. Any later change of
@@ -437,30 +451,34 @@ impl Api {
         topic: &Topic,
         dry_run: bool,
         outcome: &mut QueueCommandOutcome,
-        missing: &mut UnreachedNodes,
+        unreached: &mut UnreachedNodes,
     ) -> Ends {
-        let described = self
+        let views = self
             .describe_topics(&[topic.id], Retention::default())
             .await;
 
         let mut ends = BTreeMap::new();
-        let mut nodes = BTreeSet::new();
-        for partition in described.iter().flat_map(|view| &view.partitions) {
+        let mut owners_to_ask = BTreeSet::new();
+        for partition in views.iter().flat_map(|view| &view.partitions) {
             let index = PartitionIndex(partition.index);
             if !partition.known || outcome.partitions.contains(&index) {
                 continue;
             }
+            // A dry run or an empty partition needs no command to the owner.
             if dry_run || partition.hwm == 0 {
                 outcome.records += partition.unfinished();
                 outcome.partitions.insert(index);
             } else {
                 ends.insert(index, (Epoch(partition.epoch), Offset(partition.hwm)));
-                nodes.insert(NodeId(partition.owner.clone()));
+                owners_to_ask.insert(NodeId(partition.owner.clone()));
             }
         }
 
         let command = QueueCommand::Purge { ends: ends.clone() };
-        outcome.merge(self.order_all(nodes, topic, &command, missing).await);
+        outcome.merge(
+            self.order_all(owners_to_ask, topic, &command, unreached)
+                .await,
+        );
         ends.retain(|index, _| outcome.partitions.contains(index));
         ends
     }
@@ -486,11 +504,11 @@ impl Api {
         self.audit(json!({ "command": command, "name": name }));
 
         let topic = resolve_topic(self.ctx(), name).await?;
-        let mut missing = UnreachedNodes::default();
-        self.await_owners(&topic, &mut missing).await?;
+        let mut unreached = UnreachedNodes::default();
+        self.await_owners(&topic, &mut unreached).await?;
         Ok(PauseView {
             paused,
-            unreached: missing.into_views(),
+            unreached: unreached.into_views(),
         })
     }
 
@@ -534,18 +552,19 @@ impl Api {
         index: PartitionIndex,
         command: QueueCommand,
     ) -> Result<(), WireFault> {
-        let gives_back =
+        let is_give_back =
             matches!(command, QueueCommand::Settle { action, .. } if action == JobAction::GiveBack);
         // Set if a former owner executed the command. The change then reaches the new owner with
         // the lease table.
         let was_begun = Cell::new(false);
 
-        let give = async || {
+        // Returns whether the command is done.
+        let send_to_owner = async || {
             let owner = self
                 .ctx()
                 .applied_metadata()
                 .assignment(key(topic, index))
-                .map(|now| now.owner.clone());
+                .map(|assignment| assignment.owner.clone());
             let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
 
             match self
@@ -556,9 +575,10 @@ impl Api {
                     was_begun.set(was_begun.get() || outcome.records > 0);
                     // Releasing the record a second time could end the lease of the record's next
                     // consumer.
-                    let is_final = was_begun.get() && gives_back;
+                    let is_final = was_begun.get() && is_give_back;
                     Ok(is_final || !outcome.partitions.is_empty())
                 }
+                // The job is finished because the former owner's change has arrived.
                 Err(fault)
                     if was_begun.get() && fault.detail == commands::JOB_FINISHED_ERROR_DETAIL =>
                 {
@@ -568,10 +588,10 @@ impl Api {
             }
         };
 
-        let lacks = |done: &Result<bool, WireFault>| {
-            Vec::from_iter(matches!(done, Ok(false)).then(|| key(topic, index)))
+        let missing_partitions = |is_done: &Result<bool, WireFault>| {
+            Vec::from_iter(matches!(is_done, Ok(false)).then(|| key(topic, index)))
         };
-        if retry_during_moves(self.ctx(), give, lacks).await? {
+        if retry_during_moves(self.ctx(), send_to_owner, missing_partitions).await? {
             return Ok(());
         }
 

@@ -83,6 +83,7 @@ impl Api {
         Ok(placed)
     }
 
+    /// Checks a produce against its caller and the quota, and stores its records.
     async fn place(
         &self,
         mut request: ParsedProduceRequest,
@@ -119,12 +120,13 @@ impl Api {
         // This comes before the permit, since calls that wait for the disk may hold them all.
         shard.ctx.refuse_if_disk_hangs()?;
 
-        let charge = self
+        let request_memory = self
             .connection
             .charge(MemoryShare::Requests, request.cost_bytes);
-        let producing = shard.track_produce();
+        let produce_guard = shard.track_produce();
         let _permit = self.enter(Operation::Produce, topic).await?;
 
+        // A connection that has moved here from another shard is no new producer.
         if options.named.is_none()
             && !self.placement.has_moved()
             && self.gate.is_first_produce_to(topic)
@@ -136,23 +138,28 @@ impl Api {
             check_quota(&shard.applied_metadata(), topic)?;
         }
 
-        let unsynced = self
+        let unsynced_guard = self
             .memory_slot
             .credit
             .track_unsynced_bytes(request.cost_bytes);
-        let may_move = shard.ctx.config.move_connections;
-        let id = may_move.then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
-        let placed =
-            validate_and_store_records(shard, request, (charge, unsynced, producing)).await?;
+        let may_move_connection = shard.ctx.config.move_connections;
+        let topic_id = may_move_connection
+            .then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
+        let outcomes = validate_and_store_records(
+            shard,
+            request,
+            (request_memory, unsynced_guard, produce_guard),
+        )
+        .await?;
 
-        if let Some(id) = id.flatten() {
-            let partition = match placed.first() {
+        if let Some(topic_id) = topic_id.flatten() {
+            let partition = match outcomes.first() {
                 Some(ProducedRecordOutcome::Committed { partition, .. }) => Some(*partition),
                 _ => None,
             };
-            self.note_produce(id, partition);
+            self.note_produce(topic_id, partition);
         }
-        Ok(placed)
+        Ok(outcomes)
     }
 
     /// Leases records. They are given back if the answer is dropped before the caller has it.
@@ -160,14 +167,14 @@ impl Api {
         &self,
         params: ConsumeCallParams,
     ) -> Result<LeasedRecords, WireFault> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let arrived_at = mono_ms();
 
         let leasing = async {
             let visibility_ms = params.options.visibility_ms;
-            let leased = self.lease(params, began).await?;
+            let leased = self.lease(params, started_at).await?;
             Ok(leased
-                .renew_if_stale(self.shard(), began, visibility_ms)
+                .renew_if_stale(self.shard(), started_at, visibility_ms)
                 .await)
         };
         // A long poll must not delay closing the connection at shutdown.
@@ -176,21 +183,21 @@ impl Api {
             Either::Right(_) => Err(faults::shutting_down()),
         };
 
-        let answer = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
-        if let Ok(leased) = &answer {
+        let response = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
+        if let Ok(leased) = &response {
             let first = leased.records.first();
             self.note_call(leased.topic, first.map(|record| record.lease.partition));
         }
 
-        let outcome = match &answer {
+        let outcome = match &response {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
             Ok(_) => ConsumeOutcome::Delivered,
             Err(_) => ConsumeOutcome::Refused,
         };
         self.ctx()
             .metrics
-            .observe_consume_latency(outcome, began.elapsed());
-        answer
+            .observe_consume_latency(outcome, started_at.elapsed());
+        response
     }
 
     /// Gives the leases back if their consumer is unlikely to get them.
@@ -226,53 +233,66 @@ impl Api {
         Ok(leased)
     }
 
+    /// Leases from the local shards, then from other owners, and then waits for records if the
+    /// caller allows it.
     async fn lease(
         &self,
         params: ConsumeCallParams,
-        began: Instant,
+        started_at: Instant,
     ) -> Result<LeasedRecords, WireFault> {
         check_lease_time("visibilityMs", params.options.visibility_ms.into(), 0)?;
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = self.charge_call_memory(params.topic.len() + params.consumer.len());
+
+        let call_memory = self.charge_call_memory(params.topic.len() + params.consumer.len());
         let permit = self.enter(Operation::Consume, &params.topic).await?;
         let request = self.check_consume(&params).await?;
+
         let router = &self.frontend.router;
         let user = self.caller.who.user();
         if let Some(leased) = router.poll_others_if_due(&request).await {
             return Ok(leased);
         }
-        // This does not cover other nodes, which may be slow and bound their own responses.
+
+        // Response memory is reserved only for local leases: other nodes may be slow, and bound
+        // their own responses.
         let max_bytes = request.max_bytes;
         let answer_memory = self
             .gate
             .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.connection)
             .await?;
-        drop(reservation);
+        drop(call_memory);
         let mut leased = local::lease(self.shard(), request, None, answer_memory).await;
         if !found_nothing(&leased) {
             return leased;
         }
+
         if let Some(leased) = Box::pin(router.poll_others(&request, user, params.wait_ms)).await {
             return Ok(leased);
         }
+
         if params.wait_ms > 0 {
+            // A waiting long poll has a permit of its own kind, so that it blocks no other call.
             drop(permit);
-            let _parked = self.gate.acquire_poll_permit(&self.connection)?;
-            let until = began + Duration::from_millis(params.wait_ms.min(WAIT_MAX_MS).into());
+            let _poll_permit = self.gate.acquire_poll_permit(&self.connection)?;
+            let deadline =
+                started_at + Duration::from_millis(params.wait_ms.min(WAIT_MAX_MS).into());
 
             // What arrives now is shared among all waiting workers.
-            let for_slots = request.without_ahead();
-            let parked = router.long_poll(&for_slots, user, until);
-            leased = Box::pin(self.poll_while_authorized(&params.topic, parked)).await;
+            let poll_request = request.without_ahead();
+            let long_poll = router.long_poll(&poll_request, user, deadline);
+            leased = Box::pin(self.poll_while_authorized(&params.topic, long_poll)).await;
         }
-        match leased? {
-            empty if empty.records.is_empty() => {
-                router.recent_remote_error(&request).map_or(Ok(empty), Err)
-            }
-            leased => Ok(leased),
+
+        let leased = leased?;
+        // An empty answer would hide that another owner cannot read its records.
+        if leased.records.is_empty()
+            && let Some(fault) = router.recent_remote_error(&request)
+        {
+            return Err(fault);
         }
+        Ok(leased)
     }
 
     /// Checks a consume against its topic, and completes its lease request.
@@ -306,6 +326,7 @@ impl Api {
         }
 
         let mut request = params.options;
+        // Only a node that forwards a consume may name the holder.
         if request.holder == LeaseHolderHash(0)
             || self.caller.is_denied(self.ctx(), Operation::Peer, "")
         {
@@ -332,12 +353,12 @@ impl Api {
     pub(crate) async fn settle_or_extend_leases(
         &self,
         topic: &str,
-        verdict: SettleAction,
+        action: SettleAction,
         leases: Vec<LeaseRef>,
         local_only: bool,
         consumer: &str,
     ) -> Result<SettleResults, WireFault> {
-        match verdict.how {
+        match action.how {
             Settle::Nack { delay_ms } | Settle::Postpone { delay_ms } => {
                 check_lease_time("delayMs", delay_ms, 0)?
             }
@@ -349,13 +370,13 @@ impl Api {
             | Settle::Reject => {}
         }
 
-        let _reservation = self.charge_call_memory(topic.len() + size_of_val(leases.as_slice()));
+        let _call_memory = self.charge_call_memory(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;
-        if matches!(verdict.how, Settle::Postpone { .. } | Settle::Reject) {
+        if matches!(action.how, Settle::Postpone { .. } | Settle::Reject) {
             Box::pin(self.require(Feature::JobControl)).await?;
         }
 
-        let _answer = self
+        let _response_memory = self
             .connection
             .reserve_memory(
                 MemoryShare::Answers,
@@ -363,15 +384,15 @@ impl Api {
             )
             .await;
 
-        let settled =
-            owners::settle_leases_at_owners(self.shard(), topic, &verdict, &leases, local_only)
+        let results =
+            owners::settle_leases_at_owners(self.shard(), topic, &action, &leases, local_only)
                 .await?;
 
-        self.receipts.note(verdict.how, &leases, &settled);
-        if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
+        self.receipts.note(action.how, &leases, &results);
+        if let (Settle::Extend { .. }, Some(lease)) = (action.how, leases.first()) {
             self.record_lease_extension(topic, consumer, lease);
         }
-        Ok(settled)
+        Ok(results)
     }
 
     /// Reads stored records without leasing or consuming them.

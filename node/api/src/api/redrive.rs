@@ -44,28 +44,30 @@ impl Api {
         name: &str,
         records_per_s: Option<u32>,
     ) -> Result<Redrive, WireFault> {
-        let from = self.dead_letters(name).await?;
+        let dead_letter_topic = self.dead_letters(name).await?;
         let hint = "upgrade them first, or use narad topic redrive";
-        let known = self.require(Feature::Redrives).await;
-        known.map_err(|fault| fault.hint(hint))?;
+        let support = self.require(Feature::Redrives).await;
+        support.map_err(|fault| fault.hint(hint))?;
 
-        if batch::dead_letter_sources(&self.ctx().applied_metadata(), &from).is_empty() {
+        if batch::dead_letter_sources(&self.ctx().applied_metadata(), &dead_letter_topic).is_empty()
+        {
             let message = format!("no topic sends its dead letters to {name}");
             let hint = "name the dead-letter topic, or use narad topic redrive --to";
             return Err(refused(message, hint));
-        } else if from.settings.paused {
+        } else if dead_letter_topic.settings.paused {
             return Err(refused(format!("{name} is paused"), "resume it first"));
         }
 
-        let (mut redrive, left_out) = self.survey(&from, records_per_s).await?;
+        let (mut redrive, left_out) = self.survey(&dead_letter_topic, records_per_s).await?;
         redrive.report = Some(RedriveProgressReport {
             left_out,
             ..RedriveProgressReport::default()
         });
 
         let message = format!("a redrive of {name} runs already");
-        let taken = refused(message, "wait for its end, or cancel it");
-        self.enlist(from.id, &redrive, taken).await?;
+        let already_running = refused(message, "wait for its end, or cancel it");
+        self.enlist(dead_letter_topic.id, &redrive, already_running)
+            .await?;
         Ok(redrive)
     }
 
@@ -77,10 +79,11 @@ impl Api {
         to: Option<&str>,
         records_per_s: Option<u32>,
     ) -> Result<[u64; 2], WireFault> {
-        let from = self.dead_letters(name).await?;
+        let dead_letter_queue = self.dead_letters(name).await?;
         self.require(Feature::Sqs).await?;
 
-        if batch::dead_letter_sources(&self.ctx().applied_metadata(), &from).is_empty() {
+        if batch::dead_letter_sources(&self.ctx().applied_metadata(), &dead_letter_queue).is_empty()
+        {
             let message = format!("{name} is the dead-letter queue of no other");
             return Err(faults::invalid(message, "name it in a RedrivePolicy first"));
         }
@@ -88,7 +91,9 @@ impl Api {
         if let Some(to) = to {
             self.authorize(Operation::Produce, to).await?;
             let target = resolve_topic(self.ctx(), to).await?;
-            if target.id == from.id || target.settings.ordered != from.settings.ordered {
+            if target.id == dead_letter_queue.id
+                || target.settings.ordered != dead_letter_queue.settings.ordered
+            {
                 let message = format!("the messages of {name} cannot go to {to}");
                 return Err(faults::invalid(
                     message,
@@ -97,15 +102,17 @@ impl Api {
             }
         }
 
-        let (mut task, left_out) = self.survey(&from, records_per_s).await?;
+        let (mut task, left_out) = self.survey(&dead_letter_queue, records_per_s).await?;
+        // Unlike a redrive, an SQS task does not start with some partitions left out.
         if let Some(why) = left_out.into_iter().next() {
             return Err(away(why));
         }
         task.to = to.map(|to| TopicName(to.into()));
 
         let message = format!("a task moves the messages of {name} already");
-        let taken = faults::invalid(message, "wait for its end, or cancel it");
-        self.enlist(from.id, &task, taken).await?;
+        let already_running = faults::invalid(message, "wait for its end, or cancel it");
+        self.enlist(dead_letter_queue.id, &task, already_running)
+            .await?;
         Ok(task.id)
     }
 
@@ -169,14 +176,14 @@ impl Api {
             report: None,
         };
 
-        let why = |partition: &PartitionView| {
+        let explain = |partition: &PartitionView| {
             narad_text::names::explain_missing_partition_stats(from.name.as_str(), partition)
         };
         let left_out = counts
             .unknown
             .iter()
             .take(limits::REDRIVE_SKIP_REASONS_MAX)
-            .map(why);
+            .map(explain);
         Ok((redrive, left_out.collect()))
     }
 
@@ -215,15 +222,15 @@ impl Api {
 
             let mut queue = topic.queue.as_deref().cloned().unwrap_or_default();
             queue.only_redrives = topic.sqs_queue().is_none();
-            let edited = edit(&mut queue);
-            if edited.is_none() || topic.queue.as_deref() == Some(&queue) {
-                return Ok(edited);
+            let edit_result = edit(&mut queue);
+            if edit_result.is_none() || topic.queue.as_deref() == Some(&queue) {
+                return Ok(edit_result);
             }
 
             let reply =
                 propose(build_set_attributes_command(&topic, queue, &topic.settings)).await?;
             if !is_write_conflict(&reply) {
-                return self.done(reply).map(|_| edited);
+                return self.done(reply).map(|_| edit_result);
             }
         }
 

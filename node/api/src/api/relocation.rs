@@ -197,8 +197,9 @@ impl Api {
             return None;
         }
 
-        let old = &self.placement;
-        let accepted_by = old
+        // A connection is a guest on every shard but the one that accepted it.
+        let placement = &self.placement;
+        let accepted_by = placement
             .guest
             .take()
             .map_or(shard.index, |guest| guest.accepted_by);
@@ -211,8 +212,8 @@ impl Api {
             }
         });
 
-        old.affinity.borrow_mut().note_move(mono_ms());
-        if let Some(key) = old.produced_to.get() {
+        placement.affinity.borrow_mut().note_move(mono_ms());
+        if let Some(key) = placement.produced_to.get() {
             shard.note_producer_left(key.topic);
         }
 
@@ -224,8 +225,8 @@ impl Api {
             charged_to,
             failed_logins: self.attempts.get(),
             placement: Placement {
-                affinity: old.affinity.clone(),
-                produced_to: old.produced_to.clone(),
+                affinity: placement.affinity.clone(),
+                produced_to: placement.produced_to.clone(),
                 guest: guest.into(),
             },
             goodbye,
@@ -267,13 +268,14 @@ impl Departure {
         let _ = hosts.of(to).arrivals.send(Box::new(arrive));
     }
 
+    /// Resumes a moved connection on the calling shard, and serves it.
     async fn arrive<F: Future<Output = ()>>(
         self,
         frontend: Frontend,
         tls: Option<rustls::Connection>,
         serve: impl FnOnce(Api, AcceptedStream, RawFd) -> F,
     ) {
-        let _counted = CountedConnection::begin();
+        let _connection_guard = CountedConnection::begin();
         let shard = frontend.router.shard.clone();
         let memory_slot = shard.memory.register_connection();
         shard
@@ -318,22 +320,22 @@ pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals):
         return;
     }
 
-    let resume = async {
+    let resume_arrivals = async {
         while let Some(arrive) = arrivals.recv().await {
             arrive(frontend.clone());
         }
     };
 
     let host = frontend.hosts.of(shard.index);
-    let measure = async {
+    let renew_quota = async {
         loop {
-            let began = Instant::now();
-            let cpu_time = thread_cpu_time();
+            let started_at = Instant::now();
+            let cpu_time_before = thread_cpu_time();
             sleep_ms(SHARD_LOAD_TICK_MS).await;
-            let busy = thread_cpu_time().saturating_sub(cpu_time);
+            let busy_time = thread_cpu_time().saturating_sub(cpu_time_before);
 
             let load = ShardLoad {
-                busy_percent: (100.0 * busy.div_duration_f64(began.elapsed())) as u64,
+                busy_percent: (100.0 * busy_time.div_duration_f64(started_at.elapsed())) as u64,
                 memory_percent: shard.memory.fullest_share_percent(),
                 connections_max: shard.memory.connections_bytes() / MEMORY_PER_CONNECTION_BYTES,
                 guests: host.guests.load(Relaxed),
@@ -344,5 +346,5 @@ pub(crate) async fn host_connections(frontend: Frontend, Arrivals(mut arrivals):
         }
     };
 
-    join(resume, measure).await;
+    join(resume_arrivals, renew_quota).await;
 }

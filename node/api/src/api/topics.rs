@@ -66,30 +66,38 @@ impl Api {
             return Err(faults::node_starting("the topics"));
         }
 
-        let mut shown = state
+        let mut visible_topics = state
             .topics
             .iter_from(&from)
             .map(|(_, topic)| topic)
             .filter(|topic| self.may_see_topic(topic.name.as_str()));
-        let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
+        let ids: Vec<TopicId> = visible_topics
+            .by_ref()
+            .take(limit)
+            .map(|topic| topic.id)
+            .collect();
 
         let views = if detail == ListDetail::Statistics {
             self.full_describe_topics(&ids, Retention::default()).await
         } else {
-            let placed = detail == ListDetail::Placement;
-            let _charge = self.room_for(&ids, placed).await;
+            let with_partitions = detail == ListDetail::Placement;
+            let _response_memory = self.reserve_memory_for_views(&ids, with_partitions).await;
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
-                .map(|topic| view_with_optional_partitions(&state, topic, placed).into())
+                .map(|topic| view_with_optional_partitions(&state, topic, with_partitions).into())
                 .collect()
         };
 
         let views = views.into_iter().map(|view| self.redact_full_topic(view));
-        Ok((views.collect(), shown.next().map(|topic| topic.id)))
+        Ok((views.collect(), visible_topics.next().map(|topic| topic.id)))
     }
 
     /// Waits until the memory budget has room for the descriptions of these topics.
-    async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> MemoryReservation {
+    async fn reserve_memory_for_views(
+        &self,
+        ids: &[TopicId],
+        with_partitions: bool,
+    ) -> MemoryReservation {
         let state = self.ctx().applied_metadata();
         let topics = ids.iter().filter_map(|id| state.topics.get(id));
         let items: usize = topics
@@ -120,7 +128,7 @@ impl Api {
         ids: &[TopicId],
         retention: Retention,
     ) -> Vec<FullTopicView> {
-        let _charge = self.room_for(ids, true).await;
+        let _charge = self.reserve_memory_for_views(ids, true).await;
         let unknown = |views: &Vec<FullTopicView>| {
             let all = views
                 .iter()
@@ -253,11 +261,11 @@ impl Api {
     ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
         let _permit = self.enter(Operation::Look, &topic.name).await?;
 
-        let filled = topic
+        let nonempty_partitions = topic
             .partitions
             .iter()
             .filter(|partition| partition.hwm > partition.start);
-        let reads = filled.map(async |partition| {
+        let reads = nonempty_partitions.map(async |partition| {
             let range = ReplayRange {
                 partition: PartitionIndex(partition.index),
                 from: Offset(0),
@@ -267,15 +275,17 @@ impl Api {
                 max_bytes: 1,
                 waiting_only: false,
             };
+            let local_only = false;
             let batch = narad_shard::consumers::owners::replay_from_owner(
                 self.shard(),
                 &topic.name,
                 range,
-                false,
+                local_only,
             )
             .await
             .ok()?;
-            Some((partition.index, batch.records.first()?.1.get().time))
+            let (_, record) = batch.records.first()?;
+            Some((partition.index, record.get().time))
         });
 
         Ok(futures::stream::iter(reads)
@@ -296,15 +306,17 @@ impl Api {
         self.check_topic_settings(name, &settings).await?;
         self.may_name(change.iter().copied()).await?;
 
-        let found = resolve_topic(self.ctx(), name).await?;
-        let topic = found.id;
+        let current = resolve_topic(self.ctx(), name).await?;
+        let topic = current.id;
         let state = self.ctx().applied_metadata();
-        let stays_missing =
-            state.is_dead_letter_topic_missing(&found) && !change.contains(&Setting::DeadLetter);
-        let held_back =
-            stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
+        // `SetTopicSettings` is refused while the dead-letter topic is missing.
+        // `AlterWithoutDeadLetter` is not, but every member must know it.
+        let keeps_missing_dead_letter =
+            state.is_dead_letter_topic_missing(&current) && !change.contains(&Setting::DeadLetter);
+        let lacks_feature = keeps_missing_dead_letter
+            && !state.all_members_support(Feature::AlterWithoutDeadLetter);
 
-        let command = if stays_missing && !held_back {
+        let command = if keeps_missing_dead_letter && !lacks_feature {
             Command::AlterWithoutDeadLetter {
                 topic,
                 settings,
@@ -319,7 +331,7 @@ impl Api {
         };
 
         self.change(command).await.map_err(|fault| {
-            if held_back && fault.code == ErrorCode::Invalid {
+            if lacks_feature && fault.code == ErrorCode::Invalid {
                 return fault.hint(
                     "create the dead-letter topic again, or in the same change name another or none: \
                      --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
@@ -329,11 +341,11 @@ impl Api {
         })?;
 
         let state = self.ctx().applied_metadata();
-        let altered = state
+        let view = state
             .topics
             .get(&topic)
             .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)));
-        altered.ok_or_else(|| faults::unknown_topic(name))
+        view.ok_or_else(|| faults::unknown_topic(name))
     }
 
     pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {
@@ -366,7 +378,7 @@ impl Api {
     ) -> Result<LocationView, WireFault> {
         let _permit = self.enter(Operation::Locate, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
-        let _charge = self.room_for(&[topic.id], true).await;
+        let _charge = self.reserve_memory_for_views(&[topic.id], true).await;
         let state = self.ctx().applied_metadata();
         let ids: BTreeSet<&NodeId> = topic
             .partitions

@@ -15,6 +15,15 @@ use std::collections::BTreeMap;
 /// How many of the largest topics a disk-full error lists.
 const LARGEST_NAMED: usize = 3;
 
+/// An unfinished record that keeps acked records from deletion.
+#[derive(Default)]
+struct PinningRecord {
+    pinned_bytes: u64,
+    topic: String,
+    partition: u32,
+    offset: u64,
+}
+
 impl Api {
     /// Deletes the topic's acknowledged records on this node. Returns their number and bytes.
     pub(crate) async fn delete_acked_records(&self, name: &str) -> Result<(u64, u64), WireFault> {
@@ -35,8 +44,8 @@ impl Api {
     }
 
     /// Adds a hint on how to free space to disk-full errors.
-    pub(super) async fn add_disk_full_hints(&self, placed: &mut [ProducedRecordOutcome]) {
-        let mut full = placed
+    pub(super) async fn add_disk_full_hints(&self, outcomes: &mut [ProducedRecordOutcome]) {
+        let mut disk_full_faults = outcomes
             .iter_mut()
             .filter_map(|outcome| match outcome {
                 ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => {
@@ -45,47 +54,53 @@ impl Api {
                 _ => None,
             })
             .peekable();
-        if full.peek().is_none() {
+        if disk_full_faults.peek().is_none() {
             return;
         }
 
+        let advice = self.advice_for_full_disk().await;
+        disk_full_faults.for_each(|fault| fault.hint.push_str(&advice));
+    }
+
+    /// Names this node's largest topics, and the unfinished record that keeps most acked bytes from
+    /// deletion, if they matter.
+    async fn advice_for_full_disk(&self) -> String {
         let state = self.ctx().applied_metadata();
-        let mut sizes = BTreeMap::<String, u64>::new();
-        let mut worst = (0, String::new(), 0, 0);
-        for stat in Box::pin(local_partition_stats(
+        let stats = Box::pin(local_partition_stats(
             self.ctx(),
             None,
             Retention::default(),
         ))
-        .await
-        {
+        .await;
+
+        let mut topic_bytes = BTreeMap::<String, u64>::new();
+        let mut worst_pin = PinningRecord::default();
+        for stat in stats {
             let key = stat.copy.key;
             let figures = stat.figures.unwrap_or_default();
-            let name = narad_control::plans::topic_name_of_partition(&state, key);
-            if figures.backlog.pinned_bytes > worst.0 && self.may_see_topic(&name) {
-                worst = (
-                    figures.backlog.pinned_bytes,
-                    name.clone(),
-                    key.partition.0,
-                    figures.frontier.0,
-                );
+            let topic = narad_control::plans::topic_name_of_partition(&state, key);
+            if figures.backlog.pinned_bytes > worst_pin.pinned_bytes && self.may_see_topic(&topic) {
+                worst_pin = PinningRecord {
+                    pinned_bytes: figures.backlog.pinned_bytes,
+                    topic: topic.clone(),
+                    partition: key.partition.0,
+                    offset: figures.frontier.0,
+                };
             }
-            *sizes.entry(name).or_default() += figures.bytes;
+            *topic_bytes.entry(topic).or_default() += figures.bytes;
         }
 
         // On a small disk, even a few acked bytes that an unacked record keeps from deletion
         // matter.
-        let is_much = worst.0
-            >= UNDELETABLE_ACKED_WARN_BYTES
-                .min(sizes.values().sum::<u64>() / 4)
-                .max(1);
+        let total_bytes: u64 = topic_bytes.values().sum();
+        let threshold_bytes = UNDELETABLE_ACKED_WARN_BYTES.min(total_bytes / 4).max(1);
 
-        let mut sizes: Vec<_> = sizes
+        let mut visible_topics: Vec<_> = topic_bytes
             .into_iter()
             .filter(|(name, _)| self.may_see_topic(name))
             .collect();
-        sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-        let largest: Vec<_> = sizes
+        visible_topics.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+        let largest: Vec<_> = visible_topics
             .iter()
             .take(LARGEST_NAMED)
             .map(|(name, bytes)| format!("{name} {}", narad_text::units::format_size(*bytes)))
@@ -100,22 +115,26 @@ impl Api {
                 largest.join(", ")
             }
         );
-        if is_much {
-            let (bytes, name, partition, offset) = worst;
+        if worst_pin.pinned_bytes >= threshold_bytes {
+            let PinningRecord {
+                pinned_bytes,
+                topic,
+                partition,
+                offset,
+            } = worst_pin;
             advice += &format!(
-                "; the unfinished record {offset} of {name}/{partition} keeps {} of acked records, see narad topic describe {name}",
-                narad_text::units::format_size(bytes)
+                "; the unfinished record {offset} of {topic}/{partition} keeps {} of acked records, see narad topic describe {topic}",
+                narad_text::units::format_size(pinned_bytes)
             );
         }
-
-        full.for_each(|fault| fault.hint.push_str(&advice));
+        advice
     }
 
     /// This node's diagnostics for a bug report. They contain no records or secrets.
     pub(crate) async fn collect_node_diagnostics(&self) -> Result<Value, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
-        let lines = |text: String| text.lines().map(Value::from).collect::<Value>();
+        let to_lines = |text: String| text.lines().map(Value::from).collect::<Value>();
 
         let machine: BTreeMap<_, _> = [
             "/etc/os-release",
@@ -129,15 +148,18 @@ impl Api {
         .map(|path| {
             (
                 path,
-                lines(std::fs::read_to_string(path).unwrap_or_default()),
+                to_lines(std::fs::read_to_string(path).unwrap_or_default()),
             )
         })
         .into();
 
-        let settings = lines(format!("{:#?}", ctx.config));
-        let metrics = lines(ctx.render_metrics().await);
-        Ok(
-            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": narad_base::process::log::recent_lines() }),
-        )
+        let settings = to_lines(format!("{:#?}", ctx.config));
+        let metrics = to_lines(ctx.render_metrics().await);
+        Ok(json!({
+            "settings": settings,
+            "machine": machine,
+            "metrics": metrics,
+            "log": narad_base::process::log::recent_lines(),
+        }))
     }
 }

@@ -204,6 +204,7 @@ impl Api {
         })
     }
 
+    /// Proposes a change of `user`, once the name is known to be fit for the Raft log.
     pub(super) async fn propose_user_change(
         &self,
         user: &str,

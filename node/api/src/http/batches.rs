@@ -12,30 +12,31 @@ use serde::Deserialize;
 
 pub(super) async fn produce(
     call: &HttpCall<'_>,
-    to: Destination,
+    destination: Destination,
     body: BatchRequestBody<NewRecord<'static>>,
 ) -> HandlerResult<BatchOutcomesResponse> {
-    let decoded = (1..)
+    let records = (1..)
         .zip(body.parse_items::<NewRecord<'_>>(&call.ignored)?)
         .map(|(number, line)| {
-            line.decode_json_fields(to.partition)
+            line.decode_json_fields(destination.partition)
                 .map_err(|why| why.with_location(format_args!("object {number}")))
         });
-    let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
+    let records = records.collect::<Result<Vec<_>, _>>()?;
 
-    let request = to.build_produce_request(
+    let request = destination.build_produce_request(
         call,
-        decoded.iter().map(DecodedJsonRecord::as_ref).collect(),
+        records.iter().map(DecodedJsonRecord::as_ref).collect(),
     )?;
-    drop(decoded);
+    // The request has its own copy, so these need not stay in memory while it waits.
+    drop(records);
     drop(body);
 
-    let placed = call.count_in_metrics(
+    let results = call.count_in_metrics(
         narad_base::metrics::Call::Produce,
         call.caller_api_session().await?.produce(request).await,
     )?;
 
-    let outcomes = placed.into_iter().map(|outcome| match outcome {
+    let outcomes = results.into_iter().map(|outcome| match outcome {
         ProducedRecordOutcome::Committed {
             partition,
             offset,
@@ -149,19 +150,15 @@ pub(super) async fn replay(
             records::replay_offset_range(call, query.partition, query.offset..u64::MAX, query.max)
                 .await?;
         // Read on past damaged records, since an empty response means the end of the partition.
-        if !batch.records.is_empty() || batch.next.0 <= query.offset {
-            return Ok(JsonLinesResponse::serialize_items(
-                batch.records.iter().map(|(offset, record)| {
-                    Message::from_stored_record(
-                        call.args[0],
-                        query.partition,
-                        *offset,
-                        record.get(),
-                    )
-                }),
-            ));
+        let has_advanced = batch.next.0 > query.offset;
+        if batch.records.is_empty() && has_advanced {
+            query.offset = batch.next.0;
+            continue;
         }
 
-        query.offset = batch.next.0;
+        let messages = batch.records.iter().map(|(offset, record)| {
+            Message::from_stored_record(call.args[0], query.partition, *offset, record.get())
+        });
+        return Ok(JsonLinesResponse::serialize_items(messages));
     }
 }

@@ -57,24 +57,26 @@ impl HttpCall<'_> {
         Ok(handler(self, query, body).await?.into_reply())
     }
 
-    /// Reads what a route takes. Apart from [`Self::run`], which is compiled for each route.
+    /// Reads what a route takes. It is kept out of [`Self::run`], which is compiled anew for each
+    /// route.
     pub(super) async fn read_input(
         &self,
         body: Incoming,
-        takes: &RouteInputs,
+        inputs: &RouteInputs,
     ) -> HandlerResult<(Input, MemoryReservation)> {
         let is_small = body
             .size_hint()
             .upper()
             .is_some_and(|bytes| bytes <= limits::PARAMETER_BODY_MAX_BYTES as u64);
-        let (body, parameters, charge) = match takes.body_max_bytes {
+        let (body, parameters, reservation) = match inputs.body_max_bytes {
             Some(max_bytes) => {
-                let (body, charge) = self.read(body, max_bytes).await?;
-                (body, Bytes::new(), charge)
+                let (body, reservation) = self.read(body, max_bytes).await?;
+                (body, Bytes::new(), reservation)
             }
-            None if !is_small && takes.has_long_parameter() => {
-                let (parameters, charge) = self.read(body, limits::JSON_BODY_MAX_BYTES).await?;
-                (Bytes::new(), parameters, charge)
+            None if !is_small && inputs.has_long_parameter() => {
+                let (parameters, reservation) =
+                    self.read(body, limits::JSON_BODY_MAX_BYTES).await?;
+                (Bytes::new(), parameters, reservation)
             }
             None => (
                 Bytes::new(),
@@ -90,8 +92,8 @@ impl HttpCall<'_> {
         }
 
         let query = self.head.uri.query().unwrap_or_default();
-        let parameters = takes.gather_parameters(query, &parameters, &self.ignored)?;
-        Ok((Input { parameters, body }, charge))
+        let parameters = inputs.gather_parameters(query, &parameters, &self.ignored)?;
+        Ok((Input { parameters, body }, reservation))
     }
 
     /// Reads the request body, once the caller is authorised for the route and the memory budget
@@ -136,41 +138,42 @@ pub(super) async fn read_body(
     mut body: Incoming,
     max_bytes: usize,
 ) -> HandlerResult<(Bytes, MemoryReservation)> {
-    let bounded =
+    let check_length =
         |bytes| narad_base::faults::check_size_limit("the length of the body", bytes, max_bytes);
-    bounded(body.size_hint().lower() as usize)?;
+    check_length(body.size_hint().lower() as usize)?;
 
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
-    let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
-    let mut charge = api
+    let reserved_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
+    let mut reservation = api
         .connection
-        .reserve_memory(MemoryShare::Requests, most_bytes)
+        .reserve_memory(MemoryShare::Requests, reserved_bytes)
         .await;
-    api.connection.set_incoming_request_bytes(most_bytes);
+    api.connection.set_incoming_request_bytes(reserved_bytes);
 
-    let read = async {
-        let mut whole = Vec::new();
+    let reading = async {
+        let mut buffer = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|why| Problem::unparsable_request("the body", why))?;
             let data = frame.into_data().unwrap_or_default();
-            bounded(whole.len() + data.len())?;
+            check_length(buffer.len() + data.len())?;
 
-            if whole.is_empty() && body.is_end_stream() {
+            // A body that arrives in one frame needs no copy.
+            if buffer.is_empty() && body.is_end_stream() {
                 return Ok(data);
             }
             // Allocate for the largest possible body: untouched memory pages cost nothing, and
             // growing would copy.
-            whole.reserve_exact(most_bytes as usize - whole.len());
-            whole.extend_from_slice(&data);
+            buffer.reserve_exact(reserved_bytes as usize - buffer.len());
+            buffer.extend_from_slice(&data);
         }
-        HandlerResult::Ok(whole.into())
+        HandlerResult::Ok(buffer.into())
     };
 
-    let read = read.await;
+    let result = reading.await;
     api.connection.set_incoming_request_bytes(0);
-    let whole = read?;
-    charge.resize(whole.len() as u64);
-    Ok((whole, charge))
+    let buffer = result?;
+    reservation.resize(buffer.len() as u64);
+    Ok((buffer, reservation))
 }
 
 /// Reads the small request body of a route that takes only parameters.
@@ -250,18 +253,22 @@ pub(super) fn joined_header_values(headers: &HeaderMap, name: &str) -> String {
 /// headers, and programs do not send them. `Sec-Fetch-Site` goes to secure origins only, but stays
 /// right behind a proxy that rewrites `Host`.
 pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
-    let marks = ["sec-fetch-site", "origin", "referer", "accept-language"];
-    if !headers.keys().any(|name| marks.contains(&name.as_str())) {
+    let browser_headers = ["sec-fetch-site", "origin", "referer", "accept-language"];
+    if !headers
+        .keys()
+        .any(|name| browser_headers.contains(&name.as_str()))
+    {
         return false;
     }
 
     match joined_header_values(headers, "sec-fetch-site").as_str() {
         "same-origin" => false,
         site @ ("" | "none") => {
-            let pages = ["origin", "referer"].map(|name| joined_header_values(headers, name));
-            match pages.iter().find(|page| !page.is_empty()) {
-                Some(page) => {
-                    page.split('/').nth(2) != Some(&joined_header_values(headers, "host"))
+            let page_urls = ["origin", "referer"].map(|name| joined_header_values(headers, name));
+            match page_urls.iter().find(|url| !url.is_empty()) {
+                Some(url) => {
+                    // The third part of `scheme://host/path` is the host.
+                    url.split('/').nth(2) != Some(&joined_header_values(headers, "host"))
                 }
                 // A web page can send a plain-HTTP GET, such as for an image, without naming its
                 // origin.

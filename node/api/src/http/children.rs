@@ -79,15 +79,17 @@ pub(super) async fn detach(
     let name = call.args[1];
     let parent = Some(call.args[0]);
 
-    let detached = async {
-        let touched = AffectedTopicsResponse::from_removal_preview(
+    let detaching = async {
+        let affected_topics = AffectedTopicsResponse::from_removal_preview(
             api.preview_detach_child(name, parent).await,
         )?;
-        api.detach_child_topic(name, parent).await.map(|()| touched)
+        api.detach_child_topic(name, parent)
+            .await
+            .map(|()| affected_topics)
     };
 
-    match detached.await {
-        Ok(touched) => Ok(touched),
+    match detaching.await {
+        Ok(affected_topics) => Ok(affected_topics),
         Err(fault)
             if matches!(
                 serde_json::from_str(&fault.detail),

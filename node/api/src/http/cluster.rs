@@ -129,41 +129,44 @@ pub(super) async fn decommission(
     let api = call.caller_api_session().await?;
     let id = node(call)?;
 
-    let drain = |removed: bool| Drain {
+    // A node that has already left counts as a success, so that the request can be repeated.
+    let drain_status = |removed: bool| Drain {
         draining: !removed,
         id: id.0.clone(),
         removed,
     };
-    let removed = || Ok(Either::Left(Json(drain(true))));
+    let removed = || Ok(Either::Left(Json(drain_status(true))));
 
     if query.if_possible {
-        let blocked = match api.decommission_plan(&id, true).await {
+        let blockers = match api.decommission_plan(&id, true).await {
             Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
             plan => plan?.blocked,
         };
-        if !blocked.is_empty() {
+        if !blockers.is_empty() {
             let hint =
                 "do something about that first; without ?if_possible=true it is started and waits";
             return Err(Problem::new(
                 409,
                 "refused",
-                format!("it would not end: {}", blocked.join("; ")),
+                format!("it would not end: {}", blockers.join("; ")),
                 hint,
             ));
         }
     }
 
     match api.set_draining(&id, true).await {
-        Ok(()) => Ok(Either::Right(Json(drain(false)))),
+        Ok(()) => Ok(Either::Right(Json(drain_status(false)))),
         Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => removed(),
-        Err(fault) => Err(not_done(fault)),
+        Err(fault) => Err(operator_problem(fault)),
     }
 }
 
 pub(super) async fn keep(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
     let api = call.caller_api_session().await?;
     let id = node(call)?;
-    api.set_draining(&id, false).await.map_err(not_done)?;
+    api.set_draining(&id, false)
+        .await
+        .map_err(operator_problem)?;
     Ok(Json(Drain {
         draining: false,
         id: id.0,
@@ -210,10 +213,10 @@ pub(super) async fn forget(
         ));
     }
 
-    let deaths = query.deaths.map(|named| {
-        named.parse().map_err(|_| {
+    let deaths = query.deaths.map(|text| {
+        text.parse().map_err(|_| {
             Problem::bad_request(
-                format!("deaths={named:?} is no number"),
+                format!("deaths={text:?} is no number"),
                 "GET this path says it",
             )
         })
@@ -221,7 +224,7 @@ pub(super) async fn forget(
 
     api.forget_node(&id, deaths.transpose()?)
         .await
-        .map_err(not_done)?;
+        .map_err(operator_problem)?;
     Ok(Json(Forgotten {
         forgotten: true,
         id: id.0,
@@ -244,7 +247,7 @@ pub(super) async fn pause(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerRes
         .await?
         .get_or_set_rebalance_pause(set)
         .await
-        .map_err(not_done)?;
+        .map_err(operator_problem)?;
     Ok(Json(Pause { paused }))
 }
 
@@ -264,7 +267,7 @@ async fn limit(call: &HttpCall<'_>, set: Option<(u64, bool)>) -> HandlerResult<J
         .await?
         .get_or_set_copy_rate(set)
         .await
-        .map_err(not_done)?;
+        .map_err(operator_problem)?;
     Ok(Json(Throttle {
         bytes_per_s: Some(rate),
         adaptive,
@@ -306,7 +309,7 @@ fn node(call: &HttpCall<'_>) -> Result<NodeId, Problem> {
 
 /// Converts an operator command's error for HTTP, with hints that name routes instead of CLI
 /// commands.
-fn not_done(fault: WireFault) -> Problem {
+fn operator_problem(fault: WireFault) -> Problem {
     let refusal = match (fault.code, fault.detail.as_str()) {
         (ErrorCode::UnknownOutcome, _) => {
             return fault

@@ -154,15 +154,16 @@ impl HttpConnection {
 
         // A node without users or required logins ignores a header that was meant for a proxy in
         // front of it.
-        let required = self.ctx.config.security.access == AccessControlMode::Required;
+        let is_login_required = self.ctx.config.security.access == AccessControlMode::Required;
         let Some(header) = authorization
-            .filter(|_| required || !self.ctx.applied_metadata().access.users.is_empty())
+            .filter(|_| is_login_required || !self.ctx.applied_metadata().access.users.is_empty())
         else {
             return Ok(anonymous.clone());
         };
 
-        if let Some((known, api)) = &*self.session.borrow()
-            && known.as_bytes().ct_eq(header.as_bytes()).into()
+        // A request that repeats the last header needs no new login.
+        if let Some((cached_header, api)) = &*self.session.borrow()
+            && cached_header.as_bytes().ct_eq(header.as_bytes()).into()
         {
             return Ok(api.clone());
         }
@@ -170,13 +171,14 @@ impl HttpConnection {
         let (user, secret) = credentials(header).unwrap_or_default();
         let api = match Box::pin(anonymous.login(&user, &secret)).await {
             Ok(session) => Rc::new(session),
-            Err(fault) if required => return Err(fault),
+            Err(fault) if is_login_required => return Err(fault),
             Err(_) => anonymous.clone(),
         };
 
         // Copy the header value, because a clone would keep hyper's read buffer alive.
-        let known = HeaderValue::from_bytes(header.as_bytes()).expect("it is a header's value");
-        self.session.replace(Some((known, api.clone())));
+        let cached_header =
+            HeaderValue::from_bytes(header.as_bytes()).expect("it is a header's value");
+        self.session.replace(Some((cached_header, api.clone())));
         Ok(api)
     }
 
@@ -219,6 +221,7 @@ impl HttpConnection {
 
         let Either::Left((leased, _)) = select(pin!(api.consume(request)), pin!(hung_up)).await
         else {
+            // The client has hung up.
             return Ok(Default::default());
         };
 

@@ -281,21 +281,23 @@ fn failure(
     messages::SettleAction::new(how, reason, detail.as_deref().unwrap_or(verdict.detail()))
 }
 
+/// Settles the leases that `lines` name, and returns a result for each.
 async fn settle(
     call: &HttpCall<'_>,
-    verdict: &impl SettleParams,
+    params: &impl SettleParams,
     lines: &[Line],
 ) -> HandlerResult<SettleResults> {
-    let mut how = verdict.how()?;
+    let mut how = params.how()?;
     let api = call.caller_api_session().await?;
     let topic = call.args[0];
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<HandlerResult<Vec<_>>>()?.into_iter();
 
-    let counted = match &mut how {
+    let metric = match &mut how {
         Settle::Ack | Settle::AckInTime => Counted::Ack,
-        // To the owner, 0 asks for the topic's backoff.
-        Settle::Nack { delay_ms } if *delay_ms == 0 && verdict.names_delay() => {
+        // The owner takes a delay of 0 for the topic's backoff, so an explicit 0 becomes 1 ms if
+        // the topic has one.
+        Settle::Nack { delay_ms } if *delay_ms == 0 && params.names_delay() => {
             let backoff = api.lease_settings(topic).await?.retry_backoff;
             *delay_ms = backoff.is_some().into();
             Counted::Nack
@@ -311,24 +313,26 @@ async fn settle(
         }
     };
 
-    note_ignored(call, how, verdict, lines);
+    note_ignored(call, how, params, lines);
 
-    let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
-    let is_alike = |line: &Line, next: &Line| {
-        !has_failed || (line.reason == next.reason && line.detail == next.detail)
+    let is_failure = matches!(how, Settle::Nack { .. } | Settle::Reject);
+    let has_same_cause = |line: &Line, next: &Line| {
+        !is_failure || (line.reason == next.reason && line.detail == next.detail)
     };
+    // A call carries one reason and detail, so each run of lines that share them takes its own.
+    // Without any lines one call is still made, which checks the caller and the topic.
+    let empty_run = lines.is_empty().then_some(lines);
     let mut settled = Vec::with_capacity(lines.len());
-    for run in lines
-        .chunk_by(is_alike)
-        .chain(lines.is_empty().then_some(lines))
-    {
-        let said = match has_failed {
-            true => failure(how, verdict, run.first())?,
-            false => messages::SettleAction::new(how, verdict.reason(), "")?,
+    for run in lines.chunk_by(has_same_cause).chain(empty_run) {
+        let action = match is_failure {
+            true => failure(how, params, run.first())?,
+            false => messages::SettleAction::new(how, params.reason(), "")?,
         };
         let leases = leases.by_ref().take(run.len()).collect();
-        let results = api.settle_or_extend_leases(topic, said, leases, false, verdict.consumer());
-        settled.extend(call.count_in_metrics(counted, results.await)?);
+        let local_only = false;
+        let settling =
+            api.settle_or_extend_leases(topic, action, leases, local_only, params.consumer());
+        settled.extend(call.count_in_metrics(metric, settling.await)?);
     }
 
     let explained = settled

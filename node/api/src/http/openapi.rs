@@ -33,13 +33,14 @@ fn request_body(max_bytes: usize, content: Value) -> Value {
     json!({ "required": true, "description": description, "content": content })
 }
 
+/// Builds an OpenAPI operation from the schemas of its query, body and responses.
 fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> Value {
     let parameters = query["properties"]
         .as_object()
         .into_iter()
         .flatten()
         .map(|(name, schema)| {
-            let required = query["required"]
+            let is_required = query["required"]
                 .as_array()
                 .is_some_and(|names| names.contains(&json!(name)));
             let mut schema = schema.clone();
@@ -48,7 +49,7 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
             if let Some(kind) = schema["type"].get(0).cloned() {
                 schema["type"] = kind;
             }
-            json!({ "name": name, "in": "query", "required": required, "schema": schema })
+            json!({ "name": name, "in": "query", "required": is_required, "schema": schema })
         });
 
     let mut operation = json!({ "parameters": parameters.collect::<Value>() });
@@ -71,6 +72,7 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
     let mut schemas = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into())
         .into_generator();
+
     let mut paths = json!({});
     for route in routes {
         let mut operation = (route.describe)(&mut schemas);
@@ -82,20 +84,34 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
             .collect();
         operation["operationId"] = json!(format!("{method}_{}", words.join("_")));
         operation["summary"] = json!(route.summary);
-        operation["responses"]["default"] = json!({ "description": "An error", "content": openapi_content::<Failure>(JSON_CONTENT_TYPE, &mut schemas) });
-        let way = format!("{} {}", route.method, route.path);
+        let error_content = openapi_content::<Failure>(JSON_CONTENT_TYPE, &mut schemas);
+        operation["responses"]["default"] =
+            json!({ "description": "An error", "content": error_content });
+
+        // An empty list tells OpenAPI that the route needs no login.
+        let route_name = format!("{} {}", route.method, route.path);
         if Operation::WAYS.iter().any(|(name, operation)| {
-            *name == way && operation.need() == RequiredPermission::Nothing
+            *name == route_name && operation.need() == RequiredPermission::Nothing
         }) {
             operation["security"] = json!([]);
         }
-        let names = route
+
+        let path_parameters = route
             .path
             .split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-        paths[route.path]["parameters"] = names.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } })).collect();
+        let describe_parameter = |name| {
+            json!({
+                "name": name,
+                "in": "path",
+                "required": true,
+                "schema": { "type": "string" },
+            })
+        };
+        paths[route.path]["parameters"] = path_parameters.map(describe_parameter).collect();
         paths[route.path][method] = operation;
     }
+
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {

@@ -178,29 +178,34 @@ impl RouteInputs {
         body: &[u8],
         ignored: &IgnoredNames,
     ) -> Result<Value, InputError> {
-        let mut all = self
+        let mut parameters = self
             .gather(decode_url_pairs(query), ignored)
             .map_err(|why| why.with_location("the query"))?;
 
         if !body.is_empty() {
-            let given = self.of_body(body, ignored).or_else(|why| {
-                let mended = self
+            // A nack's reason may hold any bytes, so its body gets a second try after a repair.
+            let body_parameters = self.parse_body_parameters(body, ignored).or_else(|why| {
+                let repaired_body = self
                     .accepts_nack_reason()
                     .then(|| replace_invalid_characters(body))
                     .flatten();
-                mended.map_or(Err(why), |text| self.of_body(text.as_bytes(), ignored))
+                repaired_body.map_or(Err(why), |text| {
+                    self.parse_body_parameters(text.as_bytes(), ignored)
+                })
             });
-            for (name, value) in given.map_err(|why| why.with_location("the body"))? {
-                if *all.entry(&name).or_insert(value.clone()) != value {
+            for (name, value) in body_parameters.map_err(|why| why.with_location("the body"))? {
+                if *parameters.entry(&name).or_insert(value.clone()) != value {
                     let message = format!("the query and the body differ in {name}");
                     return Err(InputError::new(message, "send it once"));
                 }
             }
         }
 
-        let is_given = |name| all.get(name).is_some_and(|handles| handles != "");
+        // An ack removes the record, so a name that suggests another outcome is not just ignored.
+        // `gather` has kept such names.
+        let is_given = |name| parameters.get(name).is_some_and(|handles| handles != "");
         if (is_given("ack") || is_given("acks"))
-            && let Some(name) = all.keys().find(|name| !self.query.accepts(name))
+            && let Some(name) = parameters.keys().find(|name| !self.query.accepts(name))
         {
             return Err(InputError::new(
                 format!("{} is not taken beside ack", quote_truncated(name)),
@@ -208,7 +213,7 @@ impl RouteInputs {
             ));
         }
 
-        Ok(all.into())
+        Ok(parameters.into())
     }
 
     /// Gives the gathered parameters the type that the route's handler takes.
@@ -226,7 +231,7 @@ impl RouteInputs {
 
     /// Parses parameters from a form or JSON body, where clients often send them instead of in the
     /// query.
-    fn of_body(
+    fn parse_body_parameters(
         &self,
         body: &[u8],
         ignored: &IgnoredNames,
@@ -249,33 +254,43 @@ impl RouteInputs {
             return Err(InputError::new("it is not one JSON object", hint));
         };
 
-        let is_lease = self.query.accepts("receipt_handle");
-        let has = |field: &&str| members.iter().any(|(name, _)| name == field);
-        let was_read = READ_RECORD_FIELDS.iter().all(has);
-        let asked = members.into_iter().filter(|(name, value)| {
+        // A client may send back the whole record that it got. Its printed fields are no
+        // parameters.
+        let takes_lease = self.query.accepts("receipt_handle");
+        let has_field = |field: &&str| members.iter().any(|(name, _)| name == field);
+        let is_read_record = READ_RECORD_FIELDS.iter().all(has_field);
+        let parameters = members.into_iter().filter(|(name, value)| {
             let is_taken = self.query.accepts(name);
-            let printed = is_lease && PRINTED_RECORD_FIELDS.contains(&name.as_str()) && !is_taken;
-            if (printed && !was_read) || (!printed && !is_taken && value.is_null()) {
+            let is_printed_field =
+                takes_lease && PRINTED_RECORD_FIELDS.contains(&name.as_str()) && !is_taken;
+            let should_report = if is_printed_field {
+                !is_read_record
+            } else {
+                !is_taken && value.is_null()
+            };
+            if should_report {
                 ignored.note(name);
             }
-            !printed && !value.is_null()
+            !is_printed_field && !value.is_null()
         });
 
         self.gather(
-            asked.map(|(name, value)| {
+            parameters.map(|(name, value)| {
                 (name.into(), Some(json_to_unquoted_text(value).into_bytes()))
             }),
             ignored,
         )
     }
 
+    /// Parses the route's own parameters from `pairs`. Any other name is refused, or noted as
+    /// ignored.
     fn gather<'a>(
         &self,
-        given: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
+        pairs: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
         ignored: &IgnoredNames,
     ) -> Result<Map<String, Value>, InputError> {
-        let mut all = Map::new();
-        for (count, (name, value)) in (1..).zip(given) {
+        let mut parameters = Map::new();
+        for (count, (name, value)) in (1..).zip(pairs) {
             if count > QUERY_PARAMETERS_MAX {
                 return Err(InputError::new(
                     format!("more than {QUERY_PARAMETERS_MAX} parameters"),
@@ -284,7 +299,7 @@ impl RouteInputs {
             }
 
             let text = value.as_deref().map(String::from_utf8_lossy);
-            let asks = || {
+            let has_effect = || {
                 !text
                     .as_ref()
                     .is_some_and(|text| is_no_op_value(&name, text))
@@ -296,17 +311,18 @@ impl RouteInputs {
                 .find(|parameter| parameter.name == name)
             {
                 let value = parameter.read(text.as_deref(), &self.query)?;
-                if let (Some(Value::Array(list)), Value::Array(more)) =
-                    (all.get_mut(&*name), &value)
+                // Only a list may be given more than once.
+                if let (Some(Value::Array(list)), Value::Array(more_items)) =
+                    (parameters.get_mut(&*name), &value)
                 {
-                    list.extend_from_slice(more);
-                } else if all.insert(name.into(), value).is_some() {
+                    list.extend_from_slice(more_items);
+                } else if parameters.insert(name.into(), value).is_some() {
                     return Err(InputError::new(
                         format!("{} is given twice", parameter.name),
                         "send it once",
                     ));
                 }
-            } else if asks()
+            } else if has_effect()
                 && let Some(refusal) = self.query.error_for_parameter(&name, text.as_deref())
             {
                 return Err(refusal);
@@ -321,14 +337,14 @@ impl RouteInputs {
                 ));
             } else {
                 ignored.note(&name);
-                if self.query.accepts("ack") && asks() && is_job_outcome_name(&name) {
+                if self.query.accepts("ack") && has_effect() && is_job_outcome_name(&name) {
                     // Kept until the query and the body have shown whether there is an ack.
-                    all.insert(name.into(), Value::Null);
+                    parameters.insert(name.into(), Value::Null);
                 }
             }
         }
 
-        Ok(all)
+        Ok(parameters)
     }
 }
 

@@ -77,28 +77,29 @@ pub(super) struct Cancelled {
 
 pub(super) async fn cancel(
     call: &HttpCall<'_>,
-    which: WhichId,
+    query: WhichId,
     (): (),
 ) -> HandlerResult<Json<Cancelled>> {
-    let bytes = |name, text: String| {
+    // Keys and ids may be any bytes, which the parsed text does not keep.
+    let raw_bytes = |name, text: String| {
         query_values_as_bytes(call, name)
             .find(|raw| !raw.is_empty())
             .unwrap_or(text.into())
     };
 
-    let key = which
+    let key = query
         .key
         .filter(|key| !key.is_empty())
-        .map(|key| bytes("key", key));
-    let named = which.partition.map(PartitionIndex);
-    let id = bytes("dedup_id", which.dedup_id);
+        .map(|key| raw_bytes("key", key));
+    let partition = query.partition.map(PartitionIndex);
+    let dedup_id = raw_bytes("dedup_id", query.dedup_id);
 
-    let found = call
+    let result = call
         .caller_api_session()
         .await?
-        .cancel_by_dedup_id(call.args[0], named, key, id)
+        .cancel_by_dedup_id(call.args[0], partition, key, dedup_id)
         .await;
-    match call.count_in_metrics(narad_base::metrics::Call::Cancel, found)? {
+    match call.count_in_metrics(narad_base::metrics::Call::Cancel, result)? {
         CancelOutcome::NotFound => Err(Problem::new(
             404,
             "unknownJob",

@@ -163,22 +163,25 @@ impl Destination {
 
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| query_values_as_bytes(call, "key").next());
-        let all = self.extras(call)?;
-        let mut without_id = records
+        let shared_extras = self.extras(call)?;
+        // Two records with the same dedup id would make the second a duplicate.
+        let mut records_without_id = records
             .iter()
             .filter(|record| !record.extras.has_dedup_id());
-        if all.as_ref().has_dedup_id() && without_id.nth(1).is_some() {
+        if shared_extras.as_ref().has_dedup_id() && records_without_id.nth(1).is_some() {
             return Err(extras::shared_dedup_id_error().into());
         }
 
-        let merged: Vec<Extras> = match all.as_ref().is_empty() {
+        let merged_extras: Vec<Extras> = match shared_extras.as_ref().is_empty() {
             true => Vec::new(),
             false => {
-                let bytes = records.len() * all.as_ref().cost_bytes();
+                let bytes = records.len() * shared_extras.as_ref().cost_bytes();
                 faults::check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
                 records
                     .iter()
-                    .map(|record| extras::merge_request_wide_options(record.extras, all.as_ref()))
+                    .map(|record| {
+                        extras::merge_request_wide_options(record.extras, shared_extras.as_ref())
+                    })
                     .collect()
             }
         };
@@ -192,26 +195,29 @@ impl Destination {
                     WallMs(0) => WallMs(self.timestamp_ms.unwrap_or(0)),
                     time => time,
                 },
-                extras: merged.get(index).map_or(record.extras, Extras::as_ref),
+                extras: merged_extras
+                    .get(index)
+                    .map_or(record.extras, Extras::as_ref),
                 ..record
             });
 
         let partition = self.partition.map(PartitionIndex);
+        let hops = 0;
         Ok(ParsedProduceRequest::new(
             call.args[0].into(),
             records.collect(),
             partition,
-            0,
+            hops,
         )?)
     }
 
     fn extras(&self, call: &HttpCall<'_>) -> HandlerResult<Extras> {
         // An empty dedup id, as from an unset variable, is refused later, when the record's limits
         // are checked.
-        let given_id = self.dedup_id.as_deref().map(str::as_bytes);
-        let id = given_id.and_then(|_| query_values_as_bytes(call, "dedup_id").next());
+        let text_id = self.dedup_id.as_deref().map(str::as_bytes);
+        let raw_id = text_id.and_then(|_| query_values_as_bytes(call, "dedup_id").next());
         let fields = Fields {
-            dedup_id: id.as_deref().or(given_id),
+            dedup_id: raw_id.as_deref().or(text_id),
             ..extras::parse_delay_and_due_time(
                 (self.delay.as_deref(), None),
                 (self.at.as_deref(), None),
@@ -222,10 +228,10 @@ impl Destination {
             return Ok(Extras::default());
         }
 
-        let given: Vec<Vec<u8>> = query_values_as_bytes(call, "header")
+        let raw_headers: Vec<Vec<u8>> = query_values_as_bytes(call, "header")
             .filter(|text| !text.is_empty())
             .collect();
-        let headers = given.iter().map(|text| {
+        let headers = raw_headers.iter().map(|text| {
             narad_text::user_input::header(text).ok_or_else(|| {
                 let message = format!(
                     "header={} has no value",
@@ -275,7 +281,7 @@ impl ResponseBody for ProduceAcceptedResponse {
 
 pub(super) async fn produce(
     call: &HttpCall<'_>,
-    to: Destination,
+    destination: Destination,
     body: Bytes,
 ) -> HandlerResult<ProduceAcceptedResponse> {
     if body.is_empty() {
@@ -289,27 +295,17 @@ pub(super) async fn produce(
         value: &body,
         ..RecordRef::default()
     };
-    let request = to.build_produce_request(call, vec![record])?;
+    let request = destination.build_produce_request(call, vec![record])?;
     drop(body);
 
-    match call
-        .count_in_metrics(
-            Counted::Produce,
-            call.caller_api_session().await?.produce(request).await,
-        )?
-        .pop()
-    {
-        Some(ProducedRecordOutcome::Refused(fault)) => Err((*fault).into()),
-        placed => Ok(ProduceAcceptedResponse {
-            is_duplicate: matches!(
-                placed,
-                Some(ProducedRecordOutcome::Committed {
-                    is_duplicate: true,
-                    ..
-                })
-            ),
-        }),
-    }
+    let result = call.caller_api_session().await?.produce(request).await;
+    let mut outcomes = call.count_in_metrics(Counted::Produce, result)?;
+    let is_duplicate = match outcomes.pop() {
+        Some(ProducedRecordOutcome::Refused(fault)) => return Err((*fault).into()),
+        Some(ProducedRecordOutcome::Committed { is_duplicate, .. }) => is_duplicate,
+        Some(ProducedRecordOutcome::Accepted) | None => false,
+    };
+    Ok(ProduceAcceptedResponse { is_duplicate })
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -400,15 +396,15 @@ impl LeaseParams {
         }
 
         let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
-        let until = Instant::now() + Duration::from_millis(wait_ms.into());
+        let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
         loop {
             let batch =
                 replay_offset_range(call, partition, offset..offset.saturating_add(1), 1).await?;
-            let left = until.saturating_duration_since(Instant::now());
-            if offset < batch.hwm.0 || left.is_zero() || call.connection.has_hung_up() {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if offset < batch.hwm.0 || time_left.is_zero() || call.connection.has_hung_up() {
                 return Ok(batch);
             }
-            glommio::timer::sleep(left.min(super::limits::AWAITED_RECORD_POLL_INTERVAL)).await;
+            glommio::timer::sleep(time_left.min(super::limits::AWAITED_RECORD_POLL_INTERVAL)).await;
         }
     }
 }
@@ -468,7 +464,7 @@ pub(super) async fn consume(
         (Some(offset), Some(partition)) => {
             let batch = query.params.await_record(call, partition, offset).await?;
             if batch.records.is_empty() && offset < batch.hwm.0 {
-                let fate = if offset < batch.start.0 || batch.skipped == 0 {
+                let condition = if offset < batch.start.0 || batch.skipped == 0 {
                     "deleted"
                 } else {
                     "damaged"
@@ -476,7 +472,7 @@ pub(super) async fn consume(
                 return Err(Problem::new(
                     410,
                     "gone",
-                    format!("the record at {offset} is {fate}"),
+                    format!("the record at {offset} is {condition}"),
                     format!("go on at offset {}", batch.next),
                 ));
             }

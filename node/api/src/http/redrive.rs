@@ -57,13 +57,14 @@ pub(super) struct LatestRedrive {
 }
 
 fn view(api: &Api, redrive: Redrive) -> RedriveView {
-    let screened = |text: String| api.redact_text(&text);
-    let counts = |all: BTreeMap<String, u64>| {
-        let mut shown = BTreeMap::<String, u64>::new();
-        for (text, records) in all {
-            *shown.entry(screened(text)).or_default() += records;
+    let redact = |text: String| api.redact_text(&text);
+    // Texts that differ only in what is redacted become one, so their counts are added.
+    let redact_counts = |counts: BTreeMap<String, u64>| {
+        let mut redacted = BTreeMap::<String, u64>::new();
+        for (text, records) in counts {
+            *redacted.entry(redact(text)).or_default() += records;
         }
-        shown
+        redacted
     };
 
     let (status, failure) = match redrive.status {
@@ -71,7 +72,7 @@ fn view(api: &Api, redrive: Redrive) -> RedriveView {
         RedriveStatus::Cancelling => (RedriveState::Cancelling, None),
         RedriveStatus::Cancelled => (RedriveState::Cancelled, None),
         RedriveStatus::Completed => (RedriveState::Completed, None),
-        RedriveStatus::Failed(why) => (RedriveState::Failed, Some(screened(why))),
+        RedriveStatus::Failed(why) => (RedriveState::Failed, Some(redact(why))),
     };
 
     let report = redrive.report.unwrap_or_default();
@@ -81,10 +82,10 @@ fn view(api: &Api, redrive: Redrive) -> RedriveView {
         records_per_s: redrive.records_per_s,
         wanted: redrive.wanted,
         moved: redrive.moved,
-        moved_by_topic: counts(report.moved),
-        stayed: counts(report.stayed),
-        left_out: report.left_out.into_iter().map(screened).collect(),
-        waits_for: report.waits_for.map(screened),
+        moved_by_topic: redact_counts(report.moved),
+        stayed: redact_counts(report.stayed),
+        left_out: report.left_out.into_iter().map(redact).collect(),
+        waits_for: report.waits_for.map(redact),
         failure,
     }
 }

@@ -190,6 +190,7 @@ impl Route {
     }
 }
 
+/// Answers one HTTP request, and decides whether its connection stays open.
 pub(super) async fn route_http_request(
     connection: &HttpConnection,
     request: hyper::Request<Incoming>,
@@ -197,57 +198,59 @@ pub(super) async fn route_http_request(
     let (head, body) = request.into_parts();
     if sqs::is_sqs_request(&head) {
         // In SQS, even a GET can change state.
-        let checked = check(connection, &head, false);
+        let is_safe = false;
+        let checked = check_request(connection, &head, is_safe);
         // Boxed, so that the future of every other request stays small.
         return Box::pin(sqs::handle_sqs_request(connection, &head, body, checked)).await;
     }
-    let below = head
+
+    let go_client_path = head
         .uri
         .path()
         .strip_prefix(go::GO_CLIENT_PATH_PREFIX)
         .filter(|path| path.starts_with('/'));
-    let path = below.unwrap_or(head.uri.path());
-    let go = below.is_some();
-    let found = ROUTES
+    let path = go_client_path.unwrap_or(head.uri.path());
+    let is_go_client = go_client_path.is_some();
+    let matched_route = ROUTES
         .iter()
         .filter(|route| route.answers(head.method.as_str()))
         .find_map(|route| Some((route, route.args(path)?)));
-    let (route, args) = found.unzip();
+    let (route, args) = matched_route.unzip();
     let call = HttpCall {
         connection,
         head: &head,
         args: args.unwrap_or_default(),
-        go,
+        go: is_go_client,
         operation: route.map_or(Operation::Greet, |route| route.operation),
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
         ignored: Default::default(),
     };
-    let answered = async {
-        check(
-            connection,
-            &head,
-            route.map_or(head.method.is_safe(), Route::is_safe),
-        )?;
+
+    let handling = async {
+        let is_safe = route.map_or(head.method.is_safe(), Route::is_safe);
+        check_request(connection, &head, is_safe)?;
         let Some(route) = route else {
             return Ok(no_route(path));
         };
 
-        let takes = (route.takes)();
-        let (input, _charge) = call.read_input(body, takes).await?;
-        (route.run)(&call, input, takes).await
+        let inputs = (route.takes)();
+        let (input, _body_memory) = call.read_input(body, inputs).await?;
+        (route.run)(&call, input, inputs).await
     };
-    let mut reply = answered.await.unwrap_or_else(Problem::into_http_response);
+    let mut reply = handling.await.unwrap_or_else(Problem::into_http_response);
+
     let template = route.map_or("", |route| route.path);
-    if go {
+    if is_go_client {
         reply = go::rewrite_for_go_client(template, &head.method, reply);
     }
     super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
+
     // Admin routes close the connection unless keep-alive is requested, since scripts read their
     // responses to EOF.
-    let stays = go
+    let wants_keep_alive = is_go_client
         || template.starts_with("/v1/topics/{topic}/")
         || joined_header_values(&head.headers, "connection").contains("keep-alive");
-    if !stays
+    if !wants_keep_alive
         || call.body_unread.get()
         || connection.state.unauthenticated_bytes_left().is_some()
         || matches!(reply.status().as_u16(), 401 | 429)
@@ -259,7 +262,8 @@ pub(super) async fn route_http_request(
     reply
 }
 
-fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerResult<()> {
+/// The checks that every HTTP request goes through. `is_safe` means that it changes nothing.
+fn check_request(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerResult<()> {
     let too_large = |message| {
         Err(Problem::new(
             431,
@@ -279,16 +283,16 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
-    let excess = (url.len() + header_bytes).saturating_sub(limits::HTTP_HEAD_MAX_BYTES);
+    let excess_bytes = (url.len() + header_bytes).saturating_sub(limits::HTTP_HEAD_MAX_BYTES);
     // A long nack reason is truncated later, so it must not trip this size limit. The read buffer
     // bounds it.
-    let mut pairs = head.uri.query().unwrap_or_default().split('&');
-    if excess > 0
-        && excess
-            > pairs
-                .find(|pair| pair.starts_with("reason="))
-                .map_or(0, str::len)
-    {
+    let reason_bytes = || {
+        let mut pairs = head.uri.query().unwrap_or_default().split('&');
+        pairs
+            .find(|pair| pair.starts_with("reason="))
+            .map_or(0, str::len)
+    };
+    if excess_bytes > 0 && excess_bytes > reason_bytes() {
         return too_large("the head of the request is too large");
     }
 
@@ -320,6 +324,7 @@ fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerRes
         .authorize(&connection.ctx, Operation::Greet, "")?)
 }
 
+/// The reply if no route matches: 405 if the path takes other methods, or else 404.
 fn no_route(path: &str) -> Reply {
     let methods: Vec<_> = ROUTES
         .iter()

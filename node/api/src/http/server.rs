@@ -103,15 +103,17 @@ fn run(
     })
 }
 
+/// Serves a connection's requests until it ends or moves to another shard. `unread` holds what an
+/// earlier shard has read but not parsed.
 async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, unread: Bytes) {
     let connection = &*connection;
     let activity = &IoActivity::default();
 
     // Each request holds a clone until its whole response is with hyper.
-    let requests = Rc::new(());
+    let request_count = Rc::new(());
     let stays_open = &Cell::new(false);
     let service = hyper::service::service_fn(|request| {
-        let running = requests.clone();
+        let request_guard = request_count.clone();
         async move {
             let reply = routes::route_http_request(connection, request).await;
             connection.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
@@ -121,7 +123,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
                 .set(reply.status().is_success() && !reply.headers().contains_key(CONNECTION));
             Ok::<_, std::convert::Infallible>(reply.map(|bytes| Pieces {
                 bytes,
-                _running: running,
+                _running: request_guard,
             }))
         }
     });
@@ -131,28 +133,29 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
         unread,
         activity,
     };
-    let mut served = http1::Builder::new()
+    let mut server = http1::Builder::new()
         .half_close(true)
         .title_case_headers(true)
         .header_read_timeout(None)
         .max_buf_size(limits::BUFFER_MAX_BYTES)
         .serve_connection(io, service);
 
-    let planned = poll_fn(|cx| {
-        if let Poll::Ready(ended) = served.poll_unpin(cx) {
-            return Poll::Ready(ended.map(|()| None));
+    // Serve until the connection ends, or can move to another shard between two requests.
+    let serving = poll_fn(|cx| {
+        if let Poll::Ready(result) = server.poll_unpin(cx) {
+            return Poll::Ready(result.map(|()| None));
         }
         let is_at_rest =
-            stays_open.get() && activity.is_at_rest() && Rc::strong_count(&requests) == 1;
+            stays_open.get() && activity.is_at_rest() && Rc::strong_count(&request_count) == 1;
         match is_at_rest.then(|| connection.plan_move()).flatten() {
             Some(plan) => Poll::Ready(Ok(Some(plan))),
             None => Poll::Pending,
         }
     });
 
-    match planned.await {
+    match serving.await {
         Ok(Some((departure, login))) => {
-            let unread = served.into_parts().read_buf;
+            let unread = server.into_parts().read_buf;
             return departure.send(stream, move |api, stream, socket| {
                 run(HttpConnection::resume(api, socket, login), stream, unread)
             });
@@ -161,7 +164,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
         Err(error) => tracing::debug!(%error, "an HTTP connection ended"),
     }
 
-    drop(served);
+    drop(server);
     accept::close_gracefully(&mut stream).await;
     connection.wait_until_sent().await;
 }

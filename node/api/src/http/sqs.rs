@@ -121,62 +121,63 @@ impl Exchange<'_> {
         self.connection.ctx.config.security.access == AccessControlMode::Required
     }
 
+    /// Authenticates the request, reads its body, and runs its action.
     async fn run(&mut self, parts: &Parts, body: Incoming) -> Result<Vec<u8>, SqsCallError> {
         let connection = self.connection;
         let head = self.head;
         connection.set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
 
         let signature = Signature::read(&head);
-        let plain = connection
-            .api_session_for(
-                parts
-                    .headers
-                    .get(AUTHORIZATION)
-                    .filter(|_| signature.is_none()),
-            )
-            .await?;
+        // In a signed request, this header holds the signature and no login.
+        let authorization = parts
+            .headers
+            .get(AUTHORIZATION)
+            .filter(|_| signature.is_none());
+        let unsigned_api = connection.api_session_for(authorization).await?;
 
         let signer = match &signature {
-            Some(signature) => self.signer(&plain, signature).await?,
+            Some(signature) => self.signer(&unsigned_api, signature).await?,
             None => None,
         };
         let holder = signer.as_ref().and_then(|signer| signer.holder.as_ref());
-        let mut api = holder.map_or(&*plain, |(holder, _)| &holder.session);
+        let mut api = holder.map_or(&*unsigned_api, |(holder, _)| &holder.session);
 
         api.authorize_before_reading_body(Operation::Locate, "")
             .await?;
-        let (body, _charge) = read_body(api, body, REQUEST_MAX_BYTES)
+        let (body, _body_memory) = read_body(api, body, REQUEST_MAX_BYTES)
             .await
             .map_err(Problem::into_sqs_error)?;
         connection.set_client_timeout(None);
 
+        // The signature covers the body, so it can be verified only now.
         if let (Some(signature), Some((_, key))) = (&signature, holder)
             && let Err(error) = signature
                 .check(&head, wall_ms())
                 .and_then(|()| signature.verify(key, &head, &body))
         {
-            plain.report_failed_login(
+            unsigned_api.report_failed_login(
                 api.caller.who.user().unwrap_or_default(),
                 denied::WRONG_SECRET,
             );
             if self.needs_login() {
                 return Err(error.into());
             }
-            api = &plain;
+            // Where no login is needed, a bad signature counts as none.
+            api = &unsigned_api;
         }
 
         self.may_stay = true;
         let region = signature.as_ref().and_then(Signature::region);
-        let answered = self.act(api, &body, region.unwrap_or(DEFAULT_REGION)).await;
+        let response = self.act(api, &body, region.unwrap_or(DEFAULT_REGION)).await;
         connection.signer.set(signer);
-        answered
+        response
     }
 
     /// Looks up the access key that signed an SQS request, cached per connection. `None` in a
     /// cluster without users.
     async fn signer(
         &self,
-        plain: &Api,
+        unsigned_api: &Api,
         signature: &Signature<'_>,
     ) -> Result<Option<CachedSqsAccessKey>, SqsCallError> {
         let access = self.connection.ctx.applied_metadata().access.clone();
@@ -185,20 +186,21 @@ impl Exchange<'_> {
             return Ok(None);
         }
 
-        let is_current = |known: &CachedSqsAccessKey| {
-            let has_scope = known
+        let is_current = |cached: &CachedSqsAccessKey| {
+            let has_same_scope = cached
                 .holder
                 .as_ref()
                 .is_none_or(|(_, key)| key.scope() == signature.scope());
-            known.key_id == key_id && has_scope && Arc::ptr_eq(&known.access, &access)
+            cached.key_id == key_id && has_same_scope && Arc::ptr_eq(&cached.access, &access)
         };
-        if let Some(known) = self.connection.signer.take().filter(is_current) {
-            return Ok(Some(known));
+        if let Some(cached) = self.connection.signer.take().filter(is_current) {
+            return Ok(Some(cached));
         }
 
-        let holder = Box::pin(plain.find_access_key_user(key_id, self.needs_login())).await?;
+        let holder =
+            Box::pin(unsigned_api.find_access_key_user(key_id, self.needs_login())).await?;
         if holder.is_none() && self.needs_login() {
-            plain.report_failed_login("", denied::WRONG_SECRET);
+            unsigned_api.report_failed_login("", denied::WRONG_SECRET);
             let message = "No user has this access key. An administrator can make one: narad user add NAME GRANT --access-key";
             return Err(Kind::InvalidClientTokenId.says(message).into());
         }
@@ -214,6 +216,7 @@ impl Exchange<'_> {
         }))
     }
 
+    /// Parses the request's parameters, runs its action, and returns the response's body.
     async fn act(&mut self, api: &Api, body: &[u8], region: &str) -> Result<Vec<u8>, SqsCallError> {
         let connection = self.connection;
         let head = self.head;
@@ -222,13 +225,13 @@ impl Exchange<'_> {
         let request = Request::read(target, head.path, head.query, body)?;
         self.action = Some(request.action);
 
-        let is_host = |host: &&str| {
+        let is_valid_host = |host: &&str| {
             !host.is_empty()
                 && host
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
         };
-        let is_forwarded = head
+        let is_forwarded_https = head
             .header("x-forwarded-proto")
             .is_some_and(|scheme| scheme.starts_with("https"));
 
@@ -236,10 +239,10 @@ impl Exchange<'_> {
             api,
             request: &request,
             site: Site {
-                is_secure: connection.caller.encrypted || is_forwarded,
+                is_secure: connection.caller.encrypted || is_forwarded_https,
                 host: head
                     .header("host")
-                    .filter(is_host)
+                    .filter(is_valid_host)
                     .unwrap_or(&connection.ctx.config.http_addr),
                 region,
             },
@@ -260,10 +263,10 @@ impl Exchange<'_> {
     }
 
     fn into_reply(self, outcome: Result<Vec<u8>, Error>) -> Reply {
-        let failed = outcome.as_ref().err().map(|error| error.kind);
+        let error_kind = outcome.as_ref().err().map(|error| error.kind);
         let labels = [
             ("action", self.action.map_or("none", Action::name)),
-            ("outcome", failed.map_or("ok", Kind::code)),
+            ("outcome", error_kind.map_or("ok", Kind::code)),
         ];
         self.connection
             .ctx
@@ -276,22 +279,22 @@ impl Exchange<'_> {
             narad_sqs::answer::Answer::error(self.protocol, &error, &self.request_id)
         });
         let mut reply = response_with_body(
-            failed.map_or(200, Kind::status),
+            error_kind.map_or(200, Kind::status),
             self.protocol.content_type(),
             body,
         );
 
-        let ours = |text: String| HeaderValue::try_from(text).expect("it is ASCII");
-        let code = failed.filter(|_| self.protocol == Protocol::Json);
-        let closes = !self.may_stay || self.connection.state.unauthenticated_bytes_left().is_some();
-        for (name, value) in [
-            ("x-amzn-requestid", Some(ours(self.request_id))),
-            (
-                "x-amzn-query-error",
-                code.map(|kind| ours(format!("{};{}", kind.code(), kind.party()))),
-            ),
-        ] {
-            value.map(|value| reply.headers_mut().insert(name, value));
+        let header_value = |text: String| HeaderValue::try_from(text).expect("it is ASCII");
+
+        let must_close =
+            !self.may_stay || self.connection.state.unauthenticated_bytes_left().is_some();
+        let headers = reply.headers_mut();
+        headers.insert("x-amzn-requestid", header_value(self.request_id));
+        if let Some(kind) = error_kind
+            && self.protocol == Protocol::Json
+        {
+            let query_error = format!("{};{}", kind.code(), kind.party());
+            headers.insert("x-amzn-query-error", header_value(query_error));
         }
 
         let route = self.action.map_or("none", Action::name);
@@ -302,7 +305,7 @@ impl Exchange<'_> {
             self.connection.caller.from,
         );
 
-        if closes {
+        if must_close {
             reply
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));

@@ -17,27 +17,29 @@ pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
         return Some(text.into_owned());
     }
 
-    let mut all = String::with_capacity(text.len());
+    let mut repaired = String::with_capacity(text.len());
     let mut rest = &*text;
     let mut is_in_string = false;
-    while let Some(next) = rest.chars().next() {
-        let mut length = next.len_utf8();
-        match next {
+    while let Some(character) = rest.chars().next() {
+        let mut length = character.len_utf8();
+        match character {
             '\\' if is_in_string => {
-                let (taken, kept) = escape(rest);
-                length = taken;
-                all += kept;
+                let (escape_length, replacement) = escape(rest);
+                length = escape_length;
+                repaired += replacement;
             }
-            '\0'..' ' if is_in_string => write!(all, "\\u{:04x}", u32::from(next)).ok()?,
+            '\0'..' ' if is_in_string => {
+                write!(repaired, "\\u{:04x}", u32::from(character)).ok()?
+            }
             _ => {
-                is_in_string ^= next == '"';
-                all.push(next);
+                is_in_string ^= character == '"';
+                repaired.push(character);
             }
         }
         rest = &rest[length..];
     }
 
-    Some(all)
+    Some(repaired)
 }
 
 /// Returns the length of the JSON escape sequence at the start of `text`, and its valid

@@ -66,7 +66,7 @@ impl Topic {
             .topic_creation_info(&view.name)
             .cloned()
             .unwrap_or_default();
-        let fed = state
+        let attachment = state
             .topics
             .get(&TopicId(view.id))
             .and_then(|topic| state.attached_parent(topic));
@@ -84,7 +84,7 @@ impl Topic {
                 _ => "standalone",
             },
             warnings: view.warnings(),
-            attach_epoch: fed.map(|(_, child)| child.epoch.0.to_string()),
+            attach_epoch: attachment.map(|(_, child)| child.epoch.0.to_string()),
             fanout_delay_ms: Some(view.delay_ms).filter(|ms| *ms > 0),
             partition_stats: None,
             partition_count: call.go.then(|| {
@@ -168,12 +168,12 @@ pub(super) struct Which {
 
 pub(super) async fn describe(
     call: &HttpCall<'_>,
-    which: Which,
+    query: Which,
     (): (),
 ) -> HandlerResult<Json<Topic>> {
     let view = describe_topic_in_url(call).await?;
 
-    if let Some(index) = which
+    if let Some(index) = query
         .partition
         .filter(|index| *index as usize >= view.partitions.len())
     {
@@ -187,16 +187,18 @@ pub(super) async fn describe(
 
     // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty
     // partition.
-    let mut asked = view
+    let mut selected = view
         .partitions
         .iter()
-        .filter(|partition| which.partition.is_none_or(|index| index == partition.index));
-    if let Some(unknown) = asked.find(|partition| call.go && !partition.known) {
+        .filter(|partition| query.partition.is_none_or(|index| index == partition.index));
+    if call.go
+        && let Some(unknown) = selected.find(|partition| !partition.known)
+    {
         let message = narad_text::names::explain_missing_partition_stats(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
 
-    let times = if call.go {
+    let oldest_times = if call.go {
         call.caller_api_session()
             .await?
             .oldest_record_times(&view)
@@ -208,7 +210,7 @@ pub(super) async fn describe(
     let stats = view
         .partitions
         .iter()
-        .filter(|partition| which.partition.is_none_or(|index| index == partition.index))
+        .filter(|partition| query.partition.is_none_or(|index| index == partition.index))
         .map(|partition| PartitionStats {
             index: partition.index,
             segments: partition.segments,
@@ -216,7 +218,9 @@ pub(super) async fn describe(
             next_offset: partition.hwm,
             high_watermark: partition.hwm,
             size_bytes: partition.bytes,
-            oldest_segment_at: times.get(&partition.index).map(|time| time.0 / 1_000),
+            oldest_segment_at: oldest_times
+                .get(&partition.index)
+                .map(|time| time.0 / 1_000),
             owner_node: partition.owner.clone(),
         });
 
@@ -238,15 +242,15 @@ pub(super) struct Age {
 
 pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Age>> {
     let topic = describe_topic_in_url(call).await?;
-    let due = topic
+    let backlogged = topic
         .partitions
         .iter()
         .filter(|partition| partition.ready() + partition.backlog.blocked > 0);
 
     // An owner that has not read its oldest record yet reports an age of 0.
-    let (aged, unread): (Vec<_>, Vec<_>) =
-        due.partition(|partition| partition.backlog.oldest_ready_ms > 0);
-    let unread = unread
+    let (with_age, without_age): (Vec<_>, Vec<_>) =
+        backlogged.partition(|partition| partition.backlog.oldest_ready_ms > 0);
+    let without_age = without_age
         .iter()
         .filter(|partition| partition.ready() > 0 && partition.failure.is_empty());
     let unknown = topic
@@ -255,8 +259,8 @@ pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResul
         .filter(|partition| !partition.known || !partition.failure.is_empty());
 
     Ok(Json(Age {
-        unknown_partitions: unknown.count() + unread.count(),
-        oldest_waiting_ms: aged
+        unknown_partitions: unknown.count() + without_age.count(),
+        oldest_waiting_ms: with_age
             .iter()
             .map(|partition| partition.backlog.oldest_ready_ms)
             .max(),
@@ -305,6 +309,7 @@ macro_rules! wanted {
 narad_core::topic_settings!(wanted);
 
 impl TopicRequest {
+    /// The settings of the request, and which of them it names.
     fn settings(&mut self) -> HandlerResult<(TopicSettings, Vec<Setting>)> {
         if self.schema.is_some() {
             return Err(Problem::new(
@@ -349,34 +354,31 @@ impl TopicRequest {
 pub(super) async fn create(
     call: &HttpCall<'_>,
     _: NoQuery,
-    Json(mut wanted): Json<TopicRequest>,
+    Json(mut request): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic, 201>> {
     let api = call.caller_api_session().await?;
-    let (settings, _) = wanted.settings()?;
-    let name = parse_topic_name(&wanted.name.unwrap_or_default())?;
-    let partitions = wanted.partitions.filter(|count| *count > 0);
+    let (settings, _) = request.settings()?;
+    let name = parse_topic_name(&request.name.unwrap_or_default())?;
+    let partitions = request.partitions.filter(|count| *count > 0);
 
-    if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
+    if request.owner.is_some_and(|owner| !owner.is_empty()) {
         call.ignored.note("owner");
     }
 
-    let view = match (
-        wanted.parent.filter(|parent| !parent.is_empty()),
-        wanted.fanout_delay_ms.unwrap_or(0),
-    ) {
-        (Some(parent), delay_ms) => {
-            api.create_child_topic(
-                name,
-                partitions.unwrap_or(0),
-                settings,
-                &Attach {
-                    parent,
-                    delay_ms,
-                    from_start: false,
-                },
-            )
-            .await?
-            .topic
+    let parent = request.parent.filter(|parent| !parent.is_empty());
+    let delay_ms = request.fanout_delay_ms.unwrap_or(0);
+    let view = match (parent, delay_ms) {
+        (Some(parent), _) => {
+            let attach = Attach {
+                parent,
+                delay_ms,
+                from_start: false,
+            };
+            // 0 asks for the default, which is usually as many as the parent has.
+            let partitions = partitions.unwrap_or(0);
+            api.create_child_topic(name, partitions, settings, &attach)
+                .await?
+                .topic
         }
         (None, 0) => {
             let partitions = partitions.unwrap_or(settings_to_view(&settings).default_partitions());
@@ -400,18 +402,18 @@ pub(super) async fn create(
 pub(super) async fn alter(
     call: &HttpCall<'_>,
     _: NoQuery,
-    Json(mut wanted): Json<TopicRequest>,
+    Json(mut request): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic>> {
     let api = call.caller_api_session().await?;
-    let (settings, change) = wanted.settings()?;
+    let (settings, change) = request.settings()?;
 
-    if wanted.name.is_some() || wanted.parent.is_some() || wanted.fanout_delay_ms.is_some() {
+    if request.name.is_some() || request.parent.is_some() || request.fanout_delay_ms.is_some() {
         return Err(Problem::bad_request(
             "name, parent and delay cannot be changed here",
             "see /v1/topics/PARENT/children",
         ));
     }
-    if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
+    if request.owner.is_some_and(|owner| !owner.is_empty()) {
         return Err(Problem::bad_request(
             "owner cannot be changed",
             "grant the user admin on the topic",
@@ -420,13 +422,13 @@ pub(super) async fn alter(
 
     // Refuse early, or the setting would be changed and adding partitions would then fail.
     if settings.dedup_until_done
-        && let Some(wanted @ 1..) = wanted.partitions
+        && let Some(partitions @ 1..) = request.partitions
         && api
             .get_up_to_date_topic(call.args[0])
             .await?
             .partitions
             .len()
-            != wanted as usize
+            != partitions as usize
     {
         return Err(Problem::bad_request(
             "a topic with dedup_until_done cannot grow",
@@ -438,14 +440,12 @@ pub(super) async fn alter(
     if !change.is_empty() {
         view = Some(api.alter_topic(call.args[0], settings, change).await?);
     }
-    if let Some(partitions) = wanted.partitions.filter(|count| *count > 0) {
+    if let Some(partitions) = request.partitions.filter(|count| *count > 0) {
         view = Some(api.grow_topic(call.args[0], partitions).await?);
     }
 
-    Ok(Json(Topic::from_topic_view(
-        call,
-        view.ok_or_else(|| Problem::unparsable_request("the body", "nothing to change"))?,
-    )))
+    let view = view.ok_or_else(|| Problem::unparsable_request("the body", "nothing to change"))?;
+    Ok(Json(Topic::from_topic_view(call, view)))
 }
 
 /// Proxies allow some 4 KiB for all headers of a response.

@@ -132,15 +132,15 @@ pub(super) struct NewUser {
 pub(super) async fn add(
     call: &HttpCall<'_>,
     _: NoQuery,
-    Json(new): Json<NewUser>,
+    Json(request): Json<NewUser>,
 ) -> HandlerResult<Json<User, 201>> {
-    let secret = match (new.password, new.token, new.access_key) {
+    let secret = match (request.password, request.token, request.access_key) {
         (Some(password), false, false) => NewSecret::Password(Secret(password)),
         (None, true, false) => NewSecret::Token,
         (None, false, true) => {
             let api = call.caller_api_session().await?;
-            let grants = Some(grants(new.grants)?);
-            let (user, key) = api.set_access_key(&new.username, grants).await?;
+            let grants = Some(grants(request.grants)?);
+            let (user, key) = api.set_access_key(&request.username, grants).await?;
             return Ok(Json(User {
                 access_key_id: Some(key.id),
                 secret_access_key: Some(key.secret.0),
@@ -158,10 +158,10 @@ pub(super) async fn add(
     let (user, token) = call
         .caller_api_session()
         .await?
-        .add_user(&new.username, grants(new.grants)?, secret)
+        .add_user(&request.username, grants(request.grants)?, secret)
         .await?;
     Ok(Json(User {
-        token: new.token.then_some(token.0),
+        token: request.token.then_some(token.0),
         ..user.into()
     }))
 }

@@ -38,6 +38,7 @@ pub(crate) async fn accept_rpc_connections(frontend: Frontend, listener: TcpList
     accept::accept_loop(&frontend.router.shard.ctx, listener, serve).await;
 }
 
+/// Serves a newly accepted connection, or hands it on if its first bytes ask for the control core.
 async fn serve_new(
     frontend: Frontend,
     mut stream: TcpStream,
@@ -49,16 +50,16 @@ async fn serve_new(
     match Endpoint::read_preamble(&mut stream).await {
         Ok(Endpoint::Shard) => {
             let socket = stream.as_raw_fd();
-            let served = async {
-                let negotiated =
+            let serving = async {
+                let negotiation =
                     accept::negotiate_tls(ctx, "rpc", stream, memory_slot.credit.clone());
-                if let Some((stream, caller)) = negotiated.await {
+                if let Some((stream, caller)) = negotiation.await {
                     accept::admit_if_authenticated(ctx, &memory_slot, &caller);
                     let api = Api::new(frontend, caller, memory_slot.clone());
                     accept::run_rpc_task(ctx, "rpc", serve(api, stream, socket, None)).await;
                 }
             };
-            accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, served).await;
+            accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, serving).await;
         }
         Ok(Endpoint::Control) => hand_on(&shard, &stream).await,
         Err(error) => tracing::debug!(%error, "a connection ended before it began"),
@@ -99,9 +100,11 @@ async fn serve(
         api.connection.clone(),
     );
 
+    // A moved connection's capabilities are made anew, each with the login that it had.
     if let Some((rpc, logins)) = moved {
-        let successors = logins.into_iter().map(|(address, who)| {
-            let session = who.map(|who| api.resume_session(who).into_shared_session());
+        let successors = logins.into_iter().map(|(address, principal)| {
+            let session =
+                principal.map(|principal| api.resume_session(principal).into_shared_session());
             (address, new_shared_client(session.unwrap_or(api.clone())))
         });
         server.resume(rpc, &successors.collect());
@@ -113,7 +116,10 @@ async fn serve(
         false => Some((address, Some(api.login_at(address)?))),
     };
     let plan_move = |stream: &AcceptedStream, capabilities: &dyn Fn() -> BTreeSet<usize>| {
-        let destination = (!stream.has_buffered_input()).then(|| api.review_placement())??;
+        if stream.has_buffered_input() {
+            return None;
+        }
+        let destination = api.review_placement()?;
         let logins: Option<Vec<_>> = capabilities().into_iter().map(login_at).collect();
         Some((logins?, api.depart(destination, socket)?))
     };

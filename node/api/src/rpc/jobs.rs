@@ -27,17 +27,17 @@ pub(super) async fn list(
     search.partition = params.get_one_partition().then_some(partition);
     search.page_token = Some(format_position(from));
     search.max_records = params.get_max_records();
-    let found = api.find_jobs(params.get_topic()?.to_str()?, search).await?;
+    let page = api.find_jobs(params.get_topic()?.to_str()?, search).await?;
 
-    let mut answer = with_message_capacity(message_bytes(&found.jobs), || results.get());
-    write_fields!(answer.reborrow(), found; unreached[unreached]);
-    if let Some((partition, offset)) = found.next_page_token.as_deref().and_then(parse_position) {
+    let mut answer = with_message_capacity(message_bytes(&page.jobs), || results.get());
+    write_fields!(answer.reborrow(), page; unreached[unreached]);
+    if let Some((partition, offset)) = page.next_page_token.as_deref().and_then(parse_position) {
         answer.set_more(true);
         answer.set_next_partition(partition.0);
         answer.set_next_offset(offset.0);
     }
 
-    write_jobs(answer.init_jobs(list_len(found.jobs.len())), &found.jobs);
+    write_jobs(answer.init_jobs(list_len(page.jobs.len())), &page.jobs);
     Ok(())
 }
 
@@ -57,15 +57,15 @@ pub(super) async fn find(
     search.newest = params.get_newest();
     search.page_token = Some(params.get_page_token()?.to_string()?);
     search.max_records = params.get_max_records();
-    let found = api.find_jobs(params.get_topic()?.to_str()?, search).await?;
+    let page = api.find_jobs(params.get_topic()?.to_str()?, search).await?;
 
-    let mut answer = with_message_capacity(message_bytes(&found.jobs), || results.get());
-    write_fields!(answer.reborrow(), found; scanned, unreached[unreached]);
-    if let Some(token) = &found.next_page_token {
+    let mut answer = with_message_capacity(message_bytes(&page.jobs), || results.get());
+    write_fields!(answer.reborrow(), page; scanned, unreached[unreached]);
+    if let Some(token) = &page.next_page_token {
         answer.set_next_page_token(token);
     }
 
-    write_jobs(answer.init_jobs(list_len(found.jobs.len())), &found.jobs);
+    write_jobs(answer.init_jobs(list_len(page.jobs.len())), &page.jobs);
     Ok(())
 }
 

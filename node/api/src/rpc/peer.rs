@@ -60,6 +60,7 @@ impl PeerServer {
         }
     }
 
+    /// Appends records that another node's dispatcher sends from its ingress WAL.
     async fn append_call(
         &self,
         params: peer::AppendParams,
@@ -68,15 +69,18 @@ impl PeerServer {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
 
-        let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
-        let room = self.connection.charge(MemoryShare::Requests, cost as u64);
+        let cost_bytes =
+            records.batch.bytes() + (records.seqs.len() + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
+        let reservation = self
+            .connection
+            .charge(MemoryShare::Requests, cost_bytes as u64);
         let _permit = self.gate.acquire_call_permit().await?;
 
         let ctx = self.shard.ctx.clone();
         // Run in a separate task, so that the whole batch is appended even if the sender
         // disconnects.
-        let appended = task::spawn_detached_and_wait("a dispatched append", async move {
-            let _room = room;
+        let appending = task::spawn_detached_and_wait("a dispatched append", async move {
+            let _reservation = reservation;
             ctx.shard_for_partition(key)
                 .send_and_await_reply(|answer| ShardAppendRequest::Dispatched {
                     key,
@@ -87,7 +91,7 @@ impl PeerServer {
                 })
                 .await?
         });
-        let (end, duplicates) = appended
+        let (end, duplicates) = appending
             .await
             .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))?;
 
@@ -120,21 +124,21 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     }
 
     let mut records = Vec::with_capacity(list.len() as usize);
-    let mut bytes = 0usize;
-    let mut last = WalSeq(0);
+    let mut batch_bytes = 0usize;
+    let mut last_seq = WalSeq(0);
     let mut extras = Vec::new();
-    let sent = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
-    for (seq, record) in seqs.iter().zip(sent) {
-        if seq <= last.0 {
+    let wire_records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    for (seq, record) in seqs.iter().zip(wire_records) {
+        if seq <= last_seq.0 {
             return Err(faults::invalid(
-                format!("sequence {seq} does not come after {last}"),
+                format!("sequence {seq} does not come after {last_seq}"),
                 "send the records in ascending order of their sequences, from 1",
             ));
         }
-        last = WalSeq(seq);
-        bytes = bytes.saturating_add(record.bytes());
-        check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
-        records.push((last, record));
+        last_seq = WalSeq(seq);
+        batch_bytes = batch_bytes.saturating_add(record.bytes());
+        check_size_limit("bytes in a batch", batch_bytes, BATCH_MAX_BYTES)?;
+        records.push((last_seq, record));
     }
 
     Ok((
@@ -181,6 +185,7 @@ impl peer::Server for PeerServer {
     }
 }
 
+/// Appends records that another node offers to their owner directly.
 async fn relay(
     server: &PeerServer,
     params: peer::RelayParams,
@@ -189,11 +194,14 @@ async fn relay(
     let (key, batch) = read_relay(params)?;
 
     let count = batch.len();
-    let cost = batch.bytes() + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
-    let room = server.connection.charge(MemoryShare::Requests, cost as u64);
+    let cost_bytes = batch.bytes() + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
+    let reservation = server
+        .connection
+        .charge(MemoryShare::Requests, cost_bytes as u64);
     let _permit = server.gate.acquire_call_permit().await?;
 
     let is_full = || server.ctx().full_of_delays.refusal_if_full(key).is_some();
+    // An empty batch only learns whether the partition is full of delayed records.
     if count == 0 {
         results.get().set_full_of_delays(is_full());
         return Ok(());
@@ -201,7 +209,7 @@ async fn relay(
 
     let shard = server.shard.clone();
     let appended = task::finish_even_if_cancelled("a relayed append", async move {
-        let _room = room;
+        let _reservation = reservation;
         shard.append_relayed(key, batch).await
     });
     let appended = appended.await?;
@@ -210,9 +218,9 @@ async fn relay(
     let mut slots = results.get().init_slots(list_len(count));
     for index in 0..list_len(count) {
         let slot = appended.offset_of_record(index as usize);
-        let mut out = slots.reborrow().get(index);
-        out.set_offset(slot.offset.0);
-        out.set_duplicate(slot.is_duplicate);
+        let mut wire_slot = slots.reborrow().get(index);
+        wire_slot.set_offset(slot.offset.0);
+        wire_slot.set_duplicate(slot.is_duplicate);
     }
     Ok(())
 }

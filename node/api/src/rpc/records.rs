@@ -102,26 +102,31 @@ pub(super) async fn consume(
     };
 
     let acks = read_leases(params.get_acks()?)?;
+    // A long poll must not keep the request's buffer.
     drop(message);
 
-    let mut acked = Vec::new();
+    let mut ack_results = Vec::new();
     if !acks.is_empty() {
-        acked = api
-            .settle_or_extend_leases(&request.topic, Settle::Ack.into(), acks, true, "")
+        let local_only = true;
+        ack_results = api
+            .settle_or_extend_leases(&request.topic, Settle::Ack.into(), acks, local_only, "")
             .await?;
     }
 
     let leased = match api.consume(request).await {
         // An error would hide that the acks succeeded. The client's next consume gets the error.
-        Err(_) if !acked.is_empty() => None,
+        Err(_) if !ack_results.is_empty() => None,
         leased => Some(leased?),
     };
 
-    let room = leased.as_ref().map_or(0, LeasedRecords::rpc_response_bytes)
-        + results_message_bytes(acked.len());
-    let mut answer = with_message_capacity(room, || results.get());
-    if !acked.is_empty() {
-        fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
+    let response_bytes = leased.as_ref().map_or(0, LeasedRecords::rpc_response_bytes)
+        + results_message_bytes(ack_results.len());
+    let mut answer = with_message_capacity(response_bytes, || results.get());
+    if !ack_results.is_empty() {
+        fill_settled(
+            answer.reborrow().init_acked(list_len(ack_results.len())),
+            &ack_results,
+        );
     }
     if let Some(leased) = leased {
         fill_leased(answer, leased, api, visibility_ms);
@@ -164,18 +169,18 @@ pub(super) async fn nack(
     params: node::NackParams,
     results: &mut node::NackResults,
 ) -> RpcResult {
-    let how = match (
-        params.get()?.get_unread(),
-        params.get()?.get_delay_ms().into(),
-    ) {
-        (false, _) if params.get()?.get_unconfirmed() => {
+    let is_unread = params.get()?.get_unread();
+    let is_unconfirmed = params.get()?.get_unconfirmed();
+    let delay_ms = params.get()?.get_delay_ms().into();
+    let how = match (is_unread, delay_ms) {
+        (false, _) if is_unconfirmed => {
             return Err(faults::invalid(
                 "unconfirmed goes only with unread",
                 "set both or neither",
             ));
         }
         (false, delay_ms) => Settle::Nack { delay_ms },
-        (true, 0) if params.get()?.get_unconfirmed() => Settle::Abandon,
+        (true, 0) if is_unconfirmed => Settle::Abandon,
         (true, 0) => Settle::Undeliver,
         (true, _) => {
             return Err(faults::invalid(

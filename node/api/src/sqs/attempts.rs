@@ -70,22 +70,17 @@ pub(super) fn cache_receive_response(
     let now = mono_ms();
     let mut kept = kept();
     if kept.by_age.len() >= KEPT_MAX
-        && let Some((at, oldest)) = kept.by_age.pop_front()
+        && let Some((queued_at, oldest_key)) = kept.by_age.pop_front()
         // A newer receive may have been cached under the same attempt id since.
-        && kept.by_key.get(&oldest).is_some_and(|(noted, _)| *noted == at)
+        && kept.by_key.get(&oldest_key).is_some_and(|(cached_at, _)| *cached_at == queued_at)
     {
-        kept.by_key.remove(&oldest);
+        kept.by_key.remove(&oldest_key);
     }
 
     kept.by_age.push_back((now, key.clone()));
-    kept.by_key.insert(
-        key,
-        (
-            now,
-            CachedSqsReceive {
-                leases,
-                handle_fields,
-            },
-        ),
-    );
+    let receive = CachedSqsReceive {
+        leases,
+        handle_fields,
+    };
+    kept.by_key.insert(key, (now, receive));
 }

@@ -73,10 +73,10 @@ impl SqsCall<'_> {
         &self,
         answer: &mut Answer,
         field: &'static str,
-        wanted: QueueListing<'_>,
+        listing: QueueListing<'_>,
     ) -> Done<usize> {
-        let asked = self.params().number("MaxResults", 1..=LISTED_MAX)?;
-        let read = |token: &str| {
+        let max_results = self.params().number("MaxResults", 1..=LISTED_MAX)?;
+        let parse_token = |token: &str| {
             let url = BASE64_STANDARD
                 .decode(token)
                 .ok()
@@ -95,25 +95,30 @@ impl SqsCall<'_> {
             .params()
             .text("NextToken")?
             .filter(|token| !token.is_empty());
-        let after = token.map(read).transpose()?.unwrap_or_default();
-        let max = asked.unwrap_or(LISTED_MAX) as usize;
+        let after = token.map(parse_token).transpose()?.unwrap_or_default();
+        let page_size = max_results.unwrap_or(LISTED_MAX) as usize;
 
-        let found = self
+        // One more name tells whether another page follows.
+        let queue_names = self
             .api
-            .list_sqs_queue_names(&after, max + 1, wanted)
+            .list_sqs_queue_names(&after, page_size + 1, listing)
             .await?;
 
         answer.texts(
             [field, "QueueUrl"],
-            found.iter().take(max).map(|name| self.site.url(name)),
+            queue_names
+                .iter()
+                .take(page_size)
+                .map(|name| self.site.url(name)),
         );
-        if asked.is_some() && found.len() > max {
+        // Only a caller that has asked for a page size gets a token.
+        if max_results.is_some() && queue_names.len() > page_size {
             answer.text(
                 "NextToken",
-                &BASE64_STANDARD.encode(self.site.url(&found[max - 1])),
+                &BASE64_STANDARD.encode(self.site.url(&queue_names[page_size - 1])),
             );
         }
-        Ok(found.len())
+        Ok(queue_names.len())
     }
 
     pub(super) async fn delete_queue(&self) -> Done {
@@ -133,16 +138,16 @@ impl SqsCall<'_> {
     }
 
     pub(super) async fn get_queue_attributes(&self, answer: &mut Answer) -> Done {
-        let asked = self.params().texts(["AttributeNames", "AttributeName"])?;
-        let is_asked = |name: &str| {
-            asked
+        let requested_names = self.params().texts(["AttributeNames", "AttributeName"])?;
+        let is_requested = |name: &str| {
+            requested_names
                 .iter()
-                .any(|wanted| *wanted == name || *wanted == "All")
+                .any(|requested| *requested == name || *requested == "All")
         };
 
         // Workers and autoscalers poll the message counts often, and reading those needs no call to
         // the Raft leader.
-        let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
+        let topic = match requested_names.iter().all(|name| COUNTS.contains(name)) {
             true => self.topic(Operation::Locate).await?,
             false => self.api.get_up_to_date_topic(self.request.queue()?).await?,
         };
@@ -156,21 +161,21 @@ impl SqsCall<'_> {
         {
             *name = TopicName(HIDDEN_TOPIC.into());
         }
-        let mut all = draft.attributes(&self.site);
+        let mut attributes = draft.attributes(&self.site);
 
         let is_known = |name: &str| {
             name == "All"
                 || COUNTS.contains(&name)
-                || all.iter().any(|attribute| attribute.0 == name)
+                || attributes.iter().any(|attribute| attribute.0 == name)
         };
-        if let Some(name) = asked.iter().find(|name| !is_known(name)) {
+        if let Some(name) = requested_names.iter().find(|name| !is_known(name)) {
             return Err(unknown(name).into());
         }
 
-        if COUNTS.into_iter().any(is_asked) {
+        if COUNTS.into_iter().any(is_requested) {
             self.api.await_dispatch_to_owners(&topic).await;
             let counts = self.api.count_queue_records(&topic).await?;
-            all.extend(
+            attributes.extend(
                 COUNTS.into_iter().zip(
                     [counts.visible, counts.hidden, counts.delayed]
                         .map(|count| Some(count.to_string())),
@@ -178,10 +183,10 @@ impl SqsCall<'_> {
             );
         }
 
-        let given = all
+        let response = attributes
             .into_iter()
-            .filter_map(|(name, text)| Some((name, text.filter(|_| is_asked(name))?)));
-        answer.text_map(ATTRIBUTES, "Name", given);
+            .filter_map(|(name, text)| Some((name, text.filter(|_| is_requested(name))?)));
+        answer.text_map(ATTRIBUTES, "Name", response);
         Ok(())
     }
 

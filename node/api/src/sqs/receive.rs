@@ -62,6 +62,7 @@ impl SqsCall<'_> {
             },
         };
 
+        // A FIFO receive that repeats an attempt id gets the same messages again.
         let attempt =
             read_id(params, "ReceiveRequestAttemptId")?.filter(|_| topic.settings.ordered);
         let attempt = attempt
@@ -72,20 +73,20 @@ impl SqsCall<'_> {
             None => None,
         };
 
-        let (leased, receipt) = match repeated {
+        let (leased, handle_fields) = match repeated {
             Some(repeated) => repeated,
             None => {
                 if request.wait_ms == 0 {
                     self.api.await_dispatch_to_owners(&topic).await;
                 }
-                let (id, leased) = lease(request).await?;
-                (leased, (id, wall_ms(), visibility_ms / 1_000))
+                let (topic_id, leased) = lease(request).await?;
+                (leased, (topic_id, wall_ms(), visibility_ms / 1_000))
             }
         };
 
         let mut messages: Vec<_> = leased
             .iter()
-            .map(|delivered| received(delivered, receipt))
+            .map(|delivered| received(delivered, handle_fields))
             .collect();
         if topic.settings.ordered {
             sort_groups(&mut messages);
@@ -100,9 +101,11 @@ impl SqsCall<'_> {
         narad_sqs::received::write(answer, &messages, &topic, &wanted, &self.site);
 
         if !leased.is_empty() {
-            attempt
-                .into_iter()
-                .for_each(|key| attempts::cache_receive_response(key, &leased, receipt));
+            if let Some(key) = attempt {
+                attempts::cache_receive_response(key, &leased, handle_fields);
+            }
+            // With a visibility timeout of 0, the messages must be visible by the time of the
+            // answer.
             wait_for_lease_expiry(visibility_ms.into()).await;
         }
         Ok(())
@@ -120,37 +123,37 @@ impl SqsCall<'_> {
         let how = Settle::Extend {
             visibility_ms: visibility_ms.into(),
         };
-        let leases = earlier.leases.iter().map(|held| held.0).collect();
-
-        let mut leased = Vec::new();
-        let extended = self
+        let leases = earlier.leases.iter().map(|(lease, ..)| *lease).collect();
+        let local_only = false;
+        let results = self
             .api
-            .settle_or_extend_leases(name, how.into(), leases, false, SQS_CONSUMER_NAME)
+            .settle_or_extend_leases(name, how.into(), leases, local_only, SQS_CONSUMER_NAME)
             .await?;
 
-        for ((lease, deliveries, first), extended) in earlier.leases.into_iter().zip(extended) {
-            match extended {
+        // The cache holds only the leases, so the records are read again.
+        let mut leased = Vec::new();
+        for ((lease, deliveries, first), result) in earlier.leases.into_iter().zip(results) {
+            match result {
                 Err(fault) if fault.code == narad_wire::error::ErrorCode::StaleLease => {
                     return Ok(None);
                 }
                 other => other?,
             }
 
-            let read = self
-                .api
-                .replay(
-                    name,
-                    ReplayRange::single_record((lease.partition, lease.offset)),
-                    false,
-                )
-                .await?;
-            leased.extend(read.records.into_iter().map(|(_, record)| DeliveredRecord {
-                lease,
-                record,
-                deliveries,
-                alone: false,
-                first,
-            }));
+            let range = ReplayRange::single_record((lease.partition, lease.offset));
+            let batch = self.api.replay(name, range, local_only).await?;
+            leased.extend(
+                batch
+                    .records
+                    .into_iter()
+                    .map(|(_, record)| DeliveredRecord {
+                        lease,
+                        record,
+                        deliveries,
+                        alone: false,
+                        first,
+                    }),
+            );
         }
 
         Ok(Some((leased, earlier.handle_fields)))

@@ -51,9 +51,10 @@ impl SqsCall<'_> {
             .into_iter()
             .unzip();
 
+        // A missing FIFO parameter fails the whole batch, unlike other errors of an entry.
         for entry in &entries {
             check_fifo(*entry, &topic)
-                .map_err(|lacking| Kind::InvalidParameterValue.says(lacking.message))?;
+                .map_err(|error| Kind::InvalidParameterValue.says(error.message))?;
         }
 
         let messages: Vec<_> = entries
@@ -87,50 +88,45 @@ impl SqsCall<'_> {
     ) -> Done<Vec<Result<Sent<'a>, Error>>> {
         let bodies: Vec<_> = messages.iter().flatten().map(Message::body).collect();
         let mut digests = narad_sqs::digests::of_bodies(&bodies).into_iter();
-        let mut named = |message| Sent {
+        let mut prepare = |message| Sent {
             message,
             id: uuid(rand::random()),
             body_digest: digests.next().expect("each body has a digest"),
             place: None,
         };
-        let mut all: Vec<_> = messages
+        let mut outcomes: Vec<_> = messages
             .into_iter()
-            .map(|message| message.map(&mut named))
+            .map(|message| message.map(&mut prepare))
             .collect();
 
         let name = topic.name.as_str();
         let sender = self.api.caller.who.user();
-        let extras: Vec<_> = all
+        let extras: Vec<_> = outcomes
             .iter()
             .flatten()
             .map(|entry| entry.message.extras(&entry.id, sender, self.trace))
             .collect();
         if extras.is_empty() {
-            return Ok(all);
+            return Ok(outcomes);
         }
 
-        let records = all
+        let records = outcomes
             .iter()
             .flatten()
             .zip(&extras)
             .map(|(entry, extras)| entry.message.record(extras));
-        let placed = self
-            .api
-            .produce(ParsedProduceRequest::new(
-                name.into(),
-                records.collect(),
-                None,
-                0,
-            )?)
-            .await;
-        self.api.ctx().metrics.count_call(Counted::Produce, &placed);
+        let hops = 0;
+        let request = ParsedProduceRequest::new(name.into(), records.collect(), None, hops)?;
+        let results = self.api.produce(request).await;
+        self.api
+            .ctx()
+            .metrics
+            .count_call(Counted::Produce, &results);
 
-        for (outcome, placed) in all
-            .iter_mut()
-            .filter(|outcome| outcome.is_ok())
-            .zip(placed?)
-        {
-            match (placed, outcome.as_mut()) {
+        // Only the valid messages were produced, so only they have a result.
+        let valid_outcomes = outcomes.iter_mut().filter(|outcome| outcome.is_ok());
+        for (outcome, result) in valid_outcomes.zip(results?) {
+            match (result, outcome.as_mut()) {
                 (ProducedRecordOutcome::Refused(fault), _) => *outcome = Err(error(&fault)),
                 (
                     ProducedRecordOutcome::Committed {
@@ -141,6 +137,7 @@ impl SqsCall<'_> {
                     Ok(sent),
                 ) if topic.settings.ordered => {
                     sent.place = Some((partition, offset));
+                    // A duplicate is answered with the id of the message that was stored first.
                     if is_duplicate
                         && let Some(id) =
                             Box::pin(self.api.original_id_of_duplicate(name, (partition, offset)))
@@ -153,6 +150,6 @@ impl SqsCall<'_> {
             }
         }
 
-        Ok(all)
+        Ok(outcomes)
     }
 }

@@ -19,13 +19,13 @@ const HANDLE: &str = "ReceiptHandle";
 const TIMEOUT: &str = "VisibilityTimeout";
 
 /// A requested delete or visibility change of one message.
-struct Wish<'a> {
+struct MessageChange<'a> {
     handle: &'a str,
     lease: LeaseRef,
     how: Settle,
 }
 
-impl<'a> Wish<'a> {
+impl<'a> MessageChange<'a> {
     fn read(params: Params<'a>, topic: &Topic, action: Action) -> Result<Self, Error> {
         let handle = params.required(HANDLE)?;
         let receipt = Receipt::read(handle, topic.id)?;
@@ -121,43 +121,51 @@ impl SqsCall<'_> {
         Ok(answer.batch(items[1], &outcomes, |_, ()| ())?)
     }
 
+    /// Deletes each entry's message or changes its visibility, and returns an outcome for each.
     async fn settle_each(
         &self,
         topic: &Topic,
         entries: &[Params<'_>],
     ) -> Done<Vec<Result<(), Error>>> {
         let mut outcomes = Vec::with_capacity(entries.len());
-        let mut wishes = Vec::new();
-        for (at, entry) in entries.iter().enumerate() {
-            outcomes.push(
-                Wish::read(*entry, topic, self.request.action).map(|wish| wishes.push((at, wish))),
-            );
+        let mut changes = Vec::new();
+        for (index, entry) in entries.iter().enumerate() {
+            match MessageChange::read(*entry, topic, self.request.action) {
+                Ok(change) => {
+                    changes.push((index, change));
+                    // This is replaced once the lease is settled.
+                    outcomes.push(Ok(()));
+                }
+                Err(error) => outcomes.push(Err(error)),
+            }
         }
 
-        for same in wishes.chunk_by(|wish, next| wish.1.how == next.1.how) {
-            let how = same[0].1.how;
-            let leases = same.iter().map(|(_, wish)| wish.lease).collect();
-            let settled = self
+        // Neighbours that ask for the same thing share one call.
+        for run in changes.chunk_by(|change, next| change.1.how == next.1.how) {
+            let how = run[0].1.how;
+            let leases = run.iter().map(|(_, change)| change.lease).collect();
+            let local_only = false;
+            let results = self
                 .api
                 .settle_or_extend_leases(
                     topic.name.as_str(),
                     how.into(),
                     leases,
-                    false,
+                    local_only,
                     SQS_CONSUMER_NAME,
                 )
                 .await;
 
-            let counted = if let Settle::Extend { visibility_ms } = how {
+            let metric = if let Settle::Extend { visibility_ms } = how {
                 wait_for_lease_expiry(visibility_ms).await;
                 Counted::Extend
             } else {
                 Counted::Ack
             };
-            self.api.ctx().metrics.count_call(counted, &settled);
+            self.api.ctx().metrics.count_call(metric, &results);
 
-            for ((at, wish), settled) in same.iter().zip(settled?) {
-                outcomes[*at] = wish.outcome(settled);
+            for ((index, change), result) in run.iter().zip(results?) {
+                outcomes[*index] = change.outcome(result);
             }
         }
 

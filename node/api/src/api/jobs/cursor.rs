@@ -44,37 +44,44 @@ fn malformed_token() -> WireFault {
 }
 
 impl Cursor {
+    /// Where a search begins, or where its page token says that it goes on.
     pub(super) fn new(topic: &Topic, search: &JobSearch) -> Result<Self, WireFault> {
-        let only = search.partition.map(PartitionIndex);
+        let only_partition = search.partition.map(PartitionIndex);
         let token = search.page_token.as_deref();
         let token = token.filter(|token| !token.is_empty());
-        let check = |index: PartitionIndex| {
-            let count = topic.partitions.len();
-            match (index.0 as usize) < count {
-                true if only.is_none_or(|only| only == index) => Ok(()),
-                true => Err(malformed_token()),
-                false => Err(faults::unknown_partition(topic.name.as_str(), index, count)),
+        let check_partition = |index: PartitionIndex| {
+            let partition_count = topic.partitions.len();
+            if index.0 as usize >= partition_count {
+                return Err(faults::unknown_partition(
+                    topic.name.as_str(),
+                    index,
+                    partition_count,
+                ));
             }
+            if only_partition.is_some_and(|only| only != index) {
+                return Err(malformed_token());
+            }
+            Ok(())
         };
 
         if !search.newest {
-            let first = (only.unwrap_or(PartitionIndex(0)), Offset(0));
+            let first = (only_partition.unwrap_or(PartitionIndex(0)), Offset(0));
             let from = token.map_or(Some(first), parse_position);
             let from = from.ok_or_else(malformed_token)?;
-            check(from.0)?;
+            check_partition(from.0)?;
 
             return Ok(Self::Oldest {
                 next: Some(from),
-                last: only.unwrap_or(PartitionIndex(u32::MAX)),
+                last: only_partition.unwrap_or(PartitionIndex(u32::MAX)),
             });
         }
 
-        let below = match (token, only) {
+        let below = match (token, only_partition) {
             (Some(token), _) => parse_newest(token).ok_or_else(malformed_token)?,
-            (None, Some(only)) => BTreeMap::from([(only, Offset(u64::MAX))]),
+            (None, Some(only_partition)) => BTreeMap::from([(only_partition, Offset(u64::MAX))]),
             (None, None) => all_partitions(topic)?,
         };
-        below.keys().copied().try_for_each(check)?;
+        below.keys().copied().try_for_each(check_partition)?;
         Ok(Self::Newest { below })
     }
 

@@ -34,9 +34,9 @@ type Below = BTreeMap<PartitionIndex, Offset>;
 impl Listing<'_> {
     /// Fills the page, and lowers the offsets `below` which each partition goes on.
     pub(super) async fn scan_newest_first(&mut self, below: &mut Below) -> Result<(), WireFault> {
-        let partitions = below.len().max(1);
-        let jobs_each = (self.page.jobs_to_scan() / partitions + 1).min(LISTED_JOBS_MAX);
-        let bytes_each = PAGE_MAX_BYTES / partitions;
+        let partition_count = below.len().max(1);
+        let jobs_each = (self.page.jobs_to_scan() / partition_count + 1).min(LISTED_JOBS_MAX);
+        let bytes_each = PAGE_MAX_BYTES / partition_count;
         let mut candidates = Candidates::new();
 
         while !self.page.is_full() {
@@ -55,15 +55,16 @@ impl Listing<'_> {
             };
             below.insert(partition, candidate.job.offset);
 
-            let found = match candidate.found {
+            let matching_job = match candidate.found {
                 Found::NoMatch => None,
                 Found::Match(job) => Some(*job),
-                Found::Large(listed) => {
+                Found::Large(listing) => {
                     let job = [(partition, candidate.job)];
-                    self.read_jobs(&job, &listed, 1).await?.0.pop()
+                    let (mut loaded_jobs, _) = self.read_jobs(&job, &listing, 1).await?;
+                    loaded_jobs.pop()
                 }
             };
-            self.page.add_scanned(found);
+            self.page.add_scanned(matching_job);
         }
 
         below.retain(|_, offset| offset.0 > 0);
@@ -79,28 +80,30 @@ impl Listing<'_> {
         bytes_each: usize,
     ) -> Result<(), WireFault> {
         let places = below.iter().map(|(index, offset)| (*index, *offset));
-        let empty = places.filter(|(index, _)| !candidates.contains_key(index));
-        let empty: Vec<_> = empty.collect();
+        let places_to_read = places.filter(|(index, _)| !candidates.contains_key(index));
+        let places_to_read: Vec<_> = places_to_read.collect();
 
-        for places in empty.chunks(LISTED_JOBS_MAX / jobs_each) {
+        for places in places_to_read.chunks(LISTED_JOBS_MAX / jobs_each) {
             let command = QueueCommand::NewestJobs {
                 state: self.state,
                 below: places.to_vec(),
                 max_each: jobs_each,
             };
-            let wanted = |index| places.iter().any(|place| place.0 == index);
-            let listed = self.ask(&command, &wanted).await;
+            let is_wanted = |index| places.iter().any(|place| place.0 == index);
+            let listing = self.ask(&command, &is_wanted).await;
 
+            // Partitions that still have jobs are put back by the next loop.
             for (index, _) in places {
                 below.remove(index);
             }
-            for jobs in listed.jobs.chunk_by(|job, next| job.0 == next.0) {
+            for jobs in listing.jobs.chunk_by(|job, next| job.0 == next.0) {
                 let partition = jobs[0].0;
-                let (read, lowest) = self.read_last_jobs(jobs, &listed, bytes_each).await?;
-                let newest = read.last().map(|job| job.job.offset.plus(1));
-                below.insert(partition, newest.unwrap_or(lowest));
+                let (loaded_jobs, lowest_offset) =
+                    self.read_last_jobs(jobs, &listing, bytes_each).await?;
+                let past_newest = loaded_jobs.last().map(|job| job.job.offset.plus(1));
+                below.insert(partition, past_newest.unwrap_or(lowest_offset));
 
-                for job in read {
+                for job in loaded_jobs {
                     let candidate = self.to_candidate(job, bytes_each).await;
                     candidates.entry(partition).or_default().push(candidate);
                 }

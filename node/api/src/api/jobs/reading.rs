@@ -17,55 +17,56 @@ pub(super) type PlacedJob = (PartitionIndex, UnfinishedJob);
 
 impl Listing<'_> {
     /// Reads the first of these jobs, at least one, and returns them with the number that were
-    /// passed. That includes records which were acked and deleted meanwhile.
+    /// covered. That includes records which were acked and deleted meanwhile.
     pub(super) async fn read_jobs(
         &self,
         jobs: &[PlacedJob],
-        listed: &QueueCommandOutcome,
+        listing: &QueueCommandOutcome,
         max_bytes: usize,
     ) -> Result<(Vec<ListedJob>, usize), WireFault> {
-        let began = Instant::now();
-        let is_next = |job: &PlacedJob, next: &PlacedJob| {
+        let started_at = Instant::now();
+        let is_consecutive = |job: &PlacedJob, next: &PlacedJob| {
             job.0 == next.0 && job.1.offset.plus(1) == next.1.offset
         };
-        let mut read = Vec::new();
-        let mut passed = 0;
-        let mut bytes = 0;
+        let mut loaded_jobs = Vec::new();
+        let mut covered_count = 0;
+        let mut bytes_read = 0;
 
-        while let Some(run) = jobs[passed..].chunk_by(is_next).next() {
-            let (partition, first) = run[0];
+        // Each run of consecutive offsets in one partition takes one read.
+        while let Some(run) = jobs[covered_count..].chunk_by(is_consecutive).next() {
+            let (partition, first_job) = run[0];
             let range = ReplayRange {
                 partition,
-                from: first.offset,
+                from: first_job.offset,
                 from_time: WallMs(0),
-                to: first.offset.plus(run.len() as u64),
+                to: first_job.offset.plus(run.len() as u64),
                 max_records: run.len(),
-                max_bytes: max_bytes - bytes,
+                max_bytes: max_bytes - bytes_read,
                 waiting_only: false,
             };
             let name = self.topic.name.as_str();
             let batch = read_records_at_owner(self.api.shard(), name, range, false).await?;
 
-            let covered = run.partition_point(|(_, job)| job.offset < batch.next);
-            passed += covered.max(1);
+            let covered_in_run = run.partition_point(|(_, job)| job.offset < batch.next);
+            covered_count += covered_in_run.max(1);
             for (offset, record) in batch.records {
-                bytes += record.bytes();
-                let job = run.get(offset.0.wrapping_sub(first.offset.0) as usize);
-                read.extend(job.map(|(_, job)| ListedJob {
+                bytes_read += record.bytes();
+                let job = run.get(offset.0.wrapping_sub(first_job.offset.0) as usize);
+                loaded_jobs.extend(job.map(|(_, job)| ListedJob {
                     partition,
                     job: *job,
                     // Copying the record frees the whole frame that it was read from.
                     record: record.to_record().into(),
-                    reason: listed.reason((partition, offset)).cloned(),
+                    reason: listing.reason((partition, offset)).cloned(),
                     detail: None,
                 }));
             }
 
-            if bytes >= max_bytes || began.elapsed() >= READING_MAX_TIME {
+            if bytes_read >= max_bytes || started_at.elapsed() >= READING_MAX_TIME {
                 break;
             }
         }
 
-        Ok((read, passed))
+        Ok((loaded_jobs, covered_count))
     }
 }

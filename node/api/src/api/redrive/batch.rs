@@ -58,6 +58,8 @@ pub(super) fn partitions_and_delay(state: &MetaState, from: &Topic, name: &str) 
     (to.map_or(0, |to| to.partitions.len()), skips_delay)
 }
 
+/// Turns leased dead letters into the records to produce, grouped so that each group takes one
+/// produce call.
 pub(super) fn group_by_destination<'a>(
     state: &MetaState,
     from: &Topic,
@@ -65,7 +67,7 @@ pub(super) fn group_by_destination<'a>(
     leased: Vec<&'a DeliveredRecord>,
 ) -> DeadLettersByDestination<'a> {
     let sources = dead_letter_sources(state, from);
-    let mut sorted = DeadLettersByDestination::default();
+    let mut groups = DeadLettersByDestination::default();
 
     for delivered in leased {
         let letter = delivered.record.to_record();
@@ -75,12 +77,12 @@ pub(super) fn group_by_destination<'a>(
             None => source_topic(&letter, &sources),
         };
         let Some(name) = name else {
-            sorted.homeless.push(delivered);
+            groups.homeless.push(delivered);
             continue;
         };
 
         let (partitions, skips_delay) = partitions_and_delay(state, from, name);
-        let redriven = match redrive.is_sqs_move_task() {
+        let outgoing = match redrive.is_sqs_move_task() {
             true => RedriveRecord {
                 record: new_message(from, delivered, letter),
                 partition: None,
@@ -89,19 +91,19 @@ pub(super) fn group_by_destination<'a>(
             false => RedriveRecord::new(letter, name, partitions, skips_delay),
         };
 
-        let way = RedriveDestination {
+        let destination = RedriveDestination {
             topic: name.into(),
-            partition: redriven.partition,
-            needs_hand_over: redriven.needs_hand_over,
+            partition: outgoing.partition,
+            needs_hand_over: outgoing.needs_hand_over,
         };
-        sorted
+        groups
             .going
-            .entry(way)
+            .entry(destination)
             .or_default()
-            .push((delivered, redriven.record));
+            .push((delivered, outgoing.record));
     }
 
-    sorted
+    groups
 }
 
 /// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved
@@ -136,22 +138,23 @@ pub(super) fn no_destination_error(
     faults::invalid(message, "start a task with a DestinationArn")
 }
 
+/// Produces the records of one destination, and acks the dead letters whose records were stored.
 pub(super) async fn produce_and_ack_dead_letters<'a>(
     api: &Api,
     from: &Topic,
-    way: RedriveDestination,
-    going: Vec<(&'a DeliveredRecord, Record)>,
+    destination: RedriveDestination,
+    group: Vec<(&'a DeliveredRecord, Record)>,
 ) -> RedriveSendResult<'a> {
-    let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
+    let (letters, records): (Vec<_>, Vec<_>) = group.into_iter().unzip();
     let request = ParsedProduceRequest::new(
-        way.topic.clone(),
+        destination.topic.clone(),
         records.iter().map(Record::as_ref).collect(),
-        way.partition,
-        way.needs_hand_over.into(),
+        destination.partition,
+        destination.needs_hand_over.into(),
     );
     drop(records);
 
-    let mut stored = Vec::new();
+    let mut stored_leases = Vec::new();
     let mut refused = Vec::new();
     match async { api.produce(request?).await }.await {
         Err(fault) => refused.extend(
@@ -159,43 +162,48 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
                 .into_iter()
                 .map(|delivered| (delivered, fault.clone())),
         ),
-        Ok(placed) => {
-            for (delivered, placed) in letters.into_iter().zip(placed) {
-                match placed {
+        Ok(outcomes) => {
+            for (delivered, outcome) in letters.into_iter().zip(outcomes) {
+                match outcome {
                     ProducedRecordOutcome::Refused(fault) => refused.push((delivered, *fault)),
                     ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
-                        stored.push(delivered.lease)
+                        stored_leases.push(delivered.lease)
                     }
                 }
             }
         }
     }
 
-    let acks = ack(api, from, stored).await;
-    RedriveSendResult { way, refused, acks }
+    let acks = ack(api, from, stored_leases).await;
+    RedriveSendResult {
+        way: destination,
+        refused,
+        acks,
+    }
 }
 
 /// Acks moved records, retrying for a while, because an unacked record would be moved twice.
 async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResults {
-    let until = mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS);
+    let deadline = mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS);
     let mut acks = Vec::new();
 
     while !leases.is_empty() {
-        let asked = std::mem::take(&mut leases);
-        let settled = api.settle_or_extend_leases(
-            from.name.as_str(),
-            Settle::Ack.into(),
-            asked.clone(),
-            false,
-            "",
-        );
-        let settled = settled
+        let batch = std::mem::take(&mut leases);
+        let local_only = false;
+        let results = api
+            .settle_or_extend_leases(
+                from.name.as_str(),
+                Settle::Ack.into(),
+                batch.clone(),
+                local_only,
+                "",
+            )
             .await
-            .unwrap_or_else(|fault| vec![Err(fault); asked.len()]);
+            .unwrap_or_else(|fault| vec![Err(fault); batch.len()]);
 
-        for (lease, outcome) in asked.into_iter().zip(settled) {
+        for (lease, outcome) in batch.into_iter().zip(results) {
             match outcome {
-                Err(fault) if is_transient(&fault) && mono_ms() < until => leases.push(lease),
+                Err(fault) if is_transient(&fault) && mono_ms() < deadline => leases.push(lease),
                 outcome => acks.push(outcome),
             }
         }

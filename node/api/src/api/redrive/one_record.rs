@@ -37,10 +37,11 @@ impl Api {
         let from = self.dead_letters(name).await?;
         self.require(Feature::RedriveOne).await?;
 
-        if place.0.0 as usize >= from.partitions.len() {
+        let (partition, offset) = place;
+        if partition.0 as usize >= from.partitions.len() {
             return Err(faults::unknown_partition(
                 name,
-                place.0,
+                partition,
                 from.partitions.len(),
             ));
         }
@@ -55,22 +56,23 @@ impl Api {
 
         let letter = self.read_dead_letter(&from, place).await?;
         let (to, request) = self.way_back(&from, place, letter)?;
-        let allowed = self.authorize(Operation::Produce, &to).await;
-        allowed.map_err(|fault| self.redact_refusal(fault))?;
+        let authorization = self.authorize(Operation::Produce, &to).await;
+        authorization.map_err(|fault| self.redact_refusal(fault))?;
 
-        self.audit(json!({ "command": "redrive_job", "name": name, "partition": place.0, "offset": place.1, "to": to }));
+        self.audit(json!({ "command": "redrive_job", "name": name, "partition": partition, "offset": offset, "to": to }));
         let api = self.clone();
+        // Stopping between the produce and the ack would leave the record in both topics.
         task::finish_even_if_cancelled("a redrive of one record", async move {
             let claim = QueueCommand::Claim { place };
-            api.send_command_to_owner(&from, place.0, claim).await?;
+            api.send_command_to_owner(&from, partition, claim).await?;
             failpoint::crash_or_pause_before_redrive();
 
-            let sent = api.store_and_ack(request, &from, place, &to).await;
+            let outcome = api.store_and_ack(request, &from, place, &to).await;
             // The caller may have stopped waiting.
-            if let Err(fault) = &sent {
+            if let Err(fault) = &outcome {
                 tracing::warn!(record = record_name(&from, place), to, %fault, "a dead letter has not gone back");
             }
-            sent.map(|()| to)
+            outcome.map(|()| to)
         })
         .await
     }
@@ -142,13 +144,13 @@ impl Api {
         })?;
 
         let (partitions, skips_delay) = batch::partitions_and_delay(&state, from, to);
-        let back = RedriveRecord::new(letter, to, partitions, skips_delay);
-        let records = [back.record.as_ref()].into_iter().collect();
+        let outgoing = RedriveRecord::new(letter, to, partitions, skips_delay);
+        let records = [outgoing.record.as_ref()].into_iter().collect();
         let request = ParsedProduceRequest::new(
             to.into(),
             records,
-            back.partition,
-            back.needs_hand_over.into(),
+            outgoing.partition,
+            outgoing.needs_hand_over.into(),
         );
         Ok((to.into(), request?))
     }

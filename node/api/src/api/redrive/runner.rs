@@ -57,7 +57,7 @@ fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Op
 pub(crate) async fn run_active_redrives(frontend: Frontend) {
     let ctx = frontend.router.shard.ctx.clone();
     let mut meta = ctx.meta.clone();
-    let mut ids = BTreeSet::new();
+    let mut running_topics = BTreeSet::new();
     let mut running = FuturesUnordered::new();
 
     if ctx
@@ -73,31 +73,33 @@ pub(crate) async fn run_active_redrives(frontend: Frontend) {
     loop {
         let state = meta.borrow_and_update().clone();
         for topic in state.topics_of_kind(TopicKind::HasActiveRedrive) {
-            if ids.len() < RUNNING_REDRIVES_MAX
+            if running_topics.len() < RUNNING_REDRIVES_MAX
                 && own_redrive(&ctx, &state, topic).is_some()
-                && ids.insert(topic.id)
+                && running_topics.insert(topic.id)
             {
                 running.push(run(&frontend, topic.id));
             }
         }
         drop(state);
 
-        let changed = async {
+        let metadata_changed = async {
+            // The redrives' own reports change the metadata, so scans keep a minimum interval.
             sleep_ms(REDRIVE_DISCOVERY_INTERVAL_MS).await;
             meta.changed().await
         };
-        let ended = async {
+        let redrive_ended = async {
             match running.next().await {
                 Some(id) => id,
+                // With no redrive running, only a change of the metadata ends the wait.
                 None => std::future::pending().await,
             }
         };
 
-        match select(pin!(changed), pin!(ended)).await {
+        match select(pin!(metadata_changed), pin!(redrive_ended)).await {
             Either::Left((Err(_), _)) => return,
             Either::Left((Ok(()), _)) => {}
             Either::Right((id, _)) => {
-                ids.remove(&id);
+                running_topics.remove(&id);
             }
         }
     }
@@ -129,32 +131,33 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
 
     runner.report(None).await;
     let mut reported_at = mono_ms();
-    let mut end = None;
+    let mut final_status = None;
 
+    // After its end, the loop goes on until the metadata shows the final status.
     while let Some(status) = runner.status() {
-        let began = mono_ms();
-        let before = runner.redrive.moved;
-        if end.is_none() {
-            end = runner.step(&status).await;
-            if let Some(end) = &end {
-                runner.finish(end).await;
+        let step_started_at = mono_ms();
+        let moved_before = runner.redrive.moved;
+        if final_status.is_none() {
+            final_status = runner.step(&status).await;
+            if let Some(final_status) = &final_status {
+                runner.finish(final_status).await;
             }
         }
 
-        let is_first = before == 0 && runner.redrive.moved > 0;
-        if end.is_some() || is_first || mono_ms().since(reported_at) >= REDRIVE_PROGRESS_INTERVAL_MS
-        {
+        let is_first_progress = moved_before == 0 && runner.redrive.moved > 0;
+        let is_report_due = mono_ms().since(reported_at) >= REDRIVE_PROGRESS_INTERVAL_MS;
+        if final_status.is_some() || is_first_progress || is_report_due {
             reported_at = mono_ms();
-            runner.report(end.as_ref()).await;
+            runner.report(final_status.as_ref()).await;
         }
 
-        if let Some(rate) = runner
-            .redrive
-            .records_per_s
-            .filter(|_| runner.redrive.moved < runner.redrive.wanted)
+        // Keep to the rate: pause for the rest of the time that this step's records may take.
+        if let Some(rate) = runner.redrive.records_per_s
+            && runner.redrive.moved < runner.redrive.wanted
         {
-            let share_ms = (runner.redrive.moved - before) * 1_000 / u64::from(rate.max(1));
-            sleep_ms(share_ms.saturating_sub(mono_ms().since(began))).await;
+            let step_budget_ms =
+                (runner.redrive.moved - moved_before) * 1_000 / u64::from(rate.max(1));
+            sleep_ms(step_budget_ms.saturating_sub(mono_ms().since(step_started_at))).await;
         }
     }
 
@@ -165,6 +168,7 @@ async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
 }
 
 impl Runner {
+    /// `None` if the topic has no active redrive that this node is to run.
     fn new(frontend: &Frontend, id: TopicId) -> Option<Self> {
         let shard = &frontend.router.shard;
         let ctx = &shard.ctx;
@@ -172,7 +176,8 @@ impl Runner {
         let topic = state.topics.get(&id)?.clone();
         let redrive = own_redrive(ctx, &state, &topic)?.clone();
 
-        let who = redrive
+        // The redrive acts with the permissions of the user who started it.
+        let principal = redrive
             .user
             .clone()
             .map_or(Principal::Node(ctx.id.clone()), |name| Principal::User {
@@ -186,7 +191,7 @@ impl Runner {
         let caller = Caller {
             from: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             encrypted: true,
-            who,
+            who: principal,
         };
 
         let api = Api::new(
@@ -261,47 +266,52 @@ impl Runner {
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
         let counts = self.api.count_queue_records(&self.topic).await?;
         let ends = &self.redrive.ends;
-        let end =
+        let end_offset =
             |partition: &PartitionView| ends.get(partition.index as usize).map_or(0, |end| end.0);
-        let later = |partition: &PartitionView| {
+        let newer_records = |partition: &PartitionView| {
             partition
                 .hwm
-                .saturating_sub(end(partition))
+                .saturating_sub(end_offset(partition))
                 .min(partition.waiting())
         };
-        self.leftovers.later = counts.partitions.iter().map(later).sum();
+        self.leftovers.later = counts.partitions.iter().map(newer_records).sum();
 
         self.open = counts.partitions;
         self.open
-            .retain(|partition| partition.frontier < end(partition));
+            .retain(|partition| partition.frontier < end_offset(partition));
         self.round = Vec::from_iter(
             self.open
                 .iter()
                 .map(|partition| PartitionIndex(partition.index)),
         );
 
-        let unknown = counts.unknown.iter().find(|partition| end(partition) > 0);
-        if self.open.is_empty() && unknown.is_none() {
+        let unknown_partition = counts
+            .unknown
+            .iter()
+            .find(|partition| end_offset(partition) > 0);
+        if self.open.is_empty() && unknown_partition.is_none() {
             return Ok(false);
-        } else if !std::mem::replace(&mut self.is_idle, true) {
+        }
+
+        // Only after a round without any record is it worth asking what holds the rest up.
+        let was_idle = std::mem::replace(&mut self.is_idle, true);
+        if !was_idle {
             return Ok(true);
         }
 
-        let is_task = self.redrive.is_sqs_move_task();
-        self.check_stall(
-            is_task
-                && self
-                    .open
-                    .iter()
-                    .any(|partition| partition.backlog.spent > 0),
-        )?;
-        if let Some(partition) = unknown {
+        let is_sqs_task = self.redrive.is_sqs_move_task();
+        let has_spent = self
+            .open
+            .iter()
+            .any(|partition| partition.backlog.spent > 0);
+        self.check_stall(is_sqs_task && has_spent)?;
+        if let Some(partition) = unknown_partition {
             let why = narad_text::names::explain_missing_partition_stats(
                 self.topic.name.as_str(),
                 partition,
             );
             return Err(super::away(why));
-        } else if !is_task && !self.leftovers.should_poll_again(&self.open, ends) {
+        } else if !is_sqs_task && !self.leftovers.should_poll_again(&self.open, ends) {
             return Ok(false);
         }
 
@@ -333,21 +343,28 @@ impl Runner {
         }
     }
 
+    /// Leases one batch of a partition's dead letters, and sends it on. The partition stays in the
+    /// round until it yields nothing.
     async fn move_batch(&mut self, partition: PartitionIndex) -> Result<(), WireFault> {
-        let is_task = self.redrive.is_sqs_move_task();
+        let is_sqs_task = self.redrive.is_sqs_move_task();
         let rate = self.redrive.records_per_s;
-        let end = self.redrive.ends[partition.0 as usize];
+        let end_offset = self.redrive.ends[partition.0 as usize];
 
         let request = ConsumeCallParams {
             topic: self.topic.name.0.clone(),
-            consumer: if is_task { "SQS move task" } else { "redrive" }.into(),
+            consumer: if is_sqs_task {
+                "SQS move task"
+            } else {
+                "redrive"
+            }
+            .into(),
             wait_ms: 0,
             options: LeaseRequest {
                 max_records: REDRIVE_BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
                 max_bytes: REDRIVE_BATCH_BYTES,
                 visibility_ms: REDRIVE_LEASE_MS,
                 partition: Some(partition),
-                below: Some(end),
+                below: Some(end_offset),
                 // With several records of a FIFO message group in a batch, those after a refused
                 // one would overtake it.
                 runs: false,
@@ -358,6 +375,8 @@ impl Runner {
 
         // Dropping the leased batch releases the records that are not acked.
         let leased = match (self.api.consume(request).await, &mut self.redrive.report) {
+            // An unreadable partition is reported and left out: an end of 0 keeps it from later
+            // rounds.
             (Err(fault), Some(report)) if is_unreadable_partition_error(&fault) => {
                 report.left_out.push(fault.message);
                 report.left_out.truncate(REDRIVE_SKIP_REASONS_MAX);
@@ -377,11 +396,11 @@ impl Runner {
         self.leftovers.reset_idle_rounds();
 
         // `below` does not filter redeliveries, so records newer than the redrive can still arrive.
-        let is_wanted = |letter: &&DeliveredRecord| is_task || letter.lease.offset < end;
-        let (wanted, later): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
-        let mut staying = self.send(wanted).await?;
-        staying.extend(later.into_iter().map(|letter| (letter, None)));
-        self.leftovers.keep_leased(staying);
+        let is_wanted = |letter: &&DeliveredRecord| is_sqs_task || letter.lease.offset < end_offset;
+        let (letters, newer_letters): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
+        let mut skipped = self.send(letters).await?;
+        skipped.extend(newer_letters.into_iter().map(|letter| (letter, None)));
+        self.leftovers.keep_leased(skipped);
         leased.guard.disarm();
 
         self.round.push(partition);
@@ -396,33 +415,43 @@ impl Runner {
         leased: Vec<&'a DeliveredRecord>,
     ) -> Result<Vec<(&'a DeliveredRecord, Option<String>)>, WireFault> {
         let state = self.api.ctx().applied_metadata();
-        let is_task = self.redrive.is_sqs_move_task();
-        let sorted = batch::group_by_destination(&state, &self.topic, &self.redrive, leased);
-        let sending = futures::stream::iter(sorted.going).map(|(way, going)| {
-            batch::produce_and_ack_dead_letters(&self.api, &self.topic, way, going)
+        let is_sqs_task = self.redrive.is_sqs_move_task();
+        let groups = batch::group_by_destination(&state, &self.topic, &self.redrive, leased);
+        let produces = futures::stream::iter(groups.going).map(|(destination, group)| {
+            batch::produce_and_ack_dead_letters(&self.api, &self.topic, destination, group)
         });
-        let sent: Vec<_> = sending
+        let results: Vec<_> = produces
             .buffer_unordered(CONCURRENT_PRODUCES_MAX)
             .collect()
             .await;
 
-        let mut staying = Vec::new();
+        let mut skipped = Vec::new();
         let mut failure = None;
-        for RedriveSendResult { way, refused, acks } in sent {
-            if let moved @ 1.. = acks.iter().flatten().count() as u64 {
+        for RedriveSendResult {
+            way: destination,
+            refused,
+            acks,
+        } in results
+        {
+            let moved = acks.iter().filter(|ack| ack.is_ok()).count() as u64;
+            if moved > 0 {
                 self.redrive.moved += moved;
-                *self.unreported.entry(way.topic.clone()).or_default() += moved;
+                *self
+                    .unreported
+                    .entry(destination.topic.clone())
+                    .or_default() += moved;
             }
 
             // A record with an expired lease is redelivered, unless another consumer has acked it.
-            let mut unacked = acks.into_iter().filter_map(Result::err);
-            failure = failure.or(unacked.find(|fault| fault.code != ErrorCode::StaleLease));
+            let mut ack_errors = acks.into_iter().filter_map(Result::err);
+            failure = failure.or(ack_errors.find(|fault| fault.code != ErrorCode::StaleLease));
             if refused.is_empty() {
-                self.failing.remove(&way);
+                self.failing.remove(&destination);
             }
 
             for (letter, fault) in refused {
-                if is_task {
+                // An SQS task skips no record, so any refusal is an error.
+                if is_sqs_task {
                     failure.get_or_insert(fault);
                     continue;
                 }
@@ -432,21 +461,21 @@ impl Runner {
                     ErrorCode::TooLarge => "the records are larger than it allows",
                     _ => &fault.message,
                 };
-                let message = format!("Not confirmed by {}: {cause}", way.topic);
-                if is_transient(&fault) && self.may_retry(&way) {
+                let message = format!("Not confirmed by {}: {cause}", destination.topic);
+                if is_transient(&fault) && self.may_retry(&destination) {
                     failure.get_or_insert(WireFault { message, ..fault });
                 } else {
-                    staying.push((letter, Some(message)));
+                    skipped.push((letter, Some(message)));
                 }
             }
         }
 
-        if let Some(letter) = sorted.homeless.first().filter(|_| is_task) {
+        if let Some(letter) = groups.homeless.first().filter(|_| is_sqs_task) {
             failure.get_or_insert(batch::no_destination_error(&state, &self.topic, letter));
         }
-        let homeless = sorted.homeless.into_iter();
-        staying.extend(homeless.map(|letter| (letter, Some(NO_STORY.into()))));
-        failure.map_or(Ok(staying), Err)
+        let homeless = groups.homeless.into_iter();
+        skipped.extend(homeless.map(|letter| (letter, Some(NO_STORY.into()))));
+        failure.map_or(Ok(skipped), Err)
     }
 
     fn may_retry(&mut self, way: &RedriveDestination) -> bool {
@@ -486,15 +515,19 @@ impl Runner {
 
     /// Returns the records moved by all nodes that ran the redrive. Counts are added, since after a
     /// partition move the previous node reports late.
-    fn write(&self, queue: &mut SqsQueueMetadata, end: Option<&RedriveStatus>) -> Option<u64> {
-        let is_own = queue.active_redrive().is_some() && self.status().is_some();
+    fn write(
+        &self,
+        queue: &mut SqsQueueMetadata,
+        final_status: Option<&RedriveStatus>,
+    ) -> Option<u64> {
+        let is_responsible = queue.active_redrive().is_some() && self.status().is_some();
         let stored = queue.redrives.first_mut();
         let stored = stored.filter(|stored| stored.id == self.redrive.id)?;
 
-        let added: u64 = self.unreported.values().sum();
-        stored.moved = self.redrive.moved.max(stored.moved + added);
+        let newly_moved: u64 = self.unreported.values().sum();
+        stored.moved = self.redrive.moved.max(stored.moved + newly_moved);
 
-        if let (Some(report), Some(own)) = (&mut stored.report, &self.redrive.report) {
+        if let (Some(report), Some(local_report)) = (&mut stored.report, &self.redrive.report) {
             for (topic, records) in &self.unreported {
                 if report.moved.len() < REDRIVE_REPORT_DESTINATIONS_MAX
                     || report.moved.contains_key(topic)
@@ -502,17 +535,17 @@ impl Runner {
                     *report.moved.entry(topic.clone()).or_default() += records;
                 }
             }
-            if is_own {
+            if is_responsible {
                 report.has_begun = true;
                 report.stayed.clone_from(&self.leftovers.reasons);
-                report.left_out.clone_from(&own.left_out);
+                report.left_out.clone_from(&local_report.left_out);
                 report.waits_for.clone_from(&self.waits_for);
                 stored.ends.clone_from(&self.redrive.ends);
             }
         }
 
-        if let Some(end) = end.filter(|_| is_own) {
-            stored.status = end.clone();
+        if let Some(final_status) = final_status.filter(|_| is_responsible) {
+            stored.status = final_status.clone();
             stored.ends.clear();
         }
         Some(stored.moved)

@@ -144,41 +144,52 @@ impl RedriveSkippedRecords {
         self.quiet_rounds < REDRIVE_EMPTY_POLLS_MAX && self.idle_rounds < UNCERTAIN_EMPTY_POLLS_MAX
     }
 
-    /// Counts the records that were never handed out, of the `unmoved` ones. `open` is `None` after
-    /// an early end.
-    pub(super) fn count_undelivered(&mut self, unmoved: u64, open: Option<&[PartitionView]>) {
-        let mut rest = unmoved.saturating_sub(self.reasons.values().sum());
-        let mut why = "The redrive stopped early.".to_owned();
+    /// Counts the records that were never handed out, of the `unmoved` ones. `open_partitions` is
+    /// `None` after an early end.
+    pub(super) fn count_undelivered(
+        &mut self,
+        unmoved: u64,
+        open_partitions: Option<&[PartitionView]>,
+    ) {
+        let mut undelivered = unmoved.saturating_sub(self.reasons.values().sum());
+        let mut reason = "The redrive stopped early.".to_owned();
 
-        if let Some(open) = open {
-            let sum = |figure: &dyn Fn(&PartitionView) -> u64| open.iter().map(figure).sum::<u64>();
-            let leased = sum(&|partition| self.with_others(partition));
+        if let Some(open_partitions) = open_partitions {
+            let sum = |figure: &dyn Fn(&PartitionView) -> u64| {
+                open_partitions.iter().map(figure).sum::<u64>()
+            };
+            let leased_by_others = sum(&|partition| self.with_others(partition));
             // Other consumers or a purge may have acked some of the records.
-            let gone = rest.saturating_sub(leased + sum(&PartitionView::waiting));
-            rest -= gone;
-            if let records @ 1.. = gone.min(self.later) {
-                self.reasons.insert(PUT_BACK.into(), records);
+            let acked_elsewhere =
+                undelivered.saturating_sub(leased_by_others + sum(&PartitionView::waiting));
+            undelivered -= acked_elsewhere;
+            let put_back = acked_elsewhere.min(self.later);
+            if put_back > 0 {
+                self.reasons.insert(PUT_BACK.into(), put_back);
             }
 
-            let mut unexplained = rest;
+            // Each cause explains as many of the remaining records as it can, and the last takes
+            // all.
+            let mut unexplained = undelivered;
             let mut causes = Vec::new();
             for (records, cause) in [
-                (leased, "in flight"),
+                (leased_by_others, "in flight"),
                 (sum(&|partition| partition.backlog.delayed), "delayed"),
                 (sum(&|partition| partition.backlog.spent), "spent"),
-                (rest, "held back by earlier records"),
+                (undelivered, "held back by earlier records"),
             ] {
-                if let records @ 1.. = records.min(unexplained) {
+                let records = records.min(unexplained);
+                if records > 0 {
                     unexplained -= records;
                     causes.push(format!("{records} {cause}"));
                 }
             }
             let causes = causes.join(", ");
-            why = format!("Not available: {causes}. Start again later.");
+            reason = format!("Not available: {causes}. Start again later.");
         }
 
-        if rest > 0 {
-            self.reasons.insert(why, rest);
+        if undelivered > 0 {
+            self.reasons.insert(reason, undelivered);
         }
     }
 }

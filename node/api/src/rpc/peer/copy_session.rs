@@ -121,16 +121,16 @@ pub(in crate::rpc) async fn recheck(
         segment,
         answer,
     };
-    let found = server
+    let outcome = server
         .ctx()
         .shard_for_partition(key)
         .send_and_await_reply(request)
         .await??;
 
-    results.get().set_changed(found.changed);
-    results.get().set_removed(found.removed);
-    let list = results.get().init_damaged(list_len(found.damaged.len()));
-    write_ranges(list, &found.damaged);
+    results.get().set_changed(outcome.changed);
+    results.get().set_removed(outcome.removed);
+    let list = results.get().init_damaged(list_len(outcome.damaged.len()));
+    write_ranges(list, &outcome.damaged);
     Ok(())
 }
 
