@@ -111,8 +111,11 @@ impl LeasedRecords {
         began: Instant,
         visibility_ms: u32,
     ) -> Self {
-        let head_start = Duration::from_millis(RENEW_PREFETCHED_LEASES_AFTER_MS);
-        if self.polled_at.is_none_or(|at| at + head_start >= began) {
+        let max_poll_age = Duration::from_millis(RENEW_PREFETCHED_LEASES_AFTER_MS);
+        let is_fresh = self
+            .polled_at
+            .is_none_or(|polled_at| polled_at + max_poll_age >= began);
+        if is_fresh {
             return self;
         }
 
@@ -134,6 +137,7 @@ impl LeasedRecords {
         ))
         .await;
 
+        // If any lease is lost, the whole batch is dropped, and its guard gives the others back.
         match results.iter().all(Result::is_ok) {
             true => self,
             false => Self::nothing(shard, self.topic),

@@ -50,7 +50,7 @@ impl Shard {
 
         // The wait is registered before the task starts, so that its end cannot be missed.
         let slot = self.get_or_create_slot(key);
-        let ended = slot.open_finished.notified();
+        let open_finished = slot.open_finished.notified();
         let must_wait = slot.partition_if_ready().is_none();
 
         if must_wait && !slot.opening.replace(true) {
@@ -63,21 +63,21 @@ impl Shard {
             });
         }
 
-        let waited =
-            glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
-                let _turn = slot.turn.lock().await;
-                if must_wait {
-                    ended.await;
-                }
-                Ok::<_, glommio::GlommioError<()>>(())
-            });
-        let in_time = waited.await.is_ok();
+        let wait = glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
+            // The lock makes the callers resume in the order in which they came.
+            let _turn = slot.turn.lock().await;
+            if must_wait {
+                open_finished.await;
+            }
+            Ok::<_, glommio::GlommioError<()>>(())
+        });
+        let is_in_time = wait.await.is_ok();
 
         if let Some(partition) = slot.partition_if_ready() {
             return Ok(partition);
         }
-        let refused = slot.open_error.borrow().clone().filter(|_| in_time);
-        Err(refused.unwrap_or_else(|| faults::log_still_opening(&self.ctx.label(key))))
+        let open_error = slot.open_error.borrow().clone().filter(|_| is_in_time);
+        Err(open_error.unwrap_or_else(|| faults::log_still_opening(&self.ctx.label(key))))
     }
 
     async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
@@ -97,7 +97,7 @@ impl Shard {
             return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
 
-        let _guard = slot.mutex.lock().await;
+        let _slot_guard = slot.mutex.lock().await;
         let state = self.ctx.applied_metadata();
         let Some(assignment) = state.assignment(slot.key) else {
             return Err(faults::partition_topic_deleted(slot.key));
@@ -120,20 +120,21 @@ impl Shard {
             return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
         }
 
-        let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
+        // After a failure, the same fault is returned for a while without another attempt.
+        let retry_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
         if let Some(fault) = slot.last_open_error()
-            && mono_ms() < failed_at
+            && mono_ms() < retry_at
         {
             return Err(fault);
         }
 
-        let exists = self.logs.installed.borrow().contains_key(&copy)
+        let is_on_disk = self.logs.installed.borrow().contains_key(&copy)
             || layout::partition_dir(&self.root, copy).exists();
-        if exists && !self.may_open_copy(copy, assignment).await? {
+        if is_on_disk && !self.may_open_copy(copy, assignment).await? {
             return Err(faults::log_still_opening(&self.ctx.label(copy.key)));
         }
 
-        match self.open_log(copy, assignment, exists).await {
+        match self.open_log(copy, assignment, is_on_disk).await {
             Ok(partition) => {
                 slot.state
                     .replace(PartitionOpenState::Open(partition.clone()));
@@ -151,7 +152,10 @@ impl Shard {
             }
             Err(fault) => {
                 // Log each cause once, not each retry.
-                if slot.last_open_error().is_none_or(|known| known != fault) {
+                if slot
+                    .last_open_error()
+                    .is_none_or(|last_fault| last_fault != fault)
+                {
                     tracing::error!(%copy, %fault, path = %layout::partition_dir(&self.root, copy).display(), "an owned partition cannot be served");
                 }
 
@@ -215,24 +219,31 @@ impl Shard {
             .map_err(|error| WireFault::new(ErrorCode::Closed, error.to_string()))
     }
 
+    /// Opens the copy's log, or creates it if it is not on the disk, and builds the partition with
+    /// its lease table.
     async fn open_log(
         self: &Rc<Self>,
         copy: CopyId,
         assignment: &Assignment,
-        exists: bool,
+        is_on_disk: bool,
     ) -> Result<Rc<Partition>, WireFault> {
         let began = Instant::now();
-        let known = self.logs.installed.borrow_mut().remove(&copy);
-        let is_from_before_start = known.is_none() && !self.upkeep.started.get();
+        let installed = self.logs.installed.borrow_mut().remove(&copy);
+        let is_from_before_start = installed.is_none() && !self.upkeep.started.get();
 
-        let log = if exists {
-            let opening = match known {
-                Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
+        let open_failed = |error: narad_storage::StorageError| {
+            faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
+        };
+
+        let log = if is_on_disk {
+            // A copy that the mover has just installed is opened from the mover's description.
+            let opening = match installed {
+                Some(installed) => {
+                    Either::Left(Log::open_installed(&self.root, installed, &self.options))
+                }
                 None => Either::Right(Log::open(&self.root, copy, &self.options)),
             };
-            let (log, report) = opening.await.map_err(|error| {
-                faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
-            })?;
+            let (log, report) = opening.await.map_err(open_failed)?;
             if copy_lacks_final_records(assignment, log.install_mark(), log.end()) {
                 log.abandon().await;
                 return Err(faults::outdated_partition_copy(&self.ctx.label(copy.key)));
@@ -240,6 +251,8 @@ impl Shard {
             log_opening(copy, &report, began, is_from_before_start);
             log
         } else if partition_log_was_created(assignment) && !self.is_lost_to_a_restore(assignment) {
+            // The metadata says that this log exists, so an empty one would hide the loss of its
+            // records.
             return Err(faults::log_missing(&self.ctx.label(copy.key)));
         } else {
             if partition_log_was_created(assignment) {
@@ -247,23 +260,19 @@ impl Shard {
             }
             let log = Log::create(&self.root, copy, &self.options)
                 .await
-                .map_err(|error| {
-                    faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
-                })?;
+                .map_err(open_failed)?;
             tracing::info!(%copy, "log made");
             log
         };
 
         if crate::deliver::children::reconcile_child_cursors(&self.ctx.applied_metadata(), &log) {
-            log.persist_meta().await.map_err(|error| {
-                faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
-            })?;
+            log.persist_meta().await.map_err(open_failed)?;
         }
-        if exists {
+        if is_on_disk {
             self.clear_install_mark(&log);
         }
 
-        let (leases, asking) = self.load_lease_table(&log, assignment).await;
+        let (leases, previous_owner) = self.load_lease_table(&log, assignment).await;
         let partition = Partition::new(
             self.ctx.clone(),
             log,
@@ -278,8 +287,10 @@ impl Shard {
         partition.on_lease_table_changed();
         partition.preload_dedup_ids();
         partition.start_lease_table_indexing();
-        if let Some(asking) = asking {
-            let work = self.clone().take_over_leases(partition.clone(), asking);
+        if let Some(previous_owner) = previous_owner {
+            let work = self
+                .clone()
+                .take_over_leases(partition.clone(), previous_owner);
             task::spawn("a handover", work);
         }
         Ok(partition)
@@ -363,11 +374,11 @@ impl Shard {
             key,
             epoch: assignment.epoch,
         };
-        let open = self
+        let open_partition = self
             .existing_partition_slot(key)
             .and_then(|slot| slot.partition_if_open());
 
-        match open {
+        match open_partition {
             Some(partition) if partition.copy == copy => {
                 partition.apply_latest_metadata();
                 self.reconcile_child_feeders(&partition);
@@ -380,6 +391,7 @@ impl Shard {
             Some(_) => return,
             None if partition_log_was_created(assignment)
                 || self.logs.copies.borrow().contains_key(&copy) => {}
+            // A partition without a log stays closed until an append or a move needs it.
             None => return,
         }
 
@@ -445,12 +457,16 @@ impl Shard {
         self.keep_leases_for_handover(&partition);
 
         partition.wait_for_appends().await;
-        let ended = classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None)
-            .epoch_end_if_fully_moved(partition.log.end());
-        if let (Some(end), None) = (ended, partition.log.failed()) {
+        let handed_over_end =
+            classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None)
+                .epoch_end_if_fully_moved(partition.log.end());
+        if let (Some(end), None) = (handed_over_end, partition.log.failed()) {
+            // The new owner has every record, so this copy needs neither a salvage nor a clean
+            // close.
             self.moves.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;
         }
+        // Wait for dead letters in flight, so that the saved lease table includes them.
         drop(partition.delivery.dead_letter_lock().lock().await);
 
         if partition.log.failed().is_none()

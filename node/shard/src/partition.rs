@@ -160,9 +160,11 @@ impl Partition {
 
         self.applied_index.set(state.applied);
         let assignment = state.assignment(self.key()).cloned();
-        if assignment
+        let epoch_assignment = assignment
             .as_ref()
-            .is_some_and(|a| a.owner == self.ctx.id && a.epoch == self.copy.epoch && a.opened)
+            .filter(|assignment| assignment.epoch == self.copy.epoch);
+        if epoch_assignment
+            .is_some_and(|assignment| assignment.owner == self.ctx.id && assignment.opened)
         {
             self.appends.mark_opened();
         }
@@ -182,10 +184,8 @@ impl Partition {
             self.on_lease_table_changed();
         }
 
-        if assignment
-            .as_ref()
-            .is_some_and(|a| a.epoch == self.copy.epoch && a.target.is_none())
-        {
+        // Without a move, no target will ask for the lease table's changes.
+        if epoch_assignment.is_some_and(|assignment| assignment.target.is_none()) {
             self.leases
                 .borrow_mut()
                 .stop_tracking_changes(LeaseUpdateReceiver::Target);
@@ -214,19 +214,20 @@ impl Partition {
 
         let mut from = range.from.max(self.log.start());
         if range.from_time > WallMs(0) {
-            let found = self.log.offset_at(range.from_time).await;
-            from = from.max(found.map_err(|error| faults::read_failed(&self.label(), &error))?);
+            let offset_at_time = self.log.offset_at(range.from_time).await;
+            from = from
+                .max(offset_at_time.map_err(|error| faults::read_failed(&self.label(), &error))?);
         }
 
         let hwm = self.log.hwm();
-        let mut upper = range.to.min(hwm);
+        let mut end = range.to.min(hwm);
         if range.waiting_only {
             let waiting = self
                 .leases
                 .borrow()
-                .first_unleased_unfinished_range(OffsetRange { from, to: upper }, mono_ms());
+                .first_unleased_unfinished_range(OffsetRange { from, to: end }, mono_ms());
             from = waiting.from;
-            upper = waiting.to;
+            end = waiting.to;
         }
 
         let mut batch = ReplayBatch {
@@ -235,26 +236,30 @@ impl Partition {
             hwm,
             ..ReplayBatch::default()
         };
-        if from >= upper {
+        if from >= end {
             return Ok(batch);
         }
 
-        let wanted = usize::try_from(upper.0 - from.0).unwrap_or(usize::MAX);
+        let records_in_range = usize::try_from(end.0 - from.0).unwrap_or(usize::MAX);
         let read = self
             .log
-            .read(from, range.max_records.min(wanted), range.max_bytes)
+            .read(
+                from,
+                range.max_records.min(records_in_range),
+                range.max_bytes,
+            )
             .await
             .map_err(|error| faults::read_failed(&self.label(), &error))?;
 
-        batch.next = read.next.min(upper);
+        batch.next = read.next.min(end);
         // A read that passes gaps can find damage beyond the range.
-        let expected = read.stored_within(OffsetRange {
+        let expected_count = read.stored_within(OffsetRange {
             from,
             to: batch.next,
         });
         batch.records = read.records;
-        batch.records.retain(|(offset, _)| *offset < upper);
-        batch.skipped = expected.saturating_sub(batch.records.len() as u64);
+        batch.records.retain(|(offset, _)| *offset < end);
+        batch.skipped = expected_count.saturating_sub(batch.records.len() as u64);
         Ok(batch)
     }
 

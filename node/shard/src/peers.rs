@@ -103,11 +103,14 @@ pub(crate) async fn append_wal_records(
     records: &[(WalSeq, RecordRef<'_>)],
     deadline: Duration,
 ) -> Result<((Offset, u32), bool), WireError> {
-    let bytes = records.iter().map(|(_, record)| record.bytes());
+    let record_sizes = records.iter().map(|(_, record)| record.bytes());
     // Each record also takes eight bytes for its WAL sequence number.
-    let room = records_message_bytes(records.len(), bytes.sum::<usize>() + 8 * records.len());
+    let message_bytes = records_message_bytes(
+        records.len(),
+        record_sizes.sum::<usize>() + 8 * records.len(),
+    );
     let peer = peer_of(pool, member).await?;
-    let mut request = with_message_capacity(room, || peer.append_request());
+    let mut request = with_message_capacity(message_bytes, || peer.append_request());
 
     {
         let mut params = request.get();
@@ -203,18 +206,18 @@ pub(crate) async fn forward_produce(
         hops,
     } = produce;
 
-    let bytes = records.iter().map(|record| record.bytes());
-    let room = records_message_bytes(records.len(), bytes.sum());
+    let record_sizes = records.iter().map(|record| record.bytes());
+    let message_bytes = records_message_bytes(records.len(), record_sizes.sum());
     let node = node_of(pool, member).await?;
-    let mut request = with_message_capacity(room, || node.produce_request());
+    let mut request = with_message_capacity(message_bytes, || node.produce_request());
 
     {
         let mut params = request.get();
         params.set_topic(topic);
         params.set_hops(hops);
         // No topic has as many as `i32::MAX` partitions.
-        let index = named.map_or(-1, |index| i32::try_from(index.0).unwrap_or(i32::MAX));
-        params.set_partition(index);
+        let partition = named.map_or(-1, |index| i32::try_from(index.0).unwrap_or(i32::MAX));
+        params.set_partition(partition);
         let mut list = params.init_records(list_len(records.len()));
         for (index, record) in (0u32..).zip(records) {
             write_record(list.reborrow().get(index), record.as_ref());
@@ -241,16 +244,17 @@ fn read_placed(
     })
 }
 
+/// Decodes one partition's statistics. Only a partition that `is_open` has counters.
 fn read_stat(
     stat: narad_schema::peer_capnp::partition_stat::Reader<'_>,
-    asked: Option<TopicId>,
-    open: bool,
+    requested_topic: Option<TopicId>,
+    is_open: bool,
 ) -> Result<PartitionStat, WireError> {
     let key = PartitionKey {
-        topic: asked.unwrap_or(TopicId(stat.get_topic())),
+        topic: requested_topic.unwrap_or(TopicId(stat.get_topic())),
         partition: PartitionIndex(stat.get_index()),
     };
-    let figures = PartitionCounters {
+    let counters = PartitionCounters {
         expiring: stat
             .has_expiring()
             .then_some(read_expiring(stat.get_expiring()?)),
@@ -268,7 +272,7 @@ fn read_stat(
             key,
             epoch: Epoch(stat.get_epoch()),
         },
-        figures: open.then_some(figures),
+        figures: is_open.then_some(counters),
         failure: text(stat.get_failure()?)?,
         lags: stat
             .get_lags()?
@@ -462,7 +466,7 @@ pub(crate) async fn forward_settle(
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     let node = node_of(pool, member).await?;
     let count = list_len(leases.len());
-    let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
+    let clamp_to_u32 = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
     let settle = verdict.how;
     let reason = verdict.reason.as_deref().unwrap_or_default();
     let detail = verdict.detail.as_deref().unwrap_or_default();
@@ -488,7 +492,7 @@ pub(crate) async fn forward_settle(
         }
         Settle::Nack { delay_ms } => send!(
             nack_request,
-            set_delay_ms(narrow(delay_ms)),
+            set_delay_ms(clamp_to_u32(delay_ms)),
             set_reason(reason),
             set_detail(detail)
         ),
@@ -497,10 +501,15 @@ pub(crate) async fn forward_settle(
             set_unread(true),
             set_unconfirmed(settle == Settle::Abandon)
         ),
-        Settle::Postpone { delay_ms } => send!(postpone_request, set_delay_ms(narrow(delay_ms))),
+        Settle::Postpone { delay_ms } => {
+            send!(postpone_request, set_delay_ms(clamp_to_u32(delay_ms)))
+        }
         Settle::Reject => send!(reject_request, set_reason(reason), set_detail(detail)),
         Settle::Extend { visibility_ms } => {
-            send!(extend_request, set_visibility_ms(narrow(visibility_ms)))
+            send!(
+                extend_request,
+                set_visibility_ms(clamp_to_u32(visibility_ms))
+            )
         }
     }
 }

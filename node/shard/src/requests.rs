@@ -28,6 +28,8 @@ pub(crate) async fn run_shard_request_loop(
     select(serving, pin!(stop.wait_for(|stop| *stop))).await;
 }
 
+/// Starts a task for each request, in the order of arrival. A request that needs a permit waits for
+/// it here.
 async fn serve_all(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>) {
     let permits = Arc::new(Semaphore::new(SHARD_CONCURRENT_REQUESTS_MAX));
     let mut queue = VecDeque::new();

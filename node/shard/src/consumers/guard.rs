@@ -104,15 +104,17 @@ impl LeaseGuard {
             let Some(topic) = shard.ctx.applied_metadata().topics.get(&topic).cloned() else {
                 return;
             };
-            let given = owners::settle_following_moves(&shard, &topic, &how.into(), &leases).await;
+            let results =
+                owners::settle_following_moves(&shard, &topic, &how.into(), &leases).await;
+            let is_shutting_down = results
+                .iter()
+                .filter_map(|result| result.as_ref().err())
+                .any(|fault| fault.code == ErrorCode::ShuttingDown);
+
             // The partition's owner takes the leases back if this node's connection ends first, as
             // it does after this node's removal. Otherwise the records are redelivered when their
             // leases expire.
-            if given
-                .iter()
-                .flat_map(|result| result.as_ref().err())
-                .any(|fault| fault.code == ErrorCode::ShuttingDown)
-            {
+            if is_shutting_down {
                 glommio::timer::sleep(Duration::from_millis(3 * SHUTDOWN_CALL_WAIT_MS)).await;
             }
             drop(receipts);

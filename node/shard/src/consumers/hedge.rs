@@ -14,28 +14,31 @@ pub(crate) async fn first_nonempty_response<T, Q: Future<Output = Option<T>>>(
     timeout: Duration,
 ) -> Option<T> {
     let mut requests = requests.into_iter();
-    let mut started = FuturesUnordered::new();
-    let mut until = None;
+    let mut in_flight = FuturesUnordered::new();
+    let mut deadline = None;
 
     loop {
         let pause = match requests.next() {
             Some(request) => {
-                started.push(request);
+                in_flight.push(request);
                 hedge_delay
             }
             None => {
-                let until = *until.get_or_insert_with(|| Instant::now() + timeout);
-                until.saturating_duration_since(Instant::now())
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
+                deadline.saturating_duration_since(Instant::now())
             }
         };
 
         let sleep = Box::pin(glommio::timer::sleep(pause));
-        match select(started.next(), sleep).await {
+        match select(in_flight.next(), sleep).await {
             Either::Left((Some(Some(answer)), _)) => return Some(answer),
+            // One request has answered empty, so the next starts at once.
             Either::Left((Some(None), _)) => {}
             // All requests have answered empty.
             Either::Left((None, _)) => return None,
-            Either::Right(_) if until.is_some() => return None,
+            // The timeout is over.
+            Either::Right(_) if deadline.is_some() => return None,
+            // The hedge delay is over, so the next request starts beside the slow ones.
             Either::Right(_) => {}
         }
     }

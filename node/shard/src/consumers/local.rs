@@ -60,49 +60,55 @@ fn flagged_shards(shard: &Shard, request: &LeaseRequest) -> Vec<ShardIndex> {
     flagged
 }
 
+/// Leases from one of this node's shards after another, until the request is full. A fault is
+/// returned only if no shard had records.
 async fn lease_from_shards(
     shard: &Rc<Shard>,
     mut request: LeaseRequest,
     mut turn: Option<Turn>,
     caller: Weak<()>,
 ) -> Result<LeasedRecords, WireFault> {
-    let others = flagged_shards(shard, &request);
+    let other_shards = flagged_shards(shard, &request);
     // Reading the current shard needs no message, but its backlog must not starve other shards.
-    let other = || {
-        others
+    let occasional_other_shard = || {
+        other_shards
             .first()
             .copied()
             .filter(|_| rand::random_ratio(1, CONSUMES_PER_REMOTE_POLL))
     };
-    let first = turn.as_ref().map(Turn::owner).or_else(other);
-    let rest = std::iter::once(shard.index).chain(others.iter().copied());
+    let first = turn
+        .as_ref()
+        .map(Turn::owner)
+        .or_else(occasional_other_shard);
+    let rest = std::iter::once(shard.index)
+        .chain(other_shards.iter().copied())
+        .filter(|shard_index| Some(*shard_index) != first);
 
-    let mut all = LeasedRecords::nothing(shard, request.topic);
-    let mut fault = None;
-    for at in first
-        .into_iter()
-        .chain(rest.filter(|at| Some(*at) != first))
-    {
-        let got = lease_from_shard(shard, at, request, &caller).await;
+    let mut leased = LeasedRecords::nothing(shard, request.topic);
+    let mut last_fault = None;
+    for shard_index in first.into_iter().chain(rest) {
+        let result = lease_from_shard(shard, shard_index, request, &caller).await;
+        // The turn is passed on after the first shard, so the next waiter need not wait longer.
         if let Some(turn) = turn.take() {
-            turn.pass_on(got.as_ref().is_ok_and(|got| !got.records.is_empty()));
+            let was_served = result.as_ref().is_ok_and(|batch| !batch.records.is_empty());
+            turn.pass_on(was_served);
         }
 
-        match got {
-            Ok(got) => {
-                let wants_more = request.subtract_delivered_from_limits(&got.records);
-                all.join(got);
+        match result {
+            Ok(batch) => {
+                let wants_more = request.subtract_delivered_from_limits(&batch.records);
+                leased.join(batch);
                 if !wants_more {
                     break;
                 }
             }
-            Err(error) => fault = Some(error),
+            Err(fault) => last_fault = Some(fault),
         }
     }
 
-    match fault {
-        Some(fault) if all.records.is_empty() => Err(fault),
-        _ => Ok(all),
+    match last_fault {
+        Some(fault) if leased.records.is_empty() => Err(fault),
+        _ => Ok(leased),
     }
 }
 
@@ -139,19 +145,19 @@ pub(super) async fn long_poll(
         partition: request.partition,
         shard: shard.index,
     };
-    let left = until.saturating_duration_since(Instant::now());
-    let mut timeout = pin!(glommio::timer::sleep(left).fuse());
-    let mut tries = 0;
+    let time_left = until.saturating_duration_since(Instant::now());
+    let mut timeout = pin!(glommio::timer::sleep(time_left).fuse());
+    let mut empty_tries = 0;
 
     loop {
         // A redrive may take records that wake nobody, since `max_leases` holds them back from
         // other consumers.
-        let look_again =
+        let redrive_timer =
             OptionFuture::from(request.redrive.then(|| sleep_ms(REDRIVE_POLL_MS).fuse()));
         let turn = futures::select_biased! {
             () = timeout => return lease(shard, request, None, ()).await,
             turn = signals.board.wait_for_turn(waiter).fuse() => turn,
-            _ = pin!(look_again) => None,
+            _ = pin!(redrive_timer) => None,
         };
 
         let leased = lease(shard, request, turn, ()).await;
@@ -159,8 +165,9 @@ pub(super) async fn long_poll(
             return leased;
         }
 
-        tries += 1;
-        if tries % LONG_POLL_TRIES_PER_PAUSE == 0 {
+        // A record that is ready but undeliverable would otherwise make this loop spin.
+        empty_tries += 1;
+        if empty_tries % LONG_POLL_TRIES_PER_PAUSE == 0 {
             sleep_ms(LONG_POLL_PAUSE_MS).await;
         }
     }

@@ -44,7 +44,7 @@ pub async fn settle_leases_at_owners(
         .resolve_topic(name, leases.iter().map(|lease| lease.partition).max())
         .await?;
     if local_only {
-        return Ok(at_owners(shard, &topic, settle, leases, true).await);
+        return Ok(settle_at_owners(shard, &topic, settle, leases, true).await);
     }
     Ok(settle_following_moves(shard, &topic, settle, leases).await)
 }
@@ -58,47 +58,47 @@ pub(super) async fn settle_following_moves(
     leases: &[LeaseRef],
 ) -> SettleResults {
     let mut topic = topic.clone();
-    let mut results = at_owners(shard, &topic, settle, leases, false).await;
+    let local_only = false;
+    let mut results = settle_at_owners(shard, &topic, settle, leases, local_only).await;
 
     for hops in 0..=SETTLE_HOPS_MAX {
-        let is_misdirected = |index: &usize| matches!(&results[*index], Err(fault) if fault.code == ErrorCode::NotOwner);
-        let indexes: Vec<usize> = (0..leases.len()).filter(is_misdirected).collect();
-        if indexes.is_empty() {
+        let is_misdirected = |index: &usize| {
+            let result = results[*index].as_ref();
+            result.is_err_and(|fault| fault.code == ErrorCode::NotOwner)
+        };
+        let misdirected: Vec<usize> = (0..leases.len()).filter(is_misdirected).collect();
+        if misdirected.is_empty() {
             break;
         }
 
-        let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
-        let current = || shard.ctx.applied_metadata().topics.get(&topic.id).cloned();
-        let epoch = |topic: &Topic| {
+        let retry_leases: Vec<LeaseRef> = misdirected.iter().map(|index| leases[*index]).collect();
+        let latest_topic = || shard.ctx.applied_metadata().topics.get(&topic.id).cloned();
+        let epoch_in = |topic: &Topic| {
             topic
                 .partitions
-                .get(again[0].partition.0 as usize)
-                .map(|a| a.epoch)
+                .get(retry_leases[0].partition.0 as usize)
+                .map(|assignment| assignment.epoch)
         };
-        let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
+        let has_moved = latest_topic().is_some_and(|latest| epoch_in(&latest) != epoch_in(&topic));
 
-        let settled = if hops < SETTLE_HOPS_MAX
+        // If this node does not know the new owner yet, a read barrier brings it up to date.
+        let can_retry = hops < SETTLE_HOPS_MAX
             && (has_moved
                 || Box::pin(read_barrier_with_timeout(&shard.ctx))
                     .await
-                    .is_ok())
-        {
-            topic = current().unwrap_or(topic);
-            at_owners(shard, &topic, settle, &again, false).await
+                    .is_ok());
+        let retry_results = if can_retry {
+            topic = latest_topic().unwrap_or(topic);
+            settle_at_owners(shard, &topic, settle, &retry_leases, local_only).await
         } else {
-            let fault = WireFault::new(
-                ErrorCode::Unavailable,
-                "the lease's partition is changing its owner",
-            );
-            vec![
-                Err(fault
-                    .hint("the lease still counts; ask again shortly")
-                    .retry_after_ms(100));
-                again.len()
-            ]
+            let message = "the lease's partition is changing its owner";
+            let fault = WireFault::new(ErrorCode::Unavailable, message)
+                .hint("the lease still counts; ask again shortly")
+                .retry_after_ms(100);
+            vec![Err(fault); retry_leases.len()]
         };
 
-        for (index, result) in indexes.into_iter().zip(settled) {
+        for (index, result) in misdirected.into_iter().zip(retry_results) {
             results[index] = result;
         }
     }
@@ -106,7 +106,9 @@ pub(super) async fn settle_following_moves(
     results
 }
 
-async fn at_owners(
+/// Settles each lease at the owner that `topic` names for its partition. With `local_only`, a lease
+/// of another node's partition is refused instead of forwarded.
+async fn settle_at_owners(
     shard: &Rc<Shard>,
     topic: &Topic,
     settle: &SettleAction,
@@ -114,27 +116,32 @@ async fn at_owners(
     local_only: bool,
 ) -> SettleResults {
     let is_here = |lease: &LeaseRef| {
-        let partition = lease.partition;
-        let topic_id = topic.id;
+        let key = PartitionKey {
+            topic: topic.id,
+            partition: lease.partition,
+        };
         let owner = topic
             .partitions
-            .get(partition.0 as usize)
+            .get(key.partition.0 as usize)
             .map(|assignment| &assignment.owner);
-        owner == Some(&shard.ctx.id)
-            && shard.hashes_to_this_shard(PartitionKey {
-                topic: topic_id,
-                partition,
-            })
+        owner == Some(&shard.ctx.id) && shard.hashes_to_this_shard(key)
     };
 
     match leases.iter().all(is_here) {
         true => shard.settle_leases(topic.id, settle, leases).await,
         // Boxed, so that the future of every call stays small.
-        false => Box::pin(at_several(shard, topic, settle, leases, local_only)).await,
+        false => {
+            Box::pin(settle_at_several_owners(
+                shard, topic, settle, leases, local_only,
+            ))
+            .await
+        }
     }
 }
 
-async fn at_several(
+/// Groups the leases by the shard or node that owns them, and settles all groups concurrently. The
+/// results are in the order of `leases`.
+async fn settle_at_several_owners(
     shard: &Rc<Shard>,
     topic: &Topic,
     settle: &SettleAction,
@@ -161,8 +168,11 @@ async fn at_several(
         // A caller that names this node as the owner may have seen the ownership change first.
         if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key))
         {
-            let place = Owner::Shard(shard.ctx.shard_index_for_partition(key));
-            groups.entry(place).or_default().push(index);
+            let shard_index = shard.ctx.shard_index_for_partition(key);
+            groups
+                .entry(Owner::Shard(shard_index))
+                .or_default()
+                .push(index);
             continue;
         }
 
@@ -170,32 +180,42 @@ async fn at_several(
         match owner.filter(|_| !local_only) {
             None => results[index] = Some(Err(faults::not_owner(&state, key))),
             Some(owner) => {
-                let place = members.iter().position(|m| m.id == owner.id);
-                let place = place.unwrap_or_else(|| {
+                let known_index = members.iter().position(|member| member.id == owner.id);
+                let member_index = known_index.unwrap_or_else(|| {
                     members.push(owner.clone());
                     members.len() - 1
                 });
-                groups.entry(Owner::Node(place)).or_default().push(index);
+                groups
+                    .entry(Owner::Node(member_index))
+                    .or_default()
+                    .push(index);
             }
         }
     }
 
-    let asked = groups.into_iter().map(|(place, indexes)| {
-        let part: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
+    let settlements = groups.into_iter().map(|(owner, indexes)| {
+        let group_leases: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
         let members = &members;
         async move {
-            let settled = match place {
-                Owner::Shard(to) => settle_local(shard, to, topic, settle, part).await,
+            let group_results = match owner {
+                Owner::Shard(to) => settle_local(shard, to, topic, settle, group_leases).await,
                 Owner::Node(to) => {
-                    Box::pin(settle_remote(shard, &members[to], topic, settle, part)).await
+                    Box::pin(settle_remote(
+                        shard,
+                        &members[to],
+                        topic,
+                        settle,
+                        group_leases,
+                    ))
+                    .await
                 }
             };
-            (indexes, settled)
+            (indexes, group_results)
         }
     });
 
-    for (indexes, settled) in join_all(asked).await {
-        for (index, result) in indexes.into_iter().zip(settled) {
+    for (indexes, group_results) in join_all(settlements).await {
+        for (index, result) in indexes.into_iter().zip(group_results) {
             results[index] = Some(result);
         }
     }
@@ -239,18 +259,11 @@ async fn settle_remote(
     leases: Vec<LeaseRef>,
 ) -> SettleResults {
     let count = leases.len();
-    let deadline = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
-    match peers::forward_settle(
-        &shard.pool,
-        member,
-        &topic.name.0,
-        settle,
-        &leases,
-        deadline,
-    )
-    .await
-    {
-        Ok(answers) => answers,
+    let timeout = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
+    let response =
+        peers::forward_settle(&shard.pool, member, &topic.name.0, settle, &leases, timeout);
+    match response.await {
+        Ok(results) => results,
         // A partition owner refuses this node only after this node's removal from the cluster, so
         // this node will shut down soon.
         Err(error) if error.code() == Some(ErrorCode::Refused) => {
@@ -289,8 +302,8 @@ pub async fn replay_from_owner(
 
     let owner = state.members.get(&assignment.owner).filter(|_| !local_only);
     let owner = owner.ok_or_else(|| faults::not_owner(&state, key))?;
-    let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
-    peers::forward_replay(&shard.pool, owner, name, range, deadline)
+    let timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    peers::forward_replay(&shard.pool, owner, name, range, timeout)
         .await
         .map_err(WireError::into_fault)
 }

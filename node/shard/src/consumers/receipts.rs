@@ -114,34 +114,35 @@ impl Receipts {
         // The sort is stable, so a lease's last change stays its last.
         changes.sort_by_key(|(lease, _)| sort_key(lease));
 
-        let open: Vec<_> = self.open.borrow().values().cloned().collect();
+        let entries: Vec<_> = self.open.borrow().values().cloned().collect();
         let mut held_bytes = 0;
         let mut running = Vec::new();
-        for entry in open {
-            match entry
+        for entry in entries {
+            let bytes = entry
                 .upgrade()
-                .map_or(0, |receipt| receipt.update(&changes, now))
-            {
-                0 => self.connection.retire_capability(entry, Retire::Now),
-                bytes => {
-                    held_bytes += bytes;
-                    running.push((entry, bytes));
-                }
+                .map_or(0, |receipt| receipt.update(&changes, now));
+            if bytes == 0 {
+                // None of the receipt's leases is running any more.
+                self.connection.retire_capability(entry, Retire::Now);
+            } else {
+                held_bytes += bytes;
+                running.push((entry, bytes));
             }
         }
 
-        let is_short = self
+        let is_memory_short = self
             .connection
             .account()
             .is_some_and(|account| !account.admits(MemoryShare::Answers, READ_MAX_BYTES as u64));
-        let kept_bytes = match is_short {
+        let limit_bytes = match is_memory_short {
             true => (held_bytes / 2).clamp(HELD_MIN_BYTES, HELD_MAX_BYTES),
             false => HELD_MAX_BYTES,
         };
+        // The interval grows with what is held, so that many receipts are swept less often.
         self.room_bytes.set(HELD_MIN_BYTES.max(held_bytes / 8));
 
         for (entry, bytes) in running {
-            if held_bytes <= kept_bytes {
+            if held_bytes <= limit_bytes {
                 break;
             }
             held_bytes -= bytes;
@@ -185,15 +186,21 @@ impl Receipt {
         let mut guard = self.guard.borrow_mut();
         if !changes.is_empty() {
             guard.retain(|lease| {
-                let after =
+                // Only the last change of a lease counts.
+                let end =
                     changes.partition_point(|(changed, _)| sort_key(changed) <= sort_key(lease));
-                let last = changes[..after].last();
-                match last.filter(|(changed, _)| sort_key(changed) == sort_key(lease)) {
-                    Some((_, Some(until))) => self.ends_at.update(|at| at.max(*until)),
-                    Some((_, None)) => return false,
-                    None => {}
+                let last_change = changes[..end]
+                    .last()
+                    .filter(|(changed, _)| sort_key(changed) == sort_key(lease));
+                match last_change {
+                    None => true,
+                    Some((_, Some(extended_until))) => {
+                        self.ends_at.update(|ends_at| ends_at.max(*extended_until));
+                        true
+                    }
+                    // The lease was settled.
+                    Some((_, None)) => false,
                 }
-                true
             });
         }
 

@@ -145,9 +145,9 @@ impl ConsumeRouter {
             };
 
             let name = topic.name.as_str();
-            let polled =
+            let response =
                 peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout);
-            let fault = match polled.await {
+            let fault = match response.await {
                 Ok((records, receipt)) if !records.is_empty() => {
                     return completer.complete(LeasedRecords {
                         topic: request.topic,
@@ -163,11 +163,15 @@ impl ConsumeRouter {
                 }
             };
 
+            // The board remembers an owner's read error for a while. Any other outcome clears it.
             let now = mono_ms();
             let signals = shard.topic_signals(request.topic);
             let error = fault.map(|fault| (now.plus_ms(REMOTE_READ_ERROR_TTL_MS), fault));
-            let asked = (request.partition, member.id.clone());
-            signals.board.remote_errors.set_or_clear(asked, now, error);
+            let error_key = (request.partition, member.id.clone());
+            signals
+                .board
+                .remote_errors
+                .set_or_clear(error_key, now, error);
         });
 
         poll
@@ -228,30 +232,29 @@ impl ConsumeRouter {
         self.short_poll(request, wait_ms > 0, is_idle).await
     }
 
-    /// A caller that will long-poll next (`waits`) waits only briefly, and skips owners that have a
-    /// standby poll. For any other caller, every owner is polled before an empty result is
-    /// returned.
+    /// A caller that `will_long_poll` next waits only briefly, and skips owners that have a standby
+    /// poll. For any other caller, every owner is polled before an empty result is returned.
     async fn short_poll(
         &self,
         request: &LeaseRequest,
-        waits: bool,
+        will_long_poll: bool,
         is_idle: impl Fn(&Member) -> bool,
     ) -> Option<LeasedRecords> {
         self.turns.borrow_mut().reset(request.topic);
         let mut owners = living_owners(&self.shard, request);
 
         // A late answer goes to the next equal request, so windows are rounded to a few sizes.
-        let for_slots = &request.without_ahead();
+        let request_without_ahead = &request.without_ahead();
         let request = &LeaseRequest {
             ahead: request.ahead.checked_ilog2().map_or(0, |bits| 1 << bits),
             ..*request
         };
-        let cached = |member: &Arc<Member>| {
+        let take_cached = |member: &Arc<Member>| {
             let take = |request| self.polls.take_cached_result(&key(member, request));
-            take(request).or_else(|| take(for_slots))
+            take(request).or_else(|| take(request_without_ahead))
         };
-        if let Some(got) = owners.iter().find_map(cached) {
-            return Some(got);
+        if let Some(leased) = owners.iter().find_map(take_cached) {
+            return Some(leased);
         }
 
         owners.retain(|owner| !is_idle(owner));
@@ -260,17 +263,21 @@ impl ConsumeRouter {
         }
 
         let hedge_delay = Duration::from_millis(REMOTE_POLL_HEDGE_MS);
-        let (most, timeout) = match waits {
+        let (max_polls, timeout) = match will_long_poll {
             true => (REMOTE_SHORT_POLLS_MAX, hedge_delay),
             false => (
                 usize::MAX,
                 Duration::from_millis(REMOTE_SHORT_POLL_TIMEOUT_MS),
             ),
         };
+        let has_standby_poll = |member: &Arc<Member>| {
+            self.polls
+                .has_unclaimed_poll(&key(member, request_without_ahead))
+        };
         let polls = owners
             .into_iter()
-            .filter(|member| !(waits && self.polls.has_unclaimed_poll(&key(member, for_slots))))
-            .take(most)
+            .filter(|member| !(will_long_poll && has_standby_poll(member)))
+            .take(max_polls)
             .map(|member| async move { self.start_poll(member, request, 0).await });
         first_nonempty_response(polls, hedge_delay, timeout).await
     }
@@ -285,54 +292,55 @@ impl ConsumeRouter {
     ) -> LeasedRecords {
         let shard = &*self.shard;
         let signals = shard.topic_signals(request.topic);
-        let has_others =
+        let has_other_owners =
             |state: &MetaState| other_owners(state, &shard.ctx.id, request).next().is_some();
-        while !has_others(&shard.applied_metadata()) {
+        while !has_other_owners(&shard.applied_metadata()) {
             signals.owners_changed.notified().await;
         }
 
         let line = line_key(request, user);
         let left_ms = until.saturating_duration_since(Instant::now()).as_millis();
-        let mut member = signals
+        let mut place_in_line = signals
             .board
             .join_line(&line, mono_ms().plus_ms(left_ms as u64));
         let mut polls = FuturesUnordered::new();
-        let mut asked = BTreeSet::new();
-        let mut to_ask = living_owners(shard, request);
+        let mut polled_owners = BTreeSet::new();
+        let mut owners_to_poll = living_owners(shard, request);
         // The polls that this consumer's last call has left running would get the next records
         // first.
-        to_ask.retain(|owner| self.polls.has_unclaimed_poll(&key(owner, request)));
+        owners_to_poll.retain(|owner| self.polls.has_unclaimed_poll(&key(owner, request)));
         loop {
-            if member.is_head() {
-                to_ask = living_owners(shard, request);
+            // Only the head of the line polls every owner. The others poll one when they get a cue.
+            if place_in_line.is_head() {
+                owners_to_poll = living_owners(shard, request);
             }
-            for owner in to_ask.drain(..) {
-                if asked.insert(owner.id.clone()) {
+            for owner in owners_to_poll.drain(..) {
+                if polled_owners.insert(owner.id.clone()) {
                     polls.push(self.long_poll_one(owner, request, until));
                 }
             }
-            let changed = member
+
+            let owners_changed = place_in_line
                 .is_head()
                 .then(|| signals.owners_changed.notified().fuse());
-            let ended = futures::select_biased! {
-                ended = polls.select_next_some() => ended,
-                cue = member.next_cue().fuse() => {
+            let (owner, leased) = futures::select_biased! {
+                outcome = polls.select_next_some() => outcome,
+                cue = place_in_line.next_cue().fuse() => {
                     if let Cue::Scout(owner) = cue {
-                        to_ask.extend(shard.applied_metadata().members.get(&owner).cloned());
+                        let member = shard.applied_metadata().members.get(&owner).cloned();
+                        owners_to_poll.extend(member);
                     }
                     continue;
                 }
-                _ = pin!(OptionFuture::from(changed)) => continue,
+                _ = pin!(OptionFuture::from(owners_changed)) => continue,
             };
-            match ended {
-                (owner, Some(got)) => {
-                    member.send_scouts(&owner);
-                    return got;
-                }
-                (owner, None) => {
-                    asked.remove(&owner);
-                }
+
+            if let Some(leased) = leased {
+                place_in_line.send_scouts(&owner);
+                return leased;
             }
+            // The poll came back empty, so this owner may be polled again.
+            polled_owners.remove(&owner);
         }
     }
 
@@ -345,6 +353,7 @@ impl ConsumeRouter {
         until: Instant,
     ) -> (NodeId, Option<LeasedRecords>) {
         let key = key(&member, request);
+        // With many polls under way, the topic is watched without being polled first.
         if self.polls.awaited_count() >= REMOTE_POLLS_BEFORE_WATCH_MAX {
             self.watch(&member.id, request);
         }
@@ -356,26 +365,28 @@ impl ConsumeRouter {
         }
 
         // A result may have been cached since the last check.
-        if let Some(got) = self.polls.take_cached_result(&key) {
-            return (key.0, Some(got));
+        if let Some(leased) = self.polls.take_cached_result(&key) {
+            return (key.0, Some(leased));
         }
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let time_left = until.saturating_duration_since(Instant::now());
+        // The time is up, and the caller's own timeout ends this wait.
+        if time_left.is_zero() {
             return pending().await;
         }
-        let most_ms = narad_base::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
-        let wait_ms = left.as_millis().clamp(1, most_ms.into()) as u32;
+        let max_wait_ms =
+            narad_base::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
+        let wait_ms = time_left.as_millis().clamp(1, max_wait_ms.into()) as u32;
         // The owner may have changed its address while the topic was quiet.
-        let current = self.shard.applied_metadata().members.get(&key.0).cloned();
-        let member = current.unwrap_or(member);
+        let latest_member = self.shard.applied_metadata().members.get(&key.0).cloned();
+        let member = latest_member.unwrap_or(member);
         let standby = self.polls.adopt_unclaimed_poll(&key);
         let poll = standby.unwrap_or_else(|| self.start_poll(member, request, wait_ms));
         let deadline = poll.deadline();
-        let got = poll.await;
-        if got.is_none() {
+        let leased = poll.await;
+        if leased.is_none() {
             glommio::timer::sleep(deadline.saturating_duration_since(Instant::now())).await;
             self.watch(&key.0, request);
         }
-        (key.0, got)
+        (key.0, leased)
     }
 }

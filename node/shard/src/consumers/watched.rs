@@ -31,21 +31,21 @@ impl PeerWatch {
         subjects: Vec<Subject>,
         wait: Duration,
     ) -> Result<Vec<Subject>, WireFault> {
-        let begun = self.subjects.borrow_mut().begin_call(call, subjects.len());
-        begun.map_err(refusal_to_fault)?;
+        let admission = self.subjects.borrow_mut().begin_call(call, subjects.len());
+        admission.map_err(refusal_to_fault)?;
         self.changed.notify_waiters();
 
         for subject in subjects {
             // The task may run at once, so the watch is not borrowed yet.
-            let waits = wake_when_ready(Rc::downgrade(self), shard.clone(), subject);
-            let task = glommio::spawn_local(waits);
+            let wait_for_records = wake_when_ready(Rc::downgrade(self), shard.clone(), subject);
+            let task = glommio::spawn_local(wait_for_records);
             self.subjects.borrow_mut().park(subject, task);
         }
 
         let mut timeout = pin!(glommio::timer::sleep(wait).fuse());
         loop {
-            if let Some(woken) = self.subjects.borrow_mut().answer(call) {
-                return Ok(woken);
+            if let Some(ready_subjects) = self.subjects.borrow_mut().answer(call) {
+                return Ok(ready_subjects);
             }
             futures::select_biased! {
                 () = pin!(self.changed.notified().fuse()) => {}

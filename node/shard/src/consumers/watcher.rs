@@ -63,24 +63,25 @@ async fn call_while_consumers_wait(
 ) -> Result<(), WireError> {
     // The owner keeps the watch with this capability, so every call uses the same one.
     let peer = shard.pool.peer(&owner.id, &owner.addr).await?;
-    let call = |id, subjects, wait_ms: u32| {
-        let deadline = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
-        peers::watch(&shard.pool, owner, &peer, id, subjects, wait_ms, deadline)
+    let call_owner = |id, subjects, wait_ms: u32| {
+        let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
+        peers::watch(&shard.pool, owner, &peer, id, subjects, wait_ms, timeout)
     };
 
     let mut calls = FuturesUnordered::new();
     loop {
+        // Subjects that were added need a new call, which ends the one that waits at the owner.
         if let Some((id, subjects)) = runner.with(Watcher::next_call) {
-            calls.push(call(id, subjects, WATCH_CALL_MS));
+            calls.push(call_owner(id, subjects, WATCH_CALL_MS));
         }
 
-        let woken = futures::select_biased! {
-            woken = calls.select_next_some() => woken?,
+        let ready_subjects = futures::select_biased! {
+            response = calls.select_next_some() => response?,
             () = pin!(runner.added.notified().fuse()) => continue,
         };
-        runner.with(|watcher| watcher.answered(&woken));
+        runner.with(|watcher| watcher.answered(&ready_subjects));
 
-        let was_idle = woken.is_empty() && calls.is_empty();
+        let was_idle = ready_subjects.is_empty() && calls.is_empty();
         if was_idle && !runner.with(|watcher| watcher.wakers().any(has_consumers)) {
             break;
         }
@@ -89,10 +90,10 @@ async fn call_while_consumers_wait(
     // An empty watch replaces this one, so that the owner looks after its subjects no longer.
     // Consumers that come meanwhile poll.
     runner.leave_to_polls();
-    let empty = CallId {
+    let empty_watch = CallId {
         watch: rand::random(),
         sequence: 0,
     };
-    let _ = call(empty, Vec::new(), 0).await;
+    let _ = call_owner(empty_watch, Vec::new(), 0).await;
     Ok(())
 }

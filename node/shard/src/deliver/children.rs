@@ -74,21 +74,18 @@ impl Shard {
     pub(crate) fn reconcile_child_feeders(self: &Rc<Self>, partition: &Rc<Partition>) {
         let state = self.ctx.applied_metadata();
         let children = state.child_topics(partition.key().topic);
-        if partition
-            .feeders
-            .running()
-            .keys()
-            .eq(children.iter().map(|child| &child.epoch))
-        {
+        let child_epochs = children.iter().map(|child| &child.epoch);
+        let is_up_to_date = partition.feeders.running().keys().eq(child_epochs);
+        if is_up_to_date {
             return;
         }
 
         reconcile_child_cursors(&state, &partition.log);
         partition.request_meta_save();
 
-        let mut before = partition.feeders.take();
+        let mut previous_feeders = partition.feeders.take();
         for child in children {
-            let handle = before.remove(&child.epoch).unwrap_or_else(|| {
+            let handle = previous_feeders.remove(&child.epoch).unwrap_or_else(|| {
                 let progress = Rc::<ChildFeederProgress>::default();
                 let (work, stop) = abortable(feeder::copy_to_child_topic(
                     self.clone(),

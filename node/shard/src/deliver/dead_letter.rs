@@ -60,30 +60,34 @@ impl Shard {
                 && partition.may_consume()
                 && self.dead_letter_route(partition).is_ok()
         };
-        let moving: Vec<_> = partitions.iter().filter(may_move).collect();
+        let due_partitions: Vec<_> = partitions.iter().filter(may_move).collect();
 
-        for partition in &moving {
+        for partition in &due_partitions {
             self.start_dead_letter_task(partition, now);
         }
 
-        for partition in &moving {
+        // Wait until each partition's task has ended, or the time is up.
+        for partition in &due_partitions {
             loop {
-                let ended = partition.signals.topic.changes.notified();
-                match until.since(mono_ms()) {
-                    0 => return false,
-                    _ if !partition.delivery.is_moving_dead_letters() => break,
-                    left_ms => _ = select(pin!(ended), pin!(sleep_ms(left_ms))).await,
+                let changed = partition.signals.topic.changes.notified();
+                let left_ms = until.since(mono_ms());
+                if left_ms == 0 {
+                    return false;
                 }
+                if !partition.delivery.is_moving_dead_letters() {
+                    break;
+                }
+                select(pin!(changed), pin!(sleep_ms(left_ms))).await;
             }
         }
 
-        !moving.is_empty()
+        !due_partitions.is_empty()
     }
 
     async fn move_all_spent(self: Rc<Self>, partition: Weak<Partition>) {
         let mut logged = None;
         while let Some(partition) = partition.upgrade() {
-            let moved = self.move_spent_batch(&partition).await;
+            let moved = self.move_exhausted_batch(&partition).await;
             if moved == Ok(false) {
                 partition.delivery.end_moving_dead_letters();
             }
@@ -105,12 +109,12 @@ impl Shard {
 
     /// Dead-letters records that have reached their delivery limit, and returns whether there were
     /// any.
-    async fn move_spent_batch(
+    async fn move_exhausted_batch(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
-        let tells_story = self.may_tell_stories().await?;
-        let _moving = partition.delivery.dead_letter_lock().lock().await;
+        let adds_headers = self.may_add_headers().await?;
+        let _dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_dead_letter_time().is_none() {
             return Ok(false);
         }
@@ -128,13 +132,13 @@ impl Shard {
         }
 
         // A raised delivery limit may make a record deliverable again during the read.
-        let failure = |offset| {
+        let last_failure = |offset| {
             let table = partition.leases.borrow();
             let (deliveries, reason) = table.last_failure(offset)?;
             Some((deliveries, reason.map(String::from)))
         };
-        let sent = self.send_dead_letters(partition, &topics, runs, tells_story, failure);
-        sent.await.map(|()| true)
+        let sending = self.send_dead_letters(partition, &topics, runs, adds_headers, last_failure);
+        sending.await.map(|()| true)
     }
 
     /// Makes a dead letter of an unfinished record. The caller holds the partition's lock for dead
@@ -145,20 +149,22 @@ impl Shard {
         job: &UnfinishedJob,
         by: &str,
     ) -> Result<(), WireFault> {
-        let sent = async {
+        let sending = async {
             let topics = self.dead_letter_route(partition)?;
             let reason = match partition.leases.borrow().failure_reason(job.offset) {
-                Some(FailureReason::Text(last)) => format!("ordered by {by}, after: {last}"),
+                Some(FailureReason::Text(last_reason)) => {
+                    format!("ordered by {by}, after: {last_reason}")
+                }
                 Some(FailureReason::NotKept) | None => format!("ordered by {by}"),
             };
             let failure = |_| Some((job.deliveries, Some(reason.clone())));
             let runs = vec![OffsetRange::single_offset(job.offset)];
-            let tells_story = self.may_tell_stories().await?;
-            self.send_dead_letters(partition, &topics, runs, tells_story, failure)
+            let adds_headers = self.may_add_headers().await?;
+            self.send_dead_letters(partition, &topics, runs, adds_headers, failure)
                 .await
         };
 
-        let named = || {
+        let dead_letter_topic_name = || {
             self.ctx
                 .applied_metadata()
                 .topics
@@ -167,19 +173,25 @@ impl Shard {
                 .dead_letter
                 .clone()
         };
-        sent.await.map_err(|obstacle| match obstacle {
-            Obstacle::TopicMissing if let Some(name) = named() => WireFault::new(ErrorCode::Refused, format!("the dead-letter topic {name} does not exist"))
-                .hint("create it, or discard the record"),
-            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic")
-                .hint("name one with narad topic alter --dead-letter and --max-deliveries, or discard the record"),
-            other => WireFault::new(ErrorCode::Unavailable, format!("the record cannot go to the dead-letter topic: {other}"))
-                .hint("try again shortly"),
-        })
+        sending.await.map_err(|obstacle| match obstacle {
+Obstacle::TopicMissing if let Some(name) = dead_letter_topic_name() => {
+let message = format!("the dead-letter topic {name} does not exist");
+WireFault::new(ErrorCode::Refused, message).hint("create it, or discard the record")
+}
+Obstacle::TopicMissing => {
+let hint = "name one with narad topic alter --dead-letter and --max-deliveries, or discard the record";
+WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic").hint(hint)
+}
+other => {
+let message = format!("the record cannot go to the dead-letter topic: {other}");
+WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly")
+}
+})
     }
 
     /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are
     /// sent without them.
-    async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
+    async fn may_add_headers(self: &Rc<Self>) -> Result<bool, Obstacle> {
         let is_known = self
             .ctx
             .applied_metadata()
@@ -216,14 +228,14 @@ impl Shard {
         partition: &Partition,
         (source, topic): &(Arc<Topic>, Arc<Topic>),
         runs: Vec<OffsetRange>,
-        tells_story: bool,
+        adds_headers: bool,
         failure: impl Fn(Offset) -> Option<(u32, Option<String>)>,
     ) -> Result<(), Obstacle> {
-        let (letters, mut result) = partition.read_spent(runs).await;
+        let (letters, mut result) = partition.read_exhausted(runs).await;
         let letters = letters.into_iter().filter_map(|(offset, record)| {
             let (deliveries, reason) = failure(offset)?;
             let table = partition.leases.borrow();
-            let story = DeadLetterHeaders {
+            let headers = DeadLetterHeaders {
                 topic: source.name.as_str(),
                 partition: partition.key().partition,
                 offset,
@@ -232,36 +244,32 @@ impl Shard {
                 reason: reason.as_deref(),
                 detail: table.failure_detail(offset),
             };
-            Some((
-                offset,
-                if tells_story {
-                    record.with_dead_letter_headers(story)
-                } else {
-                    record
-                },
-            ))
+            let letter = if adds_headers {
+                record.with_dead_letter_headers(headers)
+            } else {
+                record
+            };
+            Some((offset, letter))
         });
-        let (read, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
+        let (read_offsets, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
 
-        let mut offsets = Vec::with_capacity(read.len());
-        for (index, placed) in store_accepted_records(self, topic, records)
-            .await
-            .into_iter()
-            .enumerate()
-        {
-            match placed {
+        // Only a record that the dead-letter topic has taken is marked done here.
+        let mut offsets = Vec::with_capacity(read_offsets.len());
+        let outcomes = store_accepted_records(self, topic, records).await;
+        for (index, outcome) in outcomes.into_iter().enumerate() {
+            match outcome {
                 ProducedRecordOutcome::Refused(fault) => {
                     result = Err(Obstacle::Other(fault.message))
                 }
                 ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
-                    offsets.push(read[index])
+                    offsets.push(read_offsets[index])
                 }
             }
         }
 
         offsets.sort_unstable();
-        let moved = &partition.signals.flow.dead_letters;
-        moved.update(|sum| sum + offsets.len() as u64);
+        let dead_letter_count = &partition.signals.flow.dead_letters;
+        dead_letter_count.update(|sum| sum + offsets.len() as u64);
         for run in OffsetRange::from_sorted_offsets(offsets) {
             partition.leases.borrow_mut().mark_done(run);
         }
@@ -274,7 +282,7 @@ impl Shard {
 impl Partition {
     /// Reads one write's worth of records for the dead-letter topic. If a read fails, the records
     /// read so far are returned too.
-    async fn read_spent(
+    async fn read_exhausted(
         &self,
         runs: Vec<OffsetRange>,
     ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
@@ -284,16 +292,12 @@ impl Partition {
         for OffsetRange { mut from, to } in runs {
             while from < to && bytes < LOG_SCAN_BATCH_BYTES {
                 let count = (to.0 - from.0) as usize;
-                let batch = match self
-                    .read_for_delivery(from, count, LOG_SCAN_BATCH_BYTES - bytes)
-                    .await
-                {
+                let read = self.read_for_delivery(from, count, LOG_SCAN_BATCH_BYTES - bytes);
+                let batch = match read.await {
                     Ok(batch) if batch.next > from => batch,
                     Ok(_) => {
-                        return (
-                            letters,
-                            Err(Obstacle::Other(format!("no record at {from}"))),
-                        );
+                        let obstacle = Obstacle::Other(format!("no record at {from}"));
+                        return (letters, Err(obstacle));
                     }
                     Err(error) => {
                         self.record_read_failure(from, &error);
@@ -301,7 +305,7 @@ impl Partition {
                     }
                 };
 
-                for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {
+                for (offset, record) in batch.records.iter().filter(|(offset, _)| *offset < to) {
                     self.skip_missing_offsets(&batch, from, *offset);
                     from = offset.plus(1);
                     bytes += record.bytes();

@@ -89,8 +89,9 @@ pub(super) async fn copy_to_child_topic(
         .set((delay_ms > 0).then_some(Offset(0)));
 
     while feeder.partition.log.failed().is_none() {
-        let fed = feeder.batch().await;
-        retry_ms = if fed.is_ok() {
+        let outcome = feeder.batch().await;
+        // The pause doubles with each failure in a row.
+        retry_ms = if outcome.is_ok() {
             0
         } else {
             (2 * retry_ms).clamp(FANOUT_LINGER_MS, RECONCILE_RETRY_MS)
@@ -98,19 +99,24 @@ pub(super) async fn copy_to_child_topic(
 
         // The child topic's cursor marks the end of the records whose delay has passed, unless
         // copying lags behind.
-        let is_behind = matches!(fed, Ok(NextStep::Continue) | Err(_));
+        let is_behind = matches!(outcome, Ok(NextStep::Continue) | Err(_));
         if delay_ms > 0
             && is_behind
             && searched_at.elapsed() > Duration::from_millis(RECONCILE_RETRY_MS)
         {
-            let stored = WallMs(wall_ms().0.saturating_sub(delay_ms));
-            if let Ok(end) = feeder.partition.log.stored_since(stored).await {
+            let due_if_stored_before = WallMs(wall_ms().0.saturating_sub(delay_ms));
+            if let Ok(end) = feeder
+                .partition
+                .log
+                .stored_since(due_if_stored_before)
+                .await
+            {
                 feeder.progress.due_below.set(Some(end));
             }
             searched_at = Instant::now();
         }
 
-        match fed {
+        match outcome {
             Ok(NextStep::Continue) => {}
             Ok(NextStep::Linger) => sleep(Duration::from_millis(FANOUT_LINGER_MS)).await,
             Ok(NextStep::WaitUntil(due)) => feeder.wait_until(due).await,
@@ -143,11 +149,10 @@ impl Feeder {
         if child.begins.is_empty() && cursor.stream_end == Offset(0) {
             cursor.next = cursor.next.max(log.start());
         }
-        let cursor = self.advance(
-            cursor,
-            cursor.next.max(log.start()),
-            log.start().0.saturating_sub(cursor.next.0),
-        );
+
+        // Skip the records that were deleted before they could be copied.
+        let dropped = log.start().0.saturating_sub(cursor.next.0);
+        let cursor = self.advance(cursor, cursor.next.max(log.start()), dropped);
 
         if cursor.next >= log.hwm() {
             self.progress.due.set(None);
@@ -156,15 +161,17 @@ impl Feeder {
         Ok(cursor)
     }
 
+    /// Copies the next batch of due records to the child topic, and advances the cursor past them.
     async fn batch(&mut self) -> Result<NextStep, FeedError> {
         let cursor = self.pending().await?;
-        let _permits = (
+        let _feed_permits = (
             self.child_permits.acquire().await,
             self.shard.deliver.feed_permits.all.acquire().await,
         );
         let partition = &self.partition;
-        let delayed = self.child.delay_ms > 0;
+        let is_delayed = self.child.delay_ms > 0;
         partition.check_append_allowed().map_err(WireError::Fault)?;
+
         let hwm = partition.log.hwm();
         let cursor = cursor.for_batch(self.stream, hwm);
         partition.log.set_cursor(cursor);
@@ -177,43 +184,50 @@ impl Feeder {
             .retain(|(offset, _)| *offset < cursor.stream_end);
 
         let now = wall_ms();
-        let mut due = |(offset, record): &(Offset, StoredRecord)| {
+        let mut due_time = |(offset, record): &(Offset, StoredRecord)| {
             self.schedule
                 .record_due_time(&self.child, *offset, record.stored(), hwm, now)
         };
-        self.progress.due.set(read.records.first().map(&mut due));
-        if delayed && self.shard.ctx.clock.now().is_none() {
+        self.progress
+            .due
+            .set(read.records.first().map(&mut due_time));
+        if is_delayed && self.shard.ctx.clock.now().is_none() {
             return Err(FeedError::Clock);
         }
-        let count = read
+
+        // Copying stops at the first record whose delay has not passed.
+        let due_count = read
             .records
             .iter()
-            .take_while(|record| !delayed || due(record) <= now)
+            .take_while(|record| !is_delayed || due_time(record) <= now)
             .count();
-        let (next, step) = match read.records.get(count) {
-            Some(early) => (early.0, NextStep::WaitUntil(due(early))),
-            None => {
-                let next = read.next.min(cursor.stream_end);
-                (
-                    next,
-                    if next < hwm {
-                        NextStep::Continue
-                    } else {
-                        NextStep::Linger
-                    },
-                )
-            }
+        let read_end = read.next.min(cursor.stream_end);
+        let (next, step) = match read.records.get(due_count) {
+            Some(first_not_due) => (
+                first_not_due.0,
+                NextStep::WaitUntil(due_time(first_not_due)),
+            ),
+            None if read_end < hwm => (read_end, NextStep::Continue),
+            None => (read_end, NextStep::Linger),
         };
-        self.send(&cursor, &read.records[..count]).await?;
+        self.send(&cursor, &read.records[..due_count]).await?;
+
         // Records that compaction removed before copying to the child topic began do not count as
         // dropped.
-        let owed = read.stored_within(narad_core::leases::OffsetRange {
+        let expected_count = read.stored_within(narad_core::leases::OffsetRange {
             from: cursor.next,
             to: next,
         });
-        self.advance(cursor, next, owed.saturating_sub(count as u64));
-        self.read_records = if delayed {
-            (4 * count).clamp(FANOUT_BATCH_RECORDS_MIN, FANOUT_BATCH_RECORDS_MAX)
+        self.advance(
+            cursor,
+            next,
+            expected_count.saturating_sub(due_count as u64),
+        );
+
+        // For a delayed child the next read is sized by what was due, since records that are not
+        // due are read in vain.
+        self.read_records = if is_delayed {
+            (4 * due_count).clamp(FANOUT_BATCH_RECORDS_MIN, FANOUT_BATCH_RECORDS_MAX)
         } else {
             FANOUT_BATCH_RECORDS_MAX
         };
@@ -227,18 +241,18 @@ impl Feeder {
         records: &[(Offset, StoredRecord)],
     ) -> Result<(), FeedError> {
         let state = self.shard.ctx.applied_metadata();
-        let from = self.partition.key();
-        let topic = |id| {
+        let parent_key = self.partition.key();
+        let topic_by_id = |id| {
             state
                 .topics
                 .get(&id)
-                .ok_or_else(|| WireError::Fault(faults::partition_topic_deleted(from)))
+                .ok_or_else(|| WireError::Fault(faults::partition_topic_deleted(parent_key)))
         };
-        let child = topic(cursor.child)?;
+        let child = topic_by_id(cursor.child)?;
 
-        let spread = PartitionMapping {
-            from: from.partition,
-            parent_partitions: topic(from.topic)?.partitions.len() as u32,
+        let mapping = PartitionMapping {
+            from: parent_key.partition,
+            parent_partitions: topic_by_id(parent_key.topic)?.partitions.len() as u32,
             child_partitions: child.partitions.len() as u32,
         };
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -258,7 +272,7 @@ impl Feeder {
                 .get(offset)
                 .map_or(record.extras, Extras::as_ref);
             parts
-                .entry(spread.child_partition(*offset, record.key))
+                .entry(mapping.child_partition(*offset, record.key))
                 .or_default()
                 .push((fanout::dedup_sequence_for_offset(*offset), record));
         }
@@ -266,24 +280,30 @@ impl Feeder {
         let sends = stream::iter(parts).map(async |(home, part)| {
             let partition =
                 fanout::live_child_partition(&state, child, home).ok_or(FeedError::NoOwner)?;
-            let to = &child.partitions[partition.0 as usize];
+            let assignment = &child.partitions[partition.0 as usize];
             let copy = CopyId {
                 key: PartitionKey {
                     topic: child.id,
                     partition,
                 },
-                epoch: to.epoch,
+                epoch: assignment.epoch,
             };
 
             self.shard
-                .append_at_owner(&to.owner, copy, spread.dedup_sender_id(cursor, home), &part)
+                .append_at_owner(
+                    &assignment.owner,
+                    copy,
+                    mapping.dedup_sender_id(cursor, home),
+                    &part,
+                )
                 .await?;
             Ok(())
         });
 
+        // Every send runs to its end, and the first error is returned.
         sends
             .buffer_unordered(FANOUT_CONCURRENT_SENDS_MAX)
-            .fold(Ok(()), async |all, result| all.and(result))
+            .fold(Ok(()), async |outcome, result| outcome.and(result))
             .await
     }
 
@@ -303,12 +323,10 @@ impl Feeder {
                 .dropped_records
                 .get_or_create(&child)
                 .inc_by(dropped);
-            if self
-                .progress
-                .dropped
-                .replace(self.progress.dropped.get() + dropped)
-                == 0
-            {
+            let dropped_before = self.progress.dropped.get();
+            self.progress.dropped.set(dropped_before + dropped);
+            // Only the first loss is logged.
+            if dropped_before == 0 {
                 tracing::warn!(copy = %self.partition.copy, ?child, dropped, "a child loses records: retention took them on a full disk, or they are damaged. narad topic children counts further ones");
             }
         }

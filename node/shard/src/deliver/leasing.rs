@@ -74,7 +74,7 @@ impl Partition {
         request: &LeaseRequest,
         topic: &Topic,
     ) -> Vec<DeliveredRecord> {
-        let mut until = None;
+        let mut deadline = None;
         while self.may_consume() {
             let has_reviewed = self.recompute_due_times().await;
             let has_indexed = self
@@ -86,12 +86,14 @@ impl Partition {
                 taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
             if !has_advanced || !taken.delivered.is_empty() {
                 return taken.delivered;
-            } else if taken.has_deferred && !has_indexed {
+            }
+            // The records were not due. Reading ahead finds the next ready one with few reads.
+            if taken.has_deferred && !has_indexed {
                 self.scan_due_times().await;
             }
 
             glommio::yield_if_needed().await;
-            if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
+            if mono_ms() >= *deadline.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
                 // The partition stays ready, so a waiting consumer continues the search.
                 break;
             }
@@ -100,6 +102,8 @@ impl Partition {
         Vec::new()
     }
 
+    /// Reserves offsets in the lease table, reads their records, and leases them up to the
+    /// request's limits.
     async fn take(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Taken {
         let clock = self.ctx.clock.time_for_lease_table();
         let now = clock.mono;
@@ -107,24 +111,26 @@ impl Partition {
         self.trim_leases_to_log_start();
         self.expire_leases(now);
         self.check_lease_table_limits();
+
         let hwm = self
             .log
             .hwm()
             .min(request.below.unwrap_or(Offset(u64::MAX)));
-        let max = request.max_records;
-        let take = if request.runs {
+        let is_response_empty = !request.has_records;
+        let max_records = request.max_records;
+        let reserve = if request.runs {
             LeaseTable::reserve_same_key_batches
         } else if request.redrive {
             LeaseTable::reserve_for_redrive
         } else {
             LeaseTable::reserve_for_delivery
         };
-        let mut runs = take(
+        let mut runs = reserve(
             &mut self.leases.borrow_mut(),
             now,
             hwm,
-            max,
-            !request.has_records,
+            max_records,
+            is_response_empty,
         );
         if request.ahead > 0 {
             self.leases
@@ -139,10 +145,13 @@ impl Partition {
         let mut taken = Taken::default();
         let mut bytes = 0usize;
         for run in &mut reserved.runs {
+            // At least one record is delivered, even if it exceeds the limit of bytes.
             while run.from < run.to && (bytes < request.max_bytes || taken.delivered.is_empty()) {
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
-                let left = request.max_bytes.saturating_sub(bytes).max(1);
-                match self.read_for_delivery(run.from, count, left).await {
+                let bytes_left = request.max_bytes.saturating_sub(bytes).max(1);
+                match self.read_for_delivery(run.from, count, bytes_left).await {
+                    // The read made no progress. Dropping `reserved` gives the rest of the run
+                    // back.
                     Ok(batch) if batch.next <= run.from => break,
                     Ok(batch) => bytes += self.grant(run, batch, request, topic, &mut taken),
                     Err(error) => {
@@ -169,30 +178,31 @@ impl Partition {
         let mut clock = None;
         let visibility_ms = topic.effective_lease_ms(request.visibility_ms);
         // SQS queues track the time of each message's first delivery.
-        let noted_at = topic.sqs_queue().is_some().then(wall_ms);
+        let sqs_receive_time = topic.sqs_queue().is_some().then(wall_ms);
 
         taken.delivered.reserve(batch.records.len());
         taken.has_skipped |= batch.skipped > 0 || !batch.removed.is_empty();
-        let mut hole_end = batch.next;
+        let mut gap_end = batch.next;
         for (offset, record) in std::mem::take(&mut batch.records) {
             if offset >= run.to {
-                hole_end = offset;
+                gap_end = offset;
                 break;
             }
             self.skip_missing_offsets(&batch, run.from, offset);
             run.from = offset.plus(1);
 
             let mut leases = self.leases.borrow_mut();
-            if let Some(at) = due_time_of_record(&leases, offset, &record)
+            if let Some(due_time) = due_time_of_record(&leases, offset, &record)
                 && leases.defer_if_not_due(
                     offset,
-                    at,
+                    due_time,
                     *clock.get_or_insert_with(|| self.ctx.clock.time_for_lease_table()),
                 )
             {
                 taken.has_deferred = true;
                 continue;
             }
+            // A redrive has claimed the record, so it is offered again a little later.
             if self.claims.contains(offset, now) {
                 leases.release_reservation(offset, now.plus_ms(RECONCILE_RETRY_MS));
                 taken.has_skipped = true;
@@ -219,7 +229,7 @@ impl Partition {
                 record,
                 deliveries: grant.deliveries,
                 alone: grant.alone,
-                first: noted_at
+                first: sqs_receive_time
                     .and_then(|now| leases.track_first_lease_time(offset, grant.deliveries, now)),
             });
         }
@@ -230,9 +240,9 @@ impl Partition {
 
         // Skip the whole gap in the log, or a consumer of single records would need one read per
         // lost record.
-        if hole_end > run.to {
-            let rest = self.leases.borrow().undelivered_range_from(run.to);
-            self.skip_missing_offsets(&batch, run.to, rest.to.min(hole_end));
+        if gap_end > run.to {
+            let undelivered = self.leases.borrow().undelivered_range_from(run.to);
+            self.skip_missing_offsets(&batch, run.to, undelivered.to.min(gap_end));
         }
         bytes
     }
@@ -321,10 +331,11 @@ impl Shard {
             return Ok(Vec::new());
         }
 
-        let is_asked =
+        let is_requested =
             |key: PartitionKey| request.partition.is_none_or(|only| only == key.partition);
         let mut partitions = self.open_partitions_of_topic(request.topic);
-        partitions.retain(|partition| is_asked(partition.key()));
+        partitions.retain(|partition| is_requested(partition.key()));
+        // Rotate the partitions, so that the backlog of one does not starve the others.
         let first = self.next_rotating_index(partitions.len());
         partitions.rotate_left(first);
 
@@ -332,12 +343,12 @@ impl Shard {
 
         // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records
         // that they blocked.
-        let until = delivered
+        let deadline = delivered
             .is_empty()
             .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));
-        while let Some(until) =
-            until.filter(|_| delivered.is_empty() && topic.sqs_queue().is_some())
-            && Box::pin(self.dead_letter_exhausted_records(&partitions, until)).await
+        while let Some(deadline) =
+            deadline.filter(|_| delivered.is_empty() && topic.sqs_queue().is_some())
+            && Box::pin(self.dead_letter_exhausted_records(&partitions, deadline)).await
         {
             delivered = Box::pin(deliver_from(&partitions, topic, request, has_left)).await;
         }
@@ -347,20 +358,25 @@ impl Shard {
             return Ok(delivered);
         }
 
-        let has_records = |key| {
-            state
-                .assignment(key)
-                .is_some_and(|now| self.node_owns_partition(now) && partition_log_was_created(now))
+        // Nothing was delivered. If a partition cannot be opened or read, say so instead of looking
+        // empty.
+        let has_log = |key| {
+            state.assignment(key).is_some_and(|assignment| {
+                self.node_owns_partition(assignment) && partition_log_was_created(assignment)
+            })
         };
-        let closed = self.slots_of(Some(request.topic)).iter().find_map(|slot| {
+        let open_error = self.slots_of(Some(request.topic)).iter().find_map(|slot| {
             slot.last_open_error()
-                .filter(|_| is_asked(slot.key) && has_records(slot.key))
+                .filter(|_| is_requested(slot.key) && has_log(slot.key))
         });
-        let fault = closed.map(unreadable_partition_error).or_else(|| {
+        let read_fault = || {
             partitions
                 .iter()
                 .find_map(|partition| partition.read_fault())
-        });
+        };
+        let fault = open_error
+            .map(unreadable_partition_error)
+            .or_else(read_fault);
         fault.map_or(Ok(delivered), Err)
     }
 
@@ -399,22 +415,23 @@ async fn deliver_from(
             continue;
         }
 
-        let _guard = partition.delivery.lock().await;
+        let _delivery_guard = partition.delivery.lock().await;
         // On a slow disk, reads for consumers that have given up would make their next calls time
         // out too.
         if has_left() {
             break;
         }
 
-        let got = partition.deliver(&request, topic).await;
-        if got.is_empty() {
+        let records = partition.deliver(&request, topic).await;
+        if records.is_empty() {
             partition.publish_readiness();
         }
 
-        let wants_more = request.subtract_delivered_from_limits(&got);
+        let wants_more = request.subtract_delivered_from_limits(&records);
+        // The first partition's records are taken over without a copy.
         match delivered.is_empty() {
-            true => delivered = got,
-            false => delivered.extend(got),
+            true => delivered = records,
+            false => delivered.extend(records),
         }
         if !wants_more {
             break;

@@ -102,36 +102,40 @@ impl Partition {
     /// Corrects the due times of further messages, if the queue's delay may have changed. Returns
     /// whether it made progress.
     pub(super) async fn recompute_due_times(&self) -> bool {
-        let standing = || {
+        let pending_review = || {
             let table = self.leases.borrow();
             table
                 .due_time_review_offset()
                 .zip(table.policy().queue_delay_ms)
         };
-        let Some(began @ (from, delay_ms)) = standing() else {
+        let Some(review @ (from, delay_ms)) = pending_review() else {
             return false;
         };
 
         let hwm = self.log.hwm();
         let read = Box::pin(self.read_to_review(delay_ms, hwm)).await;
-        let Ok(batch) = read.inspect_err(|error| {
-            let frontier = self.leases.borrow().ack_frontier();
-            self.set_consumer_read_error(from.max(frontier), error);
-        }) else {
-            return false;
+        let batch = match read {
+            Ok(batch) => batch,
+            Err(error) => {
+                let frontier = self.leases.borrow().ack_frontier();
+                self.set_consumer_read_error(from.max(frontier), &error);
+                return false;
+            }
         };
 
         // The queue's delay setting may have changed once more during the read.
-        if standing() == Some(began) {
+        if pending_review() == Some(review) {
             self.check_lease_table_limits();
             let clock = self.ctx.clock.time_for_lease_table();
             let mut table = self.leases.borrow_mut();
             self.delivery.record_due_time_review(clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
-                let at = due_time_of_record(&table, *offset, record);
-                table.reschedule(*offset, at, clock);
+                let due_time = due_time_of_record(&table, *offset, record);
+                table.reschedule(*offset, due_time, clock);
             }
 
+            // The review goes on after this batch, unless it has reached the log's end or made no
+            // progress.
             let next = batch.map(|batch| batch.next);
             table.set_due_time_review_offset(next.filter(|next| from < *next && *next < hwm));
             drop(table);

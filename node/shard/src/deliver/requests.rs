@@ -14,12 +14,12 @@ pub(crate) async fn handle_delivery_request(shard: Rc<Shard>, request: ShardCons
             caller,
             answer,
         } => {
-            let got = shard
+            let leased = shard
                 .lease_records(request, &|| caller.strong_count() == 0)
                 .await;
             // The asking shard waits for this even if its consumer has left, and then gives the
             // records back.
-            let _ = answer.send(got);
+            let _ = answer.send(leased);
         }
         ShardConsumerRequest::Settle {
             topic,

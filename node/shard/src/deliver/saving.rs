@@ -50,25 +50,27 @@ impl Shard {
         self.save_leases_with(partition, updates, Flush::Own).await
     }
 
+    /// Writes at most `max_updates` updates of the lease table to its journal. Returns whether
+    /// changes are still unsaved.
     async fn save_leases_with(
         &self,
         partition: &Partition,
-        updates: usize,
+        max_updates: usize,
         flush: Flush,
     ) -> Result<bool, StorageError> {
         let Partition { log, leases, .. } = partition;
-        for _ in 0..updates {
+        for _ in 0..max_updates {
             leases
                 .borrow_mut()
                 .set_clock(self.ctx.clock.time_for_lease_table());
-            let pinned = self.upkeep.journal_pins.get() > 0;
+            let is_pinned = self.upkeep.journal_pins.get() > 0;
             let clock = || self.ctx.clock.mono_and_trusted_wall();
-            let saved = log.save_leases_with(leases, pinned, clock, flush).await;
+            let saved = log.save_leases_with(leases, is_pinned, clock, flush).await;
 
             // A failed save of the lease table must not block the removal of the partition's
             // previous owner.
-            let is_over = !leases.borrow().awaits_handover();
-            if saved.as_ref().map_or(is_over, |saved| saved.whole) {
+            let is_handover_over = !leases.borrow().awaits_handover();
+            if saved.as_ref().map_or(is_handover_over, |saved| saved.whole) {
                 partition.saving.release_source();
             }
 

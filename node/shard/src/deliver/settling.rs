@@ -46,22 +46,22 @@ impl Shard {
                 .concat(),
         };
 
-        let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
+        let settled_count = results.iter().filter(|result| result.is_ok()).count() as u64;
         let metrics = &self.ctx.metrics;
         match verdict.how {
             Settle::Ack | Settle::AckInTime => {
-                metrics.acked_records.inc_by(taken);
+                metrics.acked_records.inc_by(settled_count);
                 self.count_acks(topic, leases, &results);
             }
             Settle::Undeliver | Settle::Abandon => {
-                metrics.returned_records.inc_by(taken);
+                metrics.returned_records.inc_by(settled_count);
             }
             Settle::Nack { .. } | Settle::Extend { .. } => {}
             Settle::Postpone { .. } => {
-                metrics.postponed_records.inc_by(taken);
+                metrics.postponed_records.inc_by(settled_count);
             }
             Settle::Reject => {
-                metrics.rejected_records.inc_by(taken);
+                metrics.rejected_records.inc_by(settled_count);
                 Box::pin(self.move_rejected(topic, leases)).await;
             }
         }
@@ -77,7 +77,7 @@ impl Shard {
                 .topics
                 .get(&id)
                 .ok_or_else(|| faults::topic_id_gone(id))?;
-            let (lack, hint) = match &topic.settings.dead_letter {
+            let (problem, hint) = match &topic.settings.dead_letter {
                 None => (
                     "has no dead-letter topic",
                     "the lease goes on: ack or nack it, or alter the topic with --dead-letter and --max-deliveries",
@@ -89,7 +89,7 @@ impl Shard {
                 Some(_) => return Ok(()),
             };
 
-            let message = format!("the record cannot be rejected: {} {lack}", topic.name);
+            let message = format!("the record cannot be rejected: {} {problem}", topic.name);
             Err(WireFault::new(ErrorCode::Refused, message)
                 .hint(hint)
                 .detail("no_dead_letter"))
@@ -127,6 +127,8 @@ impl Shard {
         }
     }
 
+    /// Settles leases of one partition. If it is unavailable, as while it opens or awaits a
+    /// handover, this waits for a limited time.
     async fn settle_group(
         &self,
         topic: TopicId,
@@ -138,29 +140,33 @@ impl Shard {
             partition: leases[0].partition,
         };
 
-        let mut until = None;
+        let mut deadline = None;
         loop {
             let now = mono_ms();
-            let fault = match self.judge_of(key, leases) {
+            let fault = match self.partition_to_settle(key, leases) {
                 Ok(partition) => return partition.settle(verdict, leases, now),
                 Err(fault) => fault,
             };
 
-            let until = *until.get_or_insert(now.plus_ms(SETTLE_PARTITION_WAIT_MS));
+            let deadline = *deadline.get_or_insert(now.plus_ms(SETTLE_PARTITION_WAIT_MS));
             let is_stopping = self.ctx.closing.load(Ordering::Relaxed);
-            if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
+            if fault.code != ErrorCode::Unavailable || now >= deadline || is_stopping {
                 return vec![Err(fault); leases.len()];
             }
 
             let signals = self.topic_signals(topic);
-            let timeout = glommio::timer::sleep(Duration::from_millis(until.since(now)));
+            let timeout = glommio::timer::sleep(Duration::from_millis(deadline.since(now)));
             select(pin!(signals.changes.notified()), pin!(timeout)).await;
         }
     }
 
     /// The open partition whose lease table can settle these leases now. The error `unavailable` is
     /// temporary.
-    fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
+    fn partition_to_settle(
+        &self,
+        key: PartitionKey,
+        leases: &[LeaseRef],
+    ) -> Result<Rc<Partition>, WireFault> {
         let state = self.applied_metadata();
         let partition = match self.get_open_partition(key) {
             Ok(partition) => partition,
@@ -168,11 +174,14 @@ impl Shard {
                 return Err(faults::log_still_opening(&self.ctx.label(key)));
             }
             Err(fault) => {
-                let never_opened = state
+                // A partition that never had a log has granted no lease, so waiting would be in
+                // vain.
+                let was_never_opened = state
                     .assignment(key)
-                    .is_some_and(|now| !partition_log_was_created(now));
-                let is_known = fault.code == ErrorCode::Unavailable && *self.ctx.confirmed.borrow();
-                return Err(if never_opened && is_known {
+                    .is_some_and(|assignment| !partition_log_was_created(assignment));
+                let is_unavailable = fault.code == ErrorCode::Unavailable;
+                let is_stale = is_unavailable && was_never_opened && *self.ctx.confirmed.borrow();
+                return Err(if is_stale {
                     faults::stale_lease(&self.ctx.label(key))
                 } else {
                     fault
@@ -182,20 +191,20 @@ impl Shard {
 
         // A moved partition's new owner may lease out records that it has appended before this node
         // learns of the ownership change.
-        let is_ahead = partition.source.machine().is_frozen()
+        let is_beyond_frozen_log = partition.source.machine().is_frozen()
             && leases
                 .iter()
                 .any(|lease| lease.offset >= partition.log.hwm());
-        if is_ahead || !partition.may_consume() {
+        if is_beyond_frozen_log || !partition.may_consume() {
             return Err(faults::not_owner(&state, key));
         }
 
         let table = partition.leases.borrow();
-        let knows = leases
+        let is_authoritative = leases
             .iter()
             .all(|lease| table.is_authoritative_for_offset(lease.offset));
         drop(table);
-        knows
+        is_authoritative
             .then_some(partition)
             .ok_or_else(|| faults::log_still_opening(&self.ctx.label(key)))
     }
@@ -209,6 +218,7 @@ impl Shard {
 }
 
 impl Partition {
+    /// Applies the verdict to each lease in the lease table, and returns one result for each.
     fn settle(
         &self,
         verdict: &SettleAction,
@@ -217,13 +227,13 @@ impl Partition {
     ) -> Vec<Result<(), WireFault>> {
         // Store nack reasons only once all members are upgraded: an older one could not parse the
         // lease table's updates.
-        let is_known = |_: &&str| {
+        let is_supported = |_: &&str| {
             self.ctx
                 .applied_metadata()
                 .all_members_support(Feature::Extras)
         };
         let how = verdict.how;
-        let reason = verdict.reason.as_deref().filter(is_known);
+        let reason = verdict.reason.as_deref().filter(is_supported);
 
         self.extend_leases_after_stall(now);
         let mut table = self.leases.borrow_mut();

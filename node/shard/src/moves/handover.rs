@@ -90,9 +90,14 @@ impl Shard {
     pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
         let state = self.ctx.applied_metadata();
         let standbys = &self.moves.tables.standbys;
-        let is_ours =
+        let is_for_this_session =
             |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
-        if !standbys.borrow().get(&source.key).is_some_and(is_ours) {
+        // A replica from another copy session is replaced by an empty one.
+        if !standbys
+            .borrow()
+            .get(&source.key)
+            .is_some_and(is_for_this_session)
+        {
             let standby = Standby {
                 source,
                 bulk_token,
@@ -115,32 +120,31 @@ impl Shard {
             let mut standbys = standbys.borrow_mut();
             standbys
                 .get_mut(&source.key)
-                .filter(|standby| is_ours(standby))
+                .filter(|standby| is_for_this_session(standby))
                 .map(work);
         };
 
         for _ in 0..LEASE_SYNC_UPDATES_MAX {
-            let mut call = None;
-            let mut more = false;
-            with_standby(&mut |standby| call = Some(standby.stream.next_request(false)));
-            let Some(call) = call else { return };
+            let is_handover = false;
+            let mut request = None;
+            let mut has_more = false;
+            with_standby(&mut |standby| request = Some(standby.stream.next_request(is_handover)));
+            let Some(request) = request else { return };
 
-            match self
-                .ask_for_update(&assignment.owner, source, bulk_token, call)
-                .await
-            {
+            let response = self.ask_for_update(&assignment.owner, source, bulk_token, request);
+            match response.await {
                 Ok(update) => with_standby(&mut |standby| {
-                    if standby.stream.accept_response(call) {
+                    if standby.stream.accept_response(request) {
                         standby
                             .table
                             .apply_sync_update(&update, Offset(u64::MAX), mono_ms(), 0);
-                        more = update.more;
+                        has_more = update.more;
                     }
                 }),
                 Err(fault) => tracing::debug!(%source, %fault, "the lease table is not copied now"),
             }
 
-            if !more {
+            if !has_more {
                 return;
             }
         }
@@ -180,6 +184,8 @@ impl Shard {
     ) -> (LeaseTable, Option<HandoverSource>) {
         let copy = log.copy();
         let handover = LeaseHandoverSource::from_assignment(assignment);
+        // The replica that was synced during the move is of use only if it is from the epoch just
+        // before this one.
         let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
         let standby = standby.filter(|standby| {
             handover != LeaseHandoverSource::Nothing && standby.source.epoch.next() == copy.epoch
@@ -195,31 +201,32 @@ impl Shard {
 
         table.truncate_to(log.hwm());
         table.set_clock(self.ctx.clock.time_for_lease_table());
-        let was_whole = log
+        let is_journal_complete = log
             .restore_leases(&mut table, self.ctx.clock.mono_and_trusted_wall())
             .await;
         log.set_frontier(table.ack_frontier());
 
+        let can_hand_over = || {
+            self.ctx
+                .applied_metadata()
+                .all_members_support(Feature::DeliveryState)
+        };
         match handover {
             LeaseHandoverSource::Ask { from, epoch, end }
-                if !was_whole
-                    && self
-                        .ctx
-                        .applied_metadata()
-                        .all_members_support(Feature::DeliveryState) =>
+                if !is_journal_complete && can_hand_over() =>
             {
                 table.suspend_until_handover(end.min(log.hwm()));
-                let source = CopyId { epoch, ..copy };
-                return (
-                    table,
-                    Some(HandoverSource {
-                        node: from,
-                        source,
-                        stream,
-                    }),
-                );
+                let previous_owner = HandoverSource {
+                    node: from,
+                    source: CopyId { epoch, ..copy },
+                    stream,
+                };
+                return (table, Some(previous_owner));
             }
-            LeaseHandoverSource::Ask { .. } | LeaseHandoverSource::Promoted if !was_whole => {
+            // The last changes of the previous owner cannot be fetched.
+            LeaseHandoverSource::Ask { .. } | LeaseHandoverSource::Promoted
+                if !is_journal_complete =>
+            {
                 self.ctx.metrics.handovers_unanswered.inc();
             }
             LeaseHandoverSource::Ask { .. }
@@ -235,30 +242,39 @@ impl Shard {
     pub(crate) async fn take_over_leases(
         self: Rc<Self>,
         partition: Rc<Partition>,
-        mut asking: HandoverSource,
+        mut previous_owner: HandoverSource,
     ) {
         let mut answered_at = mono_ms();
-        let mut failures = 0;
-        let mut updates = 0;
+        let mut failures_in_a_row = 0;
+        let mut update_count = 0;
 
         while partition.leases.borrow().awaits_handover() {
-            let call = asking.stream.next_request(true);
-            let answer = self
-                .ask_for_update(&asking.node, asking.source, 0, call)
+            // A handover follows the copy session, and is granted without that session's token.
+            let is_handover = true;
+            let bulk_token = 0;
+            let request = previous_owner.stream.next_request(is_handover);
+            let response = self
+                .ask_for_update(
+                    &previous_owner.node,
+                    previous_owner.source,
+                    bulk_token,
+                    request,
+                )
                 .await;
 
             let now = mono_ms();
-            match answer {
+            match response {
                 Ok(update)
-                    if updates < LEASE_SYNC_UPDATES_MAX && asking.stream.accept_response(call) =>
+                    if update_count < LEASE_SYNC_UPDATES_MAX
+                        && previous_owner.stream.accept_response(request) =>
                 {
                     partition
                         .leases
                         .borrow_mut()
                         .apply_handover_update(&update, now);
                     answered_at = now;
-                    failures = 0;
-                    updates += 1;
+                    failures_in_a_row = 0;
+                    update_count += 1;
                     self.ctx
                         .metrics
                         .handovers_answered
@@ -267,15 +283,15 @@ impl Shard {
                 // Always retry once: the timeout may have been caused by a stall of this process.
                 Err(fault)
                     if fault.code != ErrorCode::Refused
-                        && (failures == 0
+                        && (failures_in_a_row == 0
                             || now.since(answered_at) < LEASE_HANDOVER_TIMEOUT_MS) =>
                 {
-                    failures += 1;
+                    failures_in_a_row += 1;
                     sleep_ms(LEASE_HANDOVER_RETRY_MS).await;
                 }
-                answer => {
-                    let cause = answer.err().map(|fault| fault.message);
-                    tracing::warn!(copy = %partition.copy, from = %asking.node, cause, "the handover is not answered: some records may be delivered again");
+                response => {
+                    let cause = response.err().map(|fault| fault.message);
+                    tracing::warn!(copy = %partition.copy, from = %previous_owner.node, cause, "the handover is not answered: some records may be delivered again");
                     partition.leases.borrow_mut().give_up_handover(now);
                     self.ctx.metrics.handovers_unanswered.inc();
                 }
@@ -313,38 +329,45 @@ impl Shard {
         bulk_token: u64,
         call: LeaseSyncRequest,
     ) -> Result<Vec<u8>, WireFault> {
-        let open = self
+        let partition = self
             .existing_partition_slot(copy.key)
             .and_then(|slot| slot.partition_if_open());
-        let open = open.filter(|open| open.copy == copy);
+        let partition = partition.filter(|partition| partition.copy == copy);
 
+        // A handover needs a handoff that has begun or is complete. Before that, the caller must
+        // show the token of the copy session.
         let may_ask = if call.handover {
             self.ctx
                 .applied_metadata()
                 .assignment(copy.key)
-                .is_some_and(|now| {
-                    now.epoch > copy.epoch
-                        || now.target.as_ref().is_some_and(|t| t.handoff.is_some())
+                .is_some_and(|assignment| {
+                    assignment.epoch > copy.epoch
+                        || assignment
+                            .target
+                            .as_ref()
+                            .is_some_and(|target| target.handoff.is_some())
                 })
         } else {
-            open.as_ref()
-                .is_some_and(|open| open.source.session_token() == Some(bulk_token))
+            partition
+                .as_ref()
+                .is_some_and(|partition| partition.source.session_token() == Some(bulk_token))
         };
 
-        let found = match open {
-            Some(open) => Some((
-                open.leases.clone(),
-                open.delivery.dead_letter_lock().clone(),
+        let table_and_lock = match partition {
+            Some(partition) => Some((
+                partition.leases.clone(),
+                partition.delivery.dead_letter_lock().clone(),
             )),
+            // A closed partition leaves its table behind for its next owner.
             None => self.moves.tables.left.borrow().get(&copy).cloned(),
         };
-        let (table, dead_lettering) = found
+        let (table, dead_letter_lock) = table_and_lock
             .filter(|_| may_ask)
             .ok_or_else(|| no_table(&self.ctx.label(copy.key)))?;
 
         // Wait for dead letters in flight, or the partition's next owner would send them again.
-        let _idle = match call.handover {
-            true => Some(dead_lettering.lock().await),
+        let _dead_letter_guard = match call.handover {
+            true => Some(dead_letter_lock.lock().await),
             false => None,
         };
 

@@ -99,13 +99,13 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             segment,
             answer,
         } => {
-            let rechecked = async {
+            let recheck = async {
                 shard
                     .get_open_partition(key)?
                     .recheck_segment_for_damage(move_id, segment)
                     .await
             };
-            let _ = answer.send(rechecked.await);
+            let _ = answer.send(recheck.await);
         }
         MoveStepRequest::FollowLeases {
             copy,
@@ -163,19 +163,14 @@ pub(crate) async fn dropped_by_failpoint(request: &MoveStepRequest) -> bool {
 /// Finds this node's copies of a partition. Reads the disk, because the mover installs copies
 /// without updating the shard's list.
 async fn check_local(shard: &Shard, key: PartitionKey) -> LocalPartitionCopyState {
-    let found = match layout::copies_of(&shard.root, key).await {
-        Ok(found) => found,
+    let copies_on_disk = match layout::copies_of(&shard.root, key).await {
+        Ok(copies_on_disk) => copies_on_disk,
         Err(error) => {
             tracing::error!(%key, %error, "the data directory cannot be read");
             // The state of the disk is unknown, so no move may copy this partition here or install
             // a copy.
-            return match shard
-                .logs
-                .copies
-                .borrow()
-                .keys()
-                .find(|copy| copy.key == key)
-            {
+            let listed_copies = shard.logs.copies.borrow();
+            return match listed_copies.keys().find(|copy| copy.key == key) {
                 Some(copy) => LocalPartitionCopyState::Occupied { copy: *copy },
                 None => LocalPartitionCopyState::Unknown {
                     copy: CopyId {
@@ -188,16 +183,16 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalPartitionCopyStat
     };
 
     let state = shard.ctx.applied_metadata();
-    match found.first() {
-        None => LocalPartitionCopyState::Clear,
-        Some(copy) => match classify_partition_copy(&shard.ctx.id, &state, copy.copy, copy.install)
-        {
-            PartitionCopyStatus::Unknown => LocalPartitionCopyState::Unknown { copy: copy.copy },
-            PartitionCopyStatus::Ours
-            | PartitionCopyStatus::Ended(_)
-            | PartitionCopyStatus::TopicGone
-            | PartitionCopyStatus::Stray => LocalPartitionCopyState::Occupied { copy: copy.copy },
-        },
+    let Some(first) = copies_on_disk.first() else {
+        return LocalPartitionCopyState::Clear;
+    };
+    let copy = first.copy;
+    match classify_partition_copy(&shard.ctx.id, &state, copy, first.install) {
+        PartitionCopyStatus::Unknown => LocalPartitionCopyState::Unknown { copy },
+        PartitionCopyStatus::Ours
+        | PartitionCopyStatus::Ended(_)
+        | PartitionCopyStatus::TopicGone
+        | PartitionCopyStatus::Stray => LocalPartitionCopyState::Occupied { copy },
     }
 }
 

@@ -95,22 +95,23 @@ impl Shard {
         let state = self.ctx.applied_metadata();
         let copies: Vec<CopyId> = self.logs.copies.borrow().keys().copied().collect();
 
-        for copy in copies
-            .into_iter()
-            // The newest copy of a partition comes first.
-            .rev()
-            .filter(|copy| {
-                narad_core::restore::partition_moved_since_backup(&self.ctx.id, &state, *copy)
-            })
-        {
-            let back = narad_core::restore::epoch_if_moved_back(&self.ctx.id, &state, copy);
+        let has_moved = |copy: &CopyId| {
+            narad_core::restore::partition_moved_since_backup(&self.ctx.id, &state, *copy)
+        };
+
+        // The newest copy of a partition comes first.
+        for copy in copies.into_iter().rev().filter(has_moved) {
+            // If the partition has since moved back to this node, the copy is served under the new
+            // epoch.
+            let returned_epoch =
+                narad_core::restore::epoch_if_moved_back(&self.ctx.id, &state, copy);
             let is_free = |epoch: &_| {
                 !self.logs.copies.borrow().contains_key(&CopyId {
                     epoch: *epoch,
                     ..copy
                 })
             };
-            if let Some(epoch) = back.filter(is_free) {
+            if let Some(epoch) = returned_epoch.filter(is_free) {
                 match layout::adopt_copy(&self.root, copy, epoch).await {
                     Ok(adopted) => {
                         tracing::warn!(%adopted, "this partition has moved away and back since the restored copy was made; it is served as it was then");
@@ -213,33 +214,37 @@ impl Shard {
         }
     }
 
+    /// Closes an old copy, and takes the steps that `next_reclaim_step` chooses until the copy is
+    /// deleted or set aside.
     async fn try_retire(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
         let slot = self.get_or_create_slot(copy.key);
-        let _guard = slot.mutex.lock().await;
+        let _slot_guard = slot.mutex.lock().await;
         self.close_partition_locked(&slot, copy).await;
 
         let install = self.logs.copies.borrow().get(&copy).copied().flatten();
-        let mut done = ReclaimProgress {
+        let mut progress = ReclaimProgress {
             salvaged: self.moves.salvaged.borrow().get(&copy).copied(),
             ..ReclaimProgress::default()
         };
         let mut barrier = None;
 
         loop {
-            done.damaged = self.moves.damaged.borrow().contains(&copy);
+            progress.damaged = self.moves.damaged.borrow().contains(&copy);
             let state = self.ctx.applied_metadata();
-            let now = classify_partition_copy(&self.ctx.id, &state, copy, install);
-            let step = next_reclaim_step(&now, done);
+            let status = classify_partition_copy(&self.ctx.id, &state, copy, install);
+            let step = next_reclaim_step(&status, progress);
             if steps::should_fail_copy_deletion(copy.key, &step).await {
                 return Err(RetireError::Failpoint);
             }
 
             match step {
-                ReclaimStep::Stay => return Err(RetireError::Changed(now)),
+                ReclaimStep::Stay => return Err(RetireError::Changed(status)),
                 ReclaimStep::Salvage { end } => {
                     self.salvage(copy, end).await?;
                     self.moves.salvaged.borrow_mut().insert(copy, end);
-                    done = ReclaimProgress {
+                    // A confirmation counts only if it follows the salvage, so the later steps
+                    // start over.
+                    progress = ReclaimProgress {
                         salvaged: Some(end),
                         ..ReclaimProgress::default()
                     };
@@ -247,11 +252,11 @@ impl Shard {
                 ReclaimStep::Confirm => {
                     Self::await_report_tick().await;
                     barrier = Some(self.ctx.raft_read_barrier().await?);
-                    done.confirmed = true;
+                    progress.confirmed = true;
                 }
                 ReclaimStep::AskOwner => {
                     self.owner_serves(&state, copy).await?;
-                    done.served = true;
+                    progress.served = true;
                 }
                 ReclaimStep::Delete { report } => {
                     let barrier = barrier.expect("`Confirm` comes before `Delete`");
@@ -338,6 +343,8 @@ impl Shard {
         Ok(())
     }
 
+    /// Puts the log's unacked records from `from` on into the ingress WAL. Returns how many were
+    /// saved, and how many were skipped as damaged.
     async fn salvage_log(
         &self,
         log: &Log,
@@ -345,11 +352,14 @@ impl Shard {
         from: Offset,
     ) -> Result<(u64, u64), RetireError> {
         let copy = log.copy();
-        let reached = self.moves.salvage_at.borrow().get(&copy).copied();
-        let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
-        let mut at = reached.unwrap_or(from).max(from).max(log.start());
-        let mut saved = 0;
-        let mut skipped = 0;
+        // An interrupted salvage resumes where it stopped, unless the epoch's end has changed.
+        let interrupted = self.moves.salvage_at.borrow().get(&copy).copied();
+        let resume_offset = interrupted
+            .filter(|(earlier_end, _)| *earlier_end == end)
+            .map(|(_, offset)| offset);
+        let mut next_offset = resume_offset.unwrap_or(from).max(from).max(log.start());
+        let mut saved_count = 0;
+        let mut skipped_count = 0;
 
         let is_ordered = self
             .ctx
@@ -361,11 +371,11 @@ impl Shard {
         // (J6).
         let skips_acked = !(is_ordered && matches!(end, EpochEndCause::Promoted { .. }));
 
-        while at < log.hwm() {
+        while next_offset < log.hwm() {
             let batch = log
-                .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .read(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                 .await?;
-            skipped += batch.skipped;
+            skipped_count += batch.skipped;
             if batch.skipped > 0 {
                 self.moves.damaged.borrow_mut().insert(copy);
             }
@@ -381,39 +391,43 @@ impl Shard {
                     record: record.to_record().salvaged(is_ordered),
                 })
                 .collect();
-            saved += entries.len() as u64;
+            saved_count += entries.len() as u64;
             if !entries.is_empty() {
                 self.put_into_wal(entries).await?;
             }
 
-            if batch.next <= at {
+            if batch.next <= next_offset {
                 return Err(RetireError::Fault(faults::internal(
                     "salvage makes no progress",
-                    format!("at {at} of {}", self.ctx.label(copy.key)),
+                    format!("at {next_offset} of {}", self.ctx.label(copy.key)),
                 )));
             }
-            at = batch.next;
-            self.moves.salvage_at.borrow_mut().insert(copy, (end, at));
+            next_offset = batch.next;
+            self.moves
+                .salvage_at
+                .borrow_mut()
+                .insert(copy, (end, next_offset));
         }
 
-        Ok((saved, skipped))
+        Ok((saved_count, skipped_count))
     }
 
+    /// Succeeds if the partition's current owner serves it, whether that is this node or another.
     async fn owner_serves(&self, state: &MetaState, copy: CopyId) -> Result<(), RetireError> {
         let assignment = state
             .assignment(copy.key)
             .ok_or(RetireError::Changed(PartitionCopyStatus::TopicGone))?;
-        let current = CopyId {
+        let current_copy = CopyId {
             key: copy.key,
             epoch: assignment.epoch,
         };
 
         if assignment.owner == self.ctx.id {
-            let open = self
+            let open_partition = self
                 .existing_partition_slot(copy.key)
                 .and_then(|slot| slot.partition_if_open());
-            return match open {
-                Some(partition) if partition.copy == current => Ok(()),
+            return match open_partition {
+                Some(partition) if partition.copy == current_copy => Ok(()),
                 _ => Err(RetireError::NotServed),
             };
         }
@@ -422,14 +436,14 @@ impl Shard {
             .members
             .get(&assignment.owner)
             .ok_or(RetireError::NotServed)?;
-        let serves = crate::peers::ask_if_serving_partition(
+        let is_serving = crate::peers::ask_if_serving_partition(
             &self.pool,
             member,
-            current,
+            current_copy,
             Duration::from_millis(PEER_CALL_TIMEOUT_MS),
         )
         .await?;
-        if serves {
+        if is_serving {
             Ok(())
         } else {
             Err(RetireError::NotServed)

@@ -42,6 +42,8 @@ impl Partition {
         }
     }
 
+    /// Carries out one effect of the source's state machine. An effect that answers takes the
+    /// `caller`, so no call is answered twice.
     fn perform(self: &Rc<Self>, effect: MoveSourceEffect, caller: &mut Caller) {
         match effect {
             MoveSourceEffect::AnswerManifest { move_id } => {
@@ -207,11 +209,12 @@ impl Partition {
         .detach();
     }
 
+    /// Answers the calls that wait for this freeze with the log's final manifest.
     fn answer_capture(&self, handoff_id: HandoffId) {
-        let calls = self.source.take_freezes(handoff_id);
+        let freeze_calls = self.source.take_freezes(handoff_id);
         if let Some(reason) = self.log.failed() {
             let fault = faults::log_open_failed(&self.label(), &reason);
-            for call in calls {
+            for call in freeze_calls {
                 let _ = call.answer.send(Err(fault.clone()));
             }
             return;
@@ -222,19 +225,21 @@ impl Partition {
         let settle_us = self.source.settle_us();
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
 
-        for call in calls {
-            let _ = call.answer.send(published.clone().map(|_| {
-                FrozenLogSnapshot {
-                    manifest: manifest.clone(),
-                    tail: call
-                        .staged
-                        .and_then(|last| self.log.tail_after((last.id, last.durable_len))),
-                    settle_us,
-                }
-            }));
+        for call in freeze_calls {
+            let snapshot = published.clone().map(|_| FrozenLogSnapshot {
+                manifest: manifest.clone(),
+                tail: call.staged.and_then(|last_staged| {
+                    self.log
+                        .tail_after((last_staged.id, last_staged.durable_len))
+                }),
+                settle_us,
+            });
+            let _ = call.answer.send(snapshot);
         }
     }
 
+    /// Asks Raft to cancel a handoff, in the background. The partition is reconciled whatever the
+    /// outcome.
     fn propose_cancel(self: &Rc<Self>, handoff_id: HandoffId) {
         tracing::warn!(copy = %self.copy, handoff = %handoff_id, "the freeze made no progress: asking to cancel its handoff");
 
@@ -262,6 +267,7 @@ impl Partition {
         .detach();
     }
 
+    /// Turns a refusal of the source's state machine into the fault that the move's target gets.
     fn refused(&self, refusal: &SourceRefusal) -> WireFault {
         match refusal {
             SourceRefusal::NotOwner => faults::not_owner(&self.ctx.applied_metadata(), self.key()),
@@ -359,13 +365,13 @@ impl Partition {
         let session = self.source.machine().require_copy_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
 
-        let report = self
+        let log_report = self
             .log
             .recheck(segment)
             .await
             .map_err(|error| faults::read_failed(&self.label(), &error))?;
 
-        if report.unreadable {
+        if log_report.unreadable {
             // The log and the server that sends its segments must treat the same blocks as
             // unreadable, or a move's digests would never match.
             const _: () = assert!(
@@ -377,25 +383,25 @@ impl Partition {
                 .declare_unreadable(self.key(), move_id, segment);
         }
 
-        let damaged = report.damage.iter().map(|hole| OffsetRange {
+        let damaged = log_report.damage.iter().map(|hole| OffsetRange {
             from: hole.from,
             to: hole.until,
         });
-        let offsets: u64 = damaged.clone().map(|run| run.to.0 - run.from.0).sum();
-        let found = SegmentDamageReport {
+        let damaged_offset_count: u64 = damaged.clone().map(|run| run.to.0 - run.from.0).sum();
+        let damage_report = SegmentDamageReport {
             damaged: damaged.collect(),
-            removed: offsets.saturating_sub(report.lost_records),
-            changed: !report.changed.is_empty(),
+            removed: damaged_offset_count.saturating_sub(log_report.lost_records),
+            changed: !log_report.changed.is_empty(),
         };
 
         self.ctx
             .metrics
             .decayed_segments
-            .inc_by(found.changed.into());
-        if let Some(damage) = found.describe_damage(segment) {
-            tracing::error!(copy = %self.copy, records = found.lost_records(), damage, "this disk has damaged a segment; it moves as it is");
+            .inc_by(damage_report.changed.into());
+        if let Some(damage) = damage_report.describe_damage(segment) {
+            tracing::error!(copy = %self.copy, records = damage_report.lost_records(), damage, "this disk has damaged a segment; it moves as it is");
         }
-        Ok(found)
+        Ok(damage_report)
     }
 
     /// Handles the `freeze` RPC: stops appends, so that a move's target can copy the rest of the

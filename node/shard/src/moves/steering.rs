@@ -18,15 +18,15 @@ impl Partition {
 
         let state = self.ctx.applied_metadata();
         let key = self.key();
-        if state
+        let has_usable_sibling = state
             .topics
             .get(&key.topic)
-            .is_none_or(|topic| live_unmoving_partitions(&state, topic).next().is_none())
-        {
+            .is_some_and(|topic| live_unmoving_partitions(&state, topic).next().is_some());
+        if !has_usable_sibling {
             return self.stop_steering_writes();
         }
 
-        let before = self.ctx.steered.steering_for_partition(key);
+        let previous_steer = self.ctx.steered.steering_for_partition(key);
         self.ctx
             .steered
             .lock()
@@ -34,16 +34,15 @@ impl Partition {
             .or_default()
             .start(mono_ms(), steer);
 
-        if let Some(steer) = self
-            .ctx
-            .steered
-            .steering_for_partition(key)
-            .filter(|now| Some(*now) != before)
+        // Report only a change, since the target repeats its request.
+        let current_steer = self.ctx.steered.steering_for_partition(key);
+        if current_steer != previous_steer
+            && let Some(steer) = current_steer
         {
             self.ctx
                 .metrics
                 .moves_steered
-                .inc_by(before.is_none().into());
+                .inc_by(previous_steer.is_none().into());
             tracing::info!(copy = %self.copy, %move_id, ?steer, "written faster than it is copied: fresh records go to its siblings");
         }
     }

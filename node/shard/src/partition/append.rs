@@ -133,13 +133,13 @@ impl Partition {
 
         // During a move, ownership or the lease may be lost before the ack. Keep a copy of the
         // records to reroute, so that no produce fails because of a move.
-        let reroutable = (origin.is_none() && self.source.machine().needs_write_lease())
+        let reroutable_records = (origin.is_none() && self.source.machine().needs_write_lease())
             .then(|| batch.to_records());
 
         // Nothing is awaited before the batch is queued in the log, so the permission to append
         // still holds.
         let _in_flight = self.appends.enter();
-        let failed = |error: AppendError| {
+        let to_failure = |error: AppendError| {
             if matches!(error, AppendError::Closed { .. }) {
                 self.signals.reconcile_queue.add(self.key());
             }
@@ -150,14 +150,14 @@ impl Partition {
         // attached child yet.
         let batch = batch.stamped(self.ctx.clock.timestamp_for_record());
         let policy = self.leases.borrow().policy();
-        let dues = due_times_in_batch(&batch, &policy);
-        let ticket = self.log.submit(batch, origin).map_err(failed)?;
+        let due_times = due_times_in_batch(&batch, &policy);
+        let ticket = self.log.submit(batch, origin).map_err(to_failure)?;
 
         let began = Instant::now();
-        let appended = ticket.durable().await.map_err(failed)?;
+        let appended = ticket.durable().await.map_err(to_failure)?;
         *is_durable = true;
 
-        self.schedule_new_delayed_records(appended.base, dues, policy.queue_delay_ms);
+        self.schedule_new_delayed_records(appended.base, due_times, policy.queue_delay_ms);
         self.signals
             .flow
             .appended
@@ -171,7 +171,7 @@ impl Partition {
             tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were acknowledged; they may be stored twice");
             return Err(AppendFailure {
                 fault: Box::new(fault),
-                records: reroutable,
+                records: reroutable_records,
             });
         }
 
@@ -192,7 +192,7 @@ impl Partition {
             dispatching.retain(|_, lock| Rc::strong_count(lock) > 1);
             dispatching.entry(wal).or_default().clone()
         };
-        let _guard = lock.lock().await;
+        let _dispatch_guard = lock.lock().await;
 
         self.check_append_allowed()?;
         self.refuse_if_steering_writes()?;
@@ -200,23 +200,24 @@ impl Partition {
             return Err(faults::log_open_failed(&self.label(), &reason));
         }
 
-        let mark = self.log.mark(wal);
-        let last = seqs.last().copied().unwrap_or_default();
-        let known = seqs.partition_point(|seq| !is_new_wal_sequence(*seq, mark));
-        let fresh = if known == 0 {
+        // The sequence numbers ascend, so the records that the log already has are at the front.
+        let wal_mark = self.log.mark(wal);
+        let last_seq = seqs.last().copied().unwrap_or_default();
+        let duplicate_count = seqs.partition_point(|seq| !is_new_wal_sequence(*seq, wal_mark));
+        let new_records = if duplicate_count == 0 {
             batch
         } else {
-            batch.iter().skip(known).collect()
+            batch.iter().skip(duplicate_count).collect()
         };
-        let duplicates = u32::try_from(known).unwrap_or(u32::MAX);
+        let duplicates = u32::try_from(duplicate_count).unwrap_or(u32::MAX);
 
-        if fresh.is_empty() {
+        if new_records.is_empty() {
             self.check_may_confirm_append()?;
             return Ok((self.log.end(), duplicates));
         }
 
-        let origin = Origin { wal, seq: last };
-        let appended = self.append_deduplicated(fresh, Some(origin)).await;
+        let origin = Origin { wal, seq: last_seq };
+        let appended = self.append_deduplicated(new_records, Some(origin)).await;
         appended.map_err(|failure| *failure.fault)?;
         Ok((self.log.end(), duplicates))
     }

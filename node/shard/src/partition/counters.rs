@@ -5,40 +5,45 @@ use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::messages::PartitionCounters;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{Backlog, OffsetRange};
-use narad_core::retention::{Retention, estimate_acked_bytes, expiry_cutoff_time};
+use narad_core::retention::{Expiring, Retention, estimate_acked_bytes, expiry_cutoff_time};
 
 impl Partition {
-    /// The partition's counters, with a preview of what the retention `asked` would delete.
-    pub(crate) fn counters(&self, asked: Retention) -> PartitionCounters {
+    /// What the next retention tick would delete under `retention`, whose limits of 0 are unset.
+    fn preview_retention(&self, retention: Retention) -> Expiring {
+        // A retention tick would stamp the records first, and only stamped ones expire by age.
+        self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
+        let next_tick = WallMs(wall_ms().0.saturating_add(crate::limits::RETENTION_TICK_MS));
+        let policy = self.leases.borrow().policy();
+        let stored_before =
+            (retention.ms > 0).then(|| expiry_cutoff_time(&policy, next_tick, retention.ms));
+        let max_bytes = (retention.bytes > 0).then_some(retention.bytes);
+        let mut expiring = self.log.expiring(stored_before, max_bytes);
+
+        // Offsets whose records compaction has removed do not count.
+        let end = self.log.start().plus(expiring.records);
+        let removed = self.log.removed_within(OffsetRange {
+            from: self.log.start(),
+            to: end,
+        });
+        expiring.records = expiring.records.saturating_sub(removed);
+
+        expiring.unread = self.leases.borrow().unfinished_count_below(end);
+        // Retention by age deletes a delayed record only after its due time.
+        let not_due_end = if retention.bytes > 0 { end } else { Offset(0) };
+        expiring.not_due = self
+            .leases
+            .borrow()
+            .not_due_count_below(not_due_end, mono_ms());
+        expiring
+    }
+
+    /// The partition's counters, with a preview of what `retention` would delete.
+    pub(crate) fn counters(&self, retention: Retention) -> PartitionCounters {
         self.leases
             .borrow_mut()
             .set_clock(self.ctx.clock.time_for_lease_table());
-        let expiring = (asked != Retention::default()).then(|| {
-            // Records that the next retention tick would delete count as expiring.
-            self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
-            let next = wall_ms().0.saturating_add(crate::limits::RETENTION_TICK_MS);
-            let policy = self.leases.borrow().policy();
-            let before =
-                (asked.ms > 0).then(|| expiry_cutoff_time(&policy, WallMs(next), asked.ms));
-            let mut expiring = self
-                .log
-                .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
-
-            let end = self.log.start().plus(expiring.records);
-            expiring.records =
-                expiring
-                    .records
-                    .saturating_sub(self.log.removed_within(OffsetRange {
-                        from: self.log.start(),
-                        to: end,
-                    }));
-
-            expiring.unread = self.leases.borrow().unfinished_count_below(end);
-            // Retention by age deletes a delayed record only after its due time.
-            let end = if asked.bytes > 0 { end } else { Offset(0) };
-            expiring.not_due = self.leases.borrow().not_due_count_below(end, mono_ms());
-            expiring
-        });
+        let expiring =
+            (retention != Retention::default()).then(|| self.preview_retention(retention));
 
         let now = mono_ms();
         self.expire_leases(now);
@@ -65,6 +70,8 @@ impl Partition {
                     ..Backlog::default()
                 };
             }
+            // Acked records above the frontier still take space, until it passes or they are
+            // compacted.
             Some(topic) if topic.settings.delete_acked => {
                 let bytes = self.log.bytes_from(frontier);
                 let records = hwm.0.saturating_sub(frontier.0);
@@ -72,9 +79,9 @@ impl Partition {
                     from: frontier,
                     to: hwm,
                 });
-                let [acked, records] =
-                    [backlog.acked_ahead, records].map(|count| count.saturating_sub(removed));
-                backlog.pinned_bytes = estimate_acked_bytes(bytes, acked, records);
+                let acked = backlog.acked_ahead.saturating_sub(removed);
+                backlog.pinned_bytes =
+                    estimate_acked_bytes(bytes, acked, records.saturating_sub(removed));
             }
             _ => {}
         }

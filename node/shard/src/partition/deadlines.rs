@@ -50,10 +50,10 @@ impl Partition {
     /// Schedules the partition's next deadline, unless an earlier one is scheduled.
     pub(crate) fn arm_timer(&self, next_due: Option<MonoMs>) {
         let table = self.leases.borrow();
-        let spent = table
+        let dead_letter_time = table
             .next_dead_letter_time()
             .filter(|_| !self.delivery.is_moving_dead_letters());
-        let Some(at) = [spent, table.next_expiry(), next_due]
+        let Some(deadline) = [dead_letter_time, table.next_expiry(), next_due]
             .into_iter()
             .flatten()
             .min()
@@ -65,17 +65,17 @@ impl Partition {
             .timer
             .deadline
             .get()
-            .is_some_and(|entered| entered <= at)
+            .is_some_and(|scheduled| scheduled <= deadline)
         {
             return;
         }
 
         let deadlines = &self.signals.deadlines;
         let mut entries = deadlines.entries.borrow_mut();
-        if let Some(entered) = self.timer.deadline.replace(Some(at)) {
-            entries.remove(&(entered, self.key()));
+        if let Some(scheduled) = self.timer.deadline.replace(Some(deadline)) {
+            entries.remove(&(scheduled, self.key()));
         }
-        entries.insert((at, self.key()));
+        entries.insert((deadline, self.key()));
         deadlines.added.notify_one();
     }
 
@@ -107,25 +107,28 @@ impl Partition {
 pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
     let deadlines = &shard.deliver.deadlines;
     loop {
-        let first = deadlines.entries.borrow().first().copied();
+        let earliest = deadlines.entries.borrow().first().copied();
         let now = mono_ms();
 
-        let Some((at, key)) = first else {
+        let Some((deadline, key)) = earliest else {
             deadlines.added.notified().await;
             continue;
         };
-        if at > now {
-            let timeout = glommio::timer::sleep(Duration::from_millis(at.since(now)));
+        if deadline > now {
+            // An earlier deadline may be added during the sleep.
+            let timeout = glommio::timer::sleep(Duration::from_millis(deadline.since(now)));
             select(pin!(deadlines.added.notified()), pin!(timeout)).await;
             continue;
         }
 
         deadlines.entries.borrow_mut().pop_first();
-        let open = shard
+        let partition = shard
             .existing_partition_slot(key)
             .and_then(|slot| slot.partition_if_open());
         // The timer may be left from an earlier opening of the partition.
-        if let Some(partition) = open.filter(|open| open.timer.deadline.get() == Some(at)) {
+        if let Some(partition) =
+            partition.filter(|partition| partition.timer.deadline.get() == Some(deadline))
+        {
             partition.timer.deadline.set(None);
             if partition.may_consume() {
                 partition.expire_leases(now);

@@ -162,34 +162,36 @@ impl Partition {
         task::finish_even_if_cancelled("an append with dedup ids", work).await
     }
 
+    /// Appends the records of a batch that are not duplicates, and returns an offset for every
+    /// record.
     async fn append_new(
         self: Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
     ) -> Result<AppendedOffsets, AppendFailure> {
         let (slots, ticket) = self.admit(&batch).await?;
-        let repeats = slots.iter().filter(|slot| slot.is_duplicate).count();
+        let duplicate_count = slots.iter().filter(|slot| slot.is_duplicate).count();
 
-        let (new, all) = match repeats {
+        let (new_records, whole_batch) = match duplicate_count {
             0 => (batch, None),
             _ => {
-                let new = batch
+                let new_records = batch
                     .iter()
                     .zip(&slots)
                     .filter(|(_, slot)| !slot.is_duplicate);
-                (new.map(|(record, _)| record).collect(), Some(batch))
+                (new_records.map(|(record, _)| record).collect(), Some(batch))
             }
         };
 
         // Nothing is awaited before the batch is queued in the log, so its records get the offsets
         // that the dedup table predicted.
         let mut is_durable = false;
-        let appended = match new.is_empty() {
+        let outcome = match new_records.is_empty() {
             true => self
                 .check_may_confirm_append()
                 .map_err(|fault| AppendFailure::reroutable(fault, Vec::new())),
             false => self
-                .append_reporting_durability(new, origin, &mut is_durable)
+                .append_reporting_durability(new_records, origin, &mut is_durable)
                 .await
                 .map(drop),
         };
@@ -200,19 +202,21 @@ impl Partition {
         self.dedup.changed.notify_waiters();
         self.on_lease_table_changed();
 
-        if let Err(mut failure) = appended {
+        if let Err(mut failure) = outcome {
             // Reroute the duplicates too, so that the next owner checks them again.
-            if let Some(all) = all.filter(|_| failure.records.is_some()) {
-                failure.records = Some(all.to_records());
+            if let Some(whole_batch) = whole_batch.filter(|_| failure.records.is_some()) {
+                failure.records = Some(whole_batch.to_records());
             }
             return Err(failure);
         }
 
-        self.dedup.dropped.update(|sum| sum + repeats as u64);
+        self.dedup
+            .dropped
+            .update(|sum| sum + duplicate_count as u64);
         self.signals
             .flow
             .duplicates
-            .update(|sum| sum + repeats as u64);
+            .update(|sum| sum + duplicate_count as u64);
         Ok(AppendedOffsets::Each(slots))
     }
 
@@ -221,15 +225,15 @@ impl Partition {
         self: &Rc<Self>,
         batch: &Batch,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
-        let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
-        let until = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
+        let reroutable = |fault| AppendFailure::reroutable(fault, batch.to_records());
+        let deadline = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
 
         loop {
             let changed = self.dedup.changed.notified();
-            self.check_append_allowed().map_err(elsewhere)?;
+            self.check_append_allowed().map_err(reroutable)?;
             if let Some(reason) = self.log.failed() {
                 self.signals.reconcile_queue.add(self.key());
-                return Err(elsewhere(faults::log_open_failed(&self.label(), &reason)));
+                return Err(reroutable(faults::log_open_failed(&self.label(), &reason)));
             }
 
             let rule = self.dedup_rule();
@@ -237,22 +241,22 @@ impl Partition {
                 .iter()
                 .map(|record| id_of(record, rule.scope))
                 .collect();
-            let oldest = ids
+            let oldest_accepted = ids
                 .iter()
                 .flatten()
                 .map(|id| id.accepted)
                 .min()
                 .unwrap_or_default();
-            let since = DedupTable::window_start(oldest, self.window_ms());
+            let window_start = DedupTable::window_start(oldest_accepted, self.window_ms());
 
-            let left_ms = until.since(narad_base::clock::mono_ms());
-            if !self.knows_ids(rule, since) {
-                self.load_ids(since);
+            let left_ms = deadline.since(narad_base::clock::mono_ms());
+            if !self.knows_ids(rule, window_start) {
+                self.load_ids(window_start);
                 if rule.is_until_done && self.dedup.is_too_large.get() {
                     return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
                 }
                 if left_ms == 0 {
-                    return Err(elsewhere(faults::log_still_opening(&self.label())));
+                    return Err(reroutable(faults::log_still_opening(&self.label())));
                 }
                 select(pin!(changed), pin!(sleep_ms(left_ms))).await;
                 continue;
@@ -260,16 +264,19 @@ impl Partition {
 
             let admitted = match rule.is_until_done {
                 true => self.dedup_against_unfinished(&ids),
-                false => self.try_admit(&ids, oldest, since),
+                false => self.try_admit(&ids, oldest_accepted, window_start),
             };
             match admitted {
                 Ok(admitted) => return Ok(admitted),
+                // The original of a duplicate is being written, and that may still fail.
                 Err(AdmitError::Writing) => changed.await,
+                // Only the previous owner knows whether an original is finished, so wait for its
+                // handover.
                 Err(AdmitError::Uncertain) if left_ms > 0 => {
                     sleep_ms(LEASE_HANDOVER_RETRY_MS).await
                 }
                 Err(AdmitError::Uncertain) => {
-                    return Err(elsewhere(faults::awaiting_handover(&self.label())));
+                    return Err(reroutable(faults::awaiting_handover(&self.label())));
                 }
                 Err(AdmitError::NoRoom) => {
                     return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
@@ -288,10 +295,11 @@ impl Partition {
                 .is_some_and(|table| has_tried || table.has_all_ids_since(since))
     }
 
+    /// Checks a batch's ids against the dedup window, and expires some old ids on the way.
     fn try_admit(
         &self,
         ids: &[Option<TimestampedIdHash>],
-        oldest: WallMs,
+        oldest_accepted: WallMs,
         since: WallMs,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         let clock = self.ctx.clock.time_for_lease_table();
@@ -300,18 +308,19 @@ impl Partition {
 
         let mut table = self.dedup.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
-        let is_exact = table.has_all_ids_since(since);
+        let has_all_ids = table.has_all_ids_since(since);
         let admitted = table.deduplicate_batch(ids, self.log.next(), window_ms, has_room);
 
-        if admitted.is_ok() && !is_exact {
+        if admitted.is_ok() && !has_all_ids {
             self.ctx
                 .metrics
                 .unchecked_ids
                 .inc_by(ids.iter().flatten().count() as u64);
         }
 
-        table.pause_expiry_if_late(oldest, clock.wall);
+        table.pause_expiry_if_late(oldest_accepted, clock.wall);
         if clock.is_trusted {
+            // Expiring up to twice as many ids as the batch adds lets the table shrink.
             table.expire_old_ids(clock.wall, window_ms, !has_room, 2 * ids.len());
         }
         admitted
@@ -363,13 +372,13 @@ impl Partition {
             // Wait for appends in flight, so that their ids can be read from the log.
             loop {
                 let changed = partition.dedup.changed.notified();
-                if partition
+                let is_idle = partition
                     .dedup
                     .table
                     .borrow()
                     .as_ref()
-                    .is_none_or(DedupTable::has_no_pending_append)
-                {
+                    .is_none_or(DedupTable::has_no_pending_append);
+                if is_idle {
                     break;
                 }
                 changed.await;
@@ -377,11 +386,11 @@ impl Partition {
 
             partition.dedup.table.take();
             partition.dedup.rule.set(partition.dedup_rule());
-            let read = match partition.dedup.rule.get().is_until_done {
+            let loaded_table = match partition.dedup.rule.get().is_until_done {
                 true => partition.load_unfinished_dedup_ids().await,
                 false => partition.read_ids(since).await,
             };
-            match read {
+            match loaded_table {
                 Ok(table) => {
                     partition.dedup.table.replace(table);
                 }
@@ -401,41 +410,45 @@ impl Partition {
     /// meanwhile.
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
-        let stored = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
+        let stored_since = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
         let mut table = DedupTable::new(since);
-        let runs = self.log.with_ids(stored);
-        let mut at = match runs.is_empty() {
-            true => return Ok(Some(table)),
-            false => self.log.stored_since(stored).await.unwrap_or_default(),
-        };
+        let runs = self.log.with_ids(stored_since);
+        if runs.is_empty() {
+            return Ok(Some(table));
+        }
+        let mut next_offset = self
+            .log
+            .stored_since(stored_since)
+            .await
+            .unwrap_or_default();
 
         let rule = self.dedup.rule.get();
         for run in runs {
-            at = at.max(run.from);
-            while at < run.to.min(self.log.hwm()) {
+            next_offset = next_offset.max(run.from);
+            while next_offset < run.to.min(self.log.hwm()) {
                 if !self.may_consume() {
                     return Ok(None);
                 }
 
                 let read = self
-                    .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .read_for_delivery(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                     .await;
-                let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
+                let batch =
+                    read.inspect_err(|error| self.record_read_failure(next_offset, error))?;
                 for (offset, record) in &batch.records {
-                    id_of(record.get(), rule.scope)
-                        .filter(|id| !rule.forgets(*offset, id.accepted))
-                        .into_iter()
-                        .for_each(|id| table.insert_from_log(id, *offset));
+                    if let Some(id) = id_of(record.get(), rule.scope)
+                        && !rule.forgets(*offset, id.accepted)
+                    {
+                        table.insert_from_log(id, *offset);
+                    }
                 }
-                at = batch.next.max(at.plus(1));
+                next_offset = batch.next.max(next_offset.plus(1));
 
-                if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
-                    table.expire_old_ids(
-                        self.ctx.clock.mono_and_trusted_wall().1,
-                        self.window_ms(),
-                        true,
-                        2 * LOG_SCAN_BATCH_RECORDS,
-                    );
+                let is_memory_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
+                if is_memory_short {
+                    let (_, now) = self.ctx.clock.mono_and_trusted_wall();
+                    let max_ids = 2 * LOG_SCAN_BATCH_RECORDS;
+                    table.expire_old_ids(now, self.window_ms(), is_memory_short, max_ids);
                 }
 
                 self.dedup.loading.set(Some(table.memory_bytes()));
@@ -444,9 +457,9 @@ impl Partition {
             }
         }
 
-        let is_whole = table.has_all_ids_since(since);
-        self.dedup.gave_up.set((!is_whole).then_some(since));
-        if !is_whole {
+        let has_all_ids = table.has_all_ids_since(since);
+        self.dedup.gave_up.set((!has_all_ids).then_some(since));
+        if !has_all_ids {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
         }
         Ok(Some(table))

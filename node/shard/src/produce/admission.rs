@@ -67,6 +67,7 @@ impl RecordValidator {
         records: ProduceRecords,
     ) -> ValidatedRecords {
         let (batch, indexes) = match records {
+            // Usually the whole batch is valid, and no record has to be decoded.
             ProduceRecords::Encoded(batch) if self.passes_whole(&call.topic, &batch) => {
                 (batch, None)
             }
@@ -74,19 +75,22 @@ impl RecordValidator {
                 let records = records.into_vec();
                 let mut indexes = Vec::new();
                 let count = records.len();
-                let passed = records
-                    .into_iter()
-                    .enumerate()
-                    .filter_map(|(index, record)| {
-                        let checked = self
-                            .validate_record(&call, record)
-                            .inspect(|_| indexes.push(index));
-                        checked
-                            .map_err(|fault| call.refuse_record(index, fault))
-                            .ok()
-                    });
-                let batch = Batch::from(passed.collect::<Vec<_>>());
-                (batch, Some(indexes).filter(|passed| passed.len() < count))
+                let keep_if_valid = |(index, record)| match self.validate_record(&call, record) {
+                    Ok(record) => {
+                        indexes.push(index);
+                        Some(record)
+                    }
+                    Err(fault) => {
+                        call.refuse_record(index, fault);
+                        None
+                    }
+                };
+                let records = records.into_iter().enumerate();
+                let valid_records: Vec<_> = records.filter_map(keep_if_valid).collect();
+
+                // The original positions are needed only if a record was left out.
+                let has_gaps = indexes.len() < count;
+                (Batch::from(valid_records), has_gaps.then_some(indexes))
             }
         };
 
@@ -117,14 +121,16 @@ impl RecordValidator {
     ) -> Result<Record, WireFault> {
         let topic = &call.topic;
         let now = self.now;
-        let size = topic
+        let size_bytes = topic
             .record_size_for_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len());
-        let limit = topic.settings.max_record_bytes as usize;
-        if size > limit {
-            return Err(faults::too_large("bytes of a record", size, limit).hint(
-                "split it, or keep it elsewhere and send its name; narad topic alter \
+        let limit_bytes = topic.settings.max_record_bytes as usize;
+        if size_bytes > limit_bytes {
+            return Err(
+                faults::too_large("bytes of a record", size_bytes, limit_bytes).hint(
+                    "split it, or keep it elsewhere and send its name; narad topic alter \
              --max-record-bytes raises a topic's limit, up to 1MiB",
-            ));
+                ),
+            );
         }
 
         if !timestamps::is_valid_record_time(record.time, &topic.settings, now) {
@@ -135,11 +141,10 @@ impl RecordValidator {
             ));
         }
 
-        match self
-            .extras
-            .as_ref()
-            .filter(|_| !record.extras.as_ref().is_empty())
-        {
+        if record.extras.as_ref().is_empty() {
+            return Ok(record);
+        }
+        match &self.extras {
             None => Ok(record),
             Some(Err(fault)) => Err(WireFault::clone(fault)),
             Some(Ok(clock)) => extras::validate_and_resolve_extras(

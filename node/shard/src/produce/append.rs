@@ -22,13 +22,9 @@ pub(super) async fn append_to_local_partition(
             records,
             answer,
         };
-        let asked = Box::pin(
-            shard
-                .shard_handle(shard.ctx.shard_index_for_partition(key))
-                .send_and_await_reply(request),
-        )
-        .await;
-        return asked
+        let owning_shard = shard.shard_handle(shard.ctx.shard_index_for_partition(key));
+        let reply = Box::pin(owning_shard.send_and_await_reply(request)).await;
+        return reply
             .unwrap_or_else(|_| Err(AppendFailure::not_reroutable(faults::shutting_down())));
     }
 
@@ -65,6 +61,7 @@ pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardA
                 Ok(partition) if partition.copy.epoch == epoch => {
                     partition.append_from_ingress_wal(wal, records).await
                 }
+                // The sender has named another epoch than the one that is open here.
                 Ok(_) => Err(faults::not_owner(&shard.applied_metadata(), key)),
                 Err(fault) => Err(fault),
             });

@@ -104,14 +104,15 @@ impl IngressWalDispatcher {
 
     /// Sends the WAL's records to their partitions' owners until the task is cancelled.
     pub(crate) async fn run(self: Rc<Self>, shard: Rc<Shard>) {
-        let mut applied = shard.ctx.applied_metadata();
-        let mut machine = WalDispatchMachine::new(applied.clone());
+        let mut last_state = shard.ctx.applied_metadata();
+        let mut machine = WalDispatchMachine::new(last_state.clone());
 
         loop {
-            let woken = self.wake.notified();
+            let wakeup = self.wake.notified();
             let state = shard.ctx.applied_metadata();
-            if !Arc::ptr_eq(&state, &applied) {
-                applied = state.clone();
+            if !Arc::ptr_eq(&state, &last_state) {
+                last_state = state.clone();
+                // New metadata goes first, so that the waiting inputs are judged by it.
                 self.inputs
                     .borrow_mut()
                     .push_front(DispatchInput::Applied(state));
@@ -129,12 +130,12 @@ impl IngressWalDispatcher {
 
             self.waiting_for_dead
                 .replace(machine.records_waiting_for_dead_owners());
-            let pause = machine
-                .next_wake()
-                .map_or(WAL_DISPATCH_IDLE_MS, |at| at.since(mono_ms()).max(1));
+            let pause_ms = machine.next_wake().map_or(WAL_DISPATCH_IDLE_MS, |wake_at| {
+                wake_at.since(mono_ms()).max(1)
+            });
             futures::select_biased! {
-                () = Box::pin(woken).fuse() => {}
-                () = Box::pin(glommio::timer::sleep(Duration::from_millis(pause))).fuse() => {}
+                () = Box::pin(wakeup).fuse() => {}
+                () = Box::pin(glommio::timer::sleep(Duration::from_millis(pause_ms))).fuse() => {}
             }
         }
     }
@@ -176,6 +177,8 @@ impl IngressWalDispatcher {
         self.wake.notify_one();
     }
 
+    /// Carries out one effect of the dispatch machine. I/O runs in a task, whose result becomes an
+    /// input.
     fn perform(self: &Rc<Self>, shard: &Rc<Shard>, effect: DispatchEffect) {
         match effect {
             DispatchEffect::Read { from, max } => {
@@ -222,6 +225,8 @@ impl IngressWalDispatcher {
                 let shard = shard.clone();
                 task::spawn("a barrier of the dispatcher", async move {
                     let confirmed = shard.ctx.raft_read_barrier().await.is_ok();
+                    // The machine must have the metadata from after the barrier before it hears of
+                    // the barrier.
                     dispatcher.push(DispatchInput::Applied(shard.ctx.applied_metadata()));
                     dispatcher.answer(DispatchInput::Barrier { confirmed });
                 });
@@ -245,18 +250,19 @@ impl IngressWalDispatcher {
         }
     }
 
+    /// Reads the WAL's next entries. Their records go to the cache, and the machine gets summaries.
     async fn read(&self, from: WalSeq, max: usize) -> DispatchInput {
         let read = self.wal.read(from, max, WAL_DISPATCH_READ_BYTES).await;
-        let found = match read {
-            Ok(found) => found,
+        let wal_entries = match read {
+            Ok(wal_entries) => wal_entries,
             Err(error) => {
                 tracing::error!(%error, "the ingress WAL cannot be read; tried again");
                 return DispatchInput::ReadFailed;
             }
         };
 
-        let exhausted = found.is_empty();
-        let entries = found
+        let exhausted = wal_entries.is_empty();
+        let entries = wal_entries
             .into_iter()
             .map(|(seq, entry)| {
                 let record = Arc::new(entry.record);
@@ -282,12 +288,12 @@ impl IngressWalDispatcher {
         &self,
         seqs: &[WalSeq],
     ) -> Result<Vec<(WalSeq, Arc<Record>)>, narad_storage::StorageError> {
-        let mut found: BTreeMap<WalSeq, Arc<Record>> = BTreeMap::new();
+        let mut records: BTreeMap<WalSeq, Arc<Record>> = BTreeMap::new();
         {
             let window = self.window.borrow();
             for seq in seqs {
                 if let Some(record) = window.records.get(seq) {
-                    found.insert(*seq, record.clone());
+                    records.insert(*seq, record.clone());
                 }
             }
         }
@@ -296,26 +302,27 @@ impl IngressWalDispatcher {
             return Ok(Vec::new());
         };
 
-        let wanted = |seq: &WalSeq| seqs.binary_search(seq).is_ok();
-        let mut missing = seqs.iter().copied().find(|seq| !found.contains_key(seq));
-        while let Some(from) = missing {
+        // Read what the cache lacks, each time from the first record that is still missing.
+        let is_wanted = |seq: &WalSeq| seqs.binary_search(seq).is_ok();
+        let mut first_missing = seqs.iter().copied().find(|seq| !records.contains_key(seq));
+        while let Some(from) = first_missing {
             let count = usize::try_from(last.0 - from.0 + 1).unwrap_or(usize::MAX);
             let count = count.min(narad_core::dispatch::RECORDS_PER_WAL_READ);
             let read = self.wal.read(from, count, WAL_DISPATCH_READ_BYTES).await?;
-            let reached = read.last().map_or(last, |(seq, _)| *seq);
+            let last_read = read.last().map_or(last, |(seq, _)| *seq);
             for (seq, entry) in read {
-                if wanted(&seq) {
-                    found.entry(seq).or_insert_with(|| Arc::new(entry.record));
+                if is_wanted(&seq) {
+                    records.entry(seq).or_insert_with(|| Arc::new(entry.record));
                 }
             }
 
-            missing = seqs
+            first_missing = seqs
                 .iter()
                 .copied()
-                .find(|seq| *seq > reached && !found.contains_key(seq));
+                .find(|seq| *seq > last_read && !records.contains_key(seq));
         }
 
-        Ok(found.into_iter().collect())
+        Ok(records.into_iter().collect())
     }
 
     /// Appends the records of a dead owner's partition to the shard's own WAL, under another

@@ -38,16 +38,17 @@ impl Shard {
         Box::pin(self.propose_extras()).await
     }
 
+    /// Has Raft allow headers, delays and dedup ids in records, unless they are allowed already.
     async fn propose_extras(&self) -> Result<(), WireFault> {
-        let _alone = self.produce.allowing_extras.lock().await;
-        let require =
+        let _proposal_guard = self.produce.allowing_extras.lock().await;
+        let require_feature =
             || require_cluster_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
 
         if self.ctx.applied_metadata().allows_extras {
             return Ok(());
         }
 
-        require().await?;
+        require_feature().await?;
         let (_, reply) = self
             .ctx
             .propose_metadata_command(Command::AllowExtras)
@@ -61,7 +62,8 @@ impl Shard {
                     .hint("try again; narad cluster members shows who is away")
             })?;
 
-        require().await?;
+        // An older node may have joined meanwhile, and this check names that cause.
+        require_feature().await?;
         refusal::applied_index_or_fault(reply)?;
         tracing::info!(
             "records may have headers and delays from now on; releases before 0.6.0 cannot join any more"
@@ -99,20 +101,21 @@ impl Shard {
         let pool = self.pool.clone();
         let owner = owner.clone();
         task::spawn("asking about a limit of delayed records", async move {
-            let none = Batch::default();
-            let deadline = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
+            let empty_batch = Batch::default();
+            let timeout = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
             let recheck = async || {
                 // An owner before release 0.13.0 refuses an empty relay. Its mark then lasts until
                 // it expires.
-                let asked = peers::relay_records_to_owner(&pool, &owner, key, &none, deadline);
-                if let Ok((_, false)) = asked.await {
+                let response =
+                    peers::relay_records_to_owner(&pool, &owner, key, &empty_batch, timeout);
+                if let Ok((_, false)) = response.await {
                     ctx.full_of_delays.set_limit_reached(key, None);
                 }
 
                 let state = ctx.applied_metadata();
                 state
                     .assignment(key)
-                    .is_some_and(|now| now.owner == owner.id)
+                    .is_some_and(|assignment| assignment.owner == owner.id)
             };
 
             ctx.full_of_delays.watch(key, recheck).await;
@@ -163,10 +166,12 @@ pub(super) fn validate_and_resolve_extras(
             fields.delay_ms = 0;
             // Keep the original acceptance time. Salvaged records arrive together, so with a new
             // time, validly reused ids would look like duplicates.
-            let earlier = fields
+            let originally_accepted = fields
                 .accepted
-                .filter(|at| sender == Sender::Forwarder && *at < clock.wall);
-            fields.accepted = fields.dedup_id.map(|_| earlier.unwrap_or(clock.wall));
+                .filter(|accepted| sender == Sender::Forwarder && *accepted < clock.wall);
+            fields.accepted = fields
+                .dedup_id
+                .map(|_| originally_accepted.unwrap_or(clock.wall));
         });
     }
 

@@ -25,7 +25,7 @@ async fn undelivered(
     until: MonoMs,
 ) -> Result<u64, StorageError> {
     let end = wal.end();
-    let mut records = 0;
+    let mut undelivered_count = 0;
 
     while *from < end {
         let entries = wal
@@ -36,18 +36,18 @@ async fn undelivered(
             .map_or(end, |(seq, _)| WalSeq(seq.0 + 1))
             .min(end);
 
-        let ours = entries
+        let wanted_entries = entries
             .into_iter()
             .filter(|(seq, entry)| wanted(entry) && *seq < end);
-        for seq in ours.map(|(seq, _)| seq).collect::<Vec<_>>() {
+        for seq in wanted_entries.map(|(seq, _)| seq).collect::<Vec<_>>() {
             while !wal.is_done(seq) && mono_ms() < until {
                 sleep_ms(WAL_DRAIN_POLL_MS).await;
             }
-            records += u64::from(!wal.is_done(seq));
+            undelivered_count += u64::from(!wal.is_done(seq));
         }
     }
 
-    Ok(records)
+    Ok(undelivered_count)
 }
 
 impl Shard {
@@ -76,26 +76,26 @@ impl Shard {
         partition: Option<PartitionIndex>,
         age_ms: u64,
     ) -> bool {
-        let latest = self
+        let last_accepted = self
             .produce
             .accepted
             .borrow()
             .get(&topic)
-            .and_then(|all| match partition {
-                Some(index) => *all.get(index.0 as usize)?,
-                None => all
+            .and_then(|per_partition| match partition {
+                Some(index) => *per_partition.get(index.0 as usize)?,
+                None => per_partition
                     .iter()
                     .flatten()
                     .copied()
-                    .max_by_key(|(seq, at)| (*at, *seq)),
+                    .max_by_key(|(seq, accepted_at)| (*accepted_at, *seq)),
             });
 
-        while latest
-            .is_some_and(|(seq, at)| mono_ms().since(at) < age_ms && !self.wal().is_done(seq))
-        {
+        while last_accepted.is_some_and(|(seq, accepted_at)| {
+            mono_ms().since(accepted_at) < age_ms && !self.wal().is_done(seq)
+        }) {
             sleep_ms(1).await;
         }
-        latest.is_none_or(|(seq, _)| self.wal().is_done(seq))
+        last_accepted.is_none_or(|(seq, _)| self.wal().is_done(seq))
     }
 
     /// The number of the topic's records in this shard's ingress WALs, or of those with dedup ids
@@ -106,26 +106,29 @@ impl Shard {
         ids_in: Option<PartitionIndex>,
         wait: bool,
     ) -> Result<u64, WireFault> {
-        let wanted = |entry: &WalEntry| {
+        let is_wanted = |entry: &WalEntry| {
             let has_id = || entry.record.extras.as_ref().has_dedup_id();
             entry.topic == topic && ids_in.is_none_or(|home| entry.partition == home && has_id())
         };
 
-        let until = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
+        let deadline = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
         let wals = self.dispatchers.active_dispatchers();
         let mut cursors: Vec<_> = wals
             .iter()
             .map(|dispatcher| (&dispatcher.wal, WalSeq(1)))
             .collect();
 
-        let mut records = 0;
+        let mut total = 0;
+        // A reroute can move a record to the end of a WAL that was scanned already, so zero counts
+        // only after a round without one.
         loop {
-            let reroutes = self.dispatchers.reroute_count();
+            let reroutes_before = self.dispatchers.reroute_count();
             for (wal, from) in &mut cursors {
-                let left = undelivered(wal, wanted, from, until).await;
-                records += left.map_err(|error| faults::wal_recovering(&error.to_string()))?;
+                let undelivered_count = undelivered(wal, is_wanted, from, deadline).await;
+                total += undelivered_count
+                    .map_err(|error| faults::wal_recovering(&error.to_string()))?;
             }
-            if records > 0 || reroutes == self.dispatchers.reroute_count() {
+            if total > 0 || reroutes_before == self.dispatchers.reroute_count() {
                 break;
             }
         }
@@ -133,11 +136,11 @@ impl Shard {
         // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another
         // partition. Records with dedup ids take no other.
         for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
-            let _guard = dispatcher.delete_lock.lock().await;
+            let _delete_guard = dispatcher.delete_lock.lock().await;
             let saved = dispatcher.wal.checkpoint().await;
             saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;
         }
 
-        Ok(records)
+        Ok(total)
     }
 }

@@ -113,18 +113,20 @@ impl<'a> LogFrameBuilder<'a> {
         has_ids: bool,
     ) {
         let fits = |draft: &Draft<'_>| {
-            let is_shared = draft.bytes < FRAME_MERGE_LIMIT_BYTES && !draft.has_ids && !has_ids;
-            (is_shared || draft.callers.ends_with(call))
+            let may_share = draft.bytes < FRAME_MERGE_LIMIT_BYTES && !draft.has_ids && !has_ids;
+            (may_share || draft.callers.ends_with(call))
                 && draft.bytes + record.bytes() <= APPEND_SPLIT_BYTES
                 && draft.records.len() < BATCH_MAX_RECORDS
         };
 
-        let open = self.open.entry(partition).or_insert(self.drafts.len());
-        if !self.drafts.get(*open).is_some_and(fits) {
-            let before = self.drafts.get_mut(*open);
-            let before = before.filter(|draft| has_ids && draft.callers.ends_with(call));
-            let turn = before.map(|draft| draft.turn.get_or_insert_default().clone());
-            *open = self.drafts.len();
+        let open_index = self.open.entry(partition).or_insert(self.drafts.len());
+        if !self.drafts.get(*open_index).is_some_and(fits) {
+            // If a call with dedup ids spills into another frame, both frames share a lock, so that
+            // the later cannot overtake.
+            let previous = self.drafts.get_mut(*open_index);
+            let previous = previous.filter(|draft| has_ids && draft.callers.ends_with(call));
+            let turn = previous.map(|draft| draft.turn.get_or_insert_default().clone());
+            *open_index = self.drafts.len();
             self.drafts.push(Draft {
                 partition,
                 turn,
@@ -133,7 +135,7 @@ impl<'a> LogFrameBuilder<'a> {
             });
         }
 
-        let draft = &mut self.drafts[*open];
+        let draft = &mut self.drafts[*open_index];
         draft.callers.push(call, index);
         draft.bytes += record.bytes();
         draft.records.push(record);

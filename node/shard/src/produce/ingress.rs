@@ -65,15 +65,16 @@ impl Shard {
         self.look_for_failures();
 
         let state = self.ctx.applied_metadata();
-        let held = self
+        // Copies that are still on this disk, although their epoch or ownership has ended.
+        let held_copies = self
             .logs
             .copies
             .borrow()
             .keys()
             .filter(|copy| {
-                state
-                    .assignment(copy.key)
-                    .is_none_or(|a| a.epoch != copy.epoch || !self.node_owns_partition(a))
+                state.assignment(copy.key).is_none_or(|assignment| {
+                    assignment.epoch != copy.epoch || !self.node_owns_partition(assignment)
+                })
             })
             .count();
         ShardHeartbeatSummary {
@@ -83,17 +84,17 @@ impl Shard {
             lags: self
                 .all_open_partitions()
                 .iter()
-                .flat_map(|open| open.child_lags())
+                .flat_map(|partition| partition.child_lags())
                 .collect(),
             undispatched: self.dispatchers.undispatched_record_count()
                 + self.produce.wal_in_flight.get(),
             waiting_for: self.dispatchers.records_waiting_for_dead_owners(),
-            held_copies: u32::try_from(held).unwrap_or(u32::MAX),
+            held_copies: u32::try_from(held_copies).unwrap_or(u32::MAX),
             partition_bytes: self
                 .all_open_partitions()
                 .iter()
-                .inspect(|open| open.record_group_commit_metrics())
-                .map(|open| open.size())
+                .inspect(|partition| partition.record_group_commit_metrics())
+                .map(|partition| partition.size())
                 .collect(),
         }
     }
@@ -116,36 +117,37 @@ impl Shard {
             );
         }
 
-        let mut node = nodes.first().cloned();
+        let mut suggested_node = nodes.first().cloned();
         for member in &nodes {
-            let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
-            let sent = {
+            let timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+            let response = {
                 let request = peers::ForwardedProduce {
                     topic,
                     named,
                     records,
                     hops: hops + 1,
                 };
-                peers::forward_produce(&self.pool, member, request, deadline).await
+                peers::forward_produce(&self.pool, member, request, timeout).await
             };
 
-            match sent {
-                Ok(placed) if placed.len() == records.len() => return placed,
-                Ok(placed) => {
+            match response {
+                Ok(outcomes) if outcomes.len() == records.len() => return outcomes,
+                Ok(outcomes) => {
                     let fault = faults::internal(
                         "forwarding",
                         format!(
                             "{} for {} from {}",
-                            count_with_noun(placed.len(), "outcome", "outcomes"),
+                            count_with_noun(outcomes.len(), "outcome", "outcomes"),
                             count_with_noun(records.len(), "record", "records"),
                             member.id
                         ),
                     );
                     return refused(&fault, records.len());
                 }
+                // Nothing was stored, so the next node can be tried without a duplicate.
                 Err(error) if error_proves_nothing_stored(&error) => {
                     tracing::debug!(node = %member.id, %error, "another node takes the records");
-                    node = Some(member.clone());
+                    suggested_node = Some(member.clone());
                 }
                 Err(WireError::Fault(fault)) => return refused(&fault, records.len()),
                 Err(error) => {
@@ -155,7 +157,7 @@ impl Shard {
             }
         }
 
-        let fault = faults::node_draining(node.as_deref());
+        let fault = faults::node_draining(suggested_node.as_deref());
         refused(&fault, records.len())
     }
 
@@ -190,6 +192,7 @@ pub(super) async fn write_to_wal_or_forward(
     }
 }
 
+/// Stores entries in the ingress WAL. A node that is leaving forwards them to another instead.
 async fn accept_part(
     shard: &Rc<Shard>,
     topic: &Topic,
@@ -214,8 +217,8 @@ async fn accept_part(
 
     let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
     let outcome = match shard.put_into_wal(entries).await {
-        Ok(first) => {
-            shard.record_last_wal_entries(topic.id, first, &partitions);
+        Ok(first_seq) => {
+            shard.record_last_wal_entries(topic.id, first_seq, &partitions);
             ProducedRecordOutcome::Accepted
         }
         Err(error) => ProducedRecordOutcome::Refused(

@@ -99,18 +99,18 @@ pub(super) async fn produce_to_ordered_topic(
     let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
     // After a retryable refusal, later records with the same key are refused too, to keep their
     // order.
-    let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
+    let mut blocked_keys: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
     for (index, record) in records.into_iter().enumerate() {
         let key_hash = record.key.as_deref().map(routing::stable_hash);
-        match put_off
-            .get(&key_hash)
-            .cloned()
-            .map_or_else(|| admit(record), Err)
-        {
+        let admission = match blocked_keys.get(&key_hash) {
+            Some(fault) => Err(fault.clone()),
+            None => admit(record),
+        };
+        match admission {
             Ok((key, record)) => groups.entry(key).or_default().push((index, record)),
             Err(fault) => {
                 if !matches!(fault.code, ErrorCode::Invalid | ErrorCode::TooLarge) {
-                    put_off.entry(key_hash).or_insert_with(|| WireFault {
+                    blocked_keys.entry(key_hash).or_insert_with(|| WireFault {
                         message: format!(
                             "an earlier record of its key is not stored: {}",
                             fault.message
@@ -123,21 +123,24 @@ pub(super) async fn produce_to_ordered_topic(
         }
     }
 
+    // Partitions are written concurrently, but each one's parts in order. After a part has failed,
+    // the later ones are refused unsent.
     let stores = groups.into_iter().map(async |(key, items)| {
         let mut failure = None;
         for part in split_by_size(items, |(_, record)| record.bytes()) {
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
-            let placed = match failure.clone() {
+            let outcomes = match failure.clone() {
                 Some(failure) => vec![failure; records.len()],
                 None => store(shard, topic, key, records, options.hops).await,
             };
 
-            failure = placed
+            failure = outcomes
                 .iter()
                 .find(|outcome| matches!(outcome, ProducedRecordOutcome::Refused(_)))
                 .cloned();
-            std::iter::zip(indexes, placed)
-                .for_each(|(index, outcome)| call.set_record_outcome(index, outcome));
+            for (index, outcome) in std::iter::zip(indexes, outcomes) {
+                call.set_record_outcome(index, outcome);
+            }
         }
     });
 
@@ -152,14 +155,14 @@ async fn store(
     mut records: Vec<Record>,
     hops: u8,
 ) -> Vec<ProducedRecordOutcome> {
-    let until = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
+    let deadline = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
     let mut meta = shard.ctx.meta.clone();
 
     loop {
         let state = meta.borrow_and_update().clone();
         let owner = state
             .assignment(key)
-            .and_then(|now| state.members.get(&now.owner));
+            .and_then(|assignment| state.members.get(&assignment.owner));
         let attempt = match owner {
             None => refused(faults::partition_topic_deleted(key), records.len()),
             Some(owner) if owner.id == shard.ctx.id => append(shard, key, records).await,
@@ -177,14 +180,14 @@ async fn store(
         };
 
         match attempt {
-            Attempt::Over(placed) => return placed,
-            Attempt::Again(left, fault)
-                if mono_ms() >= until
+            Attempt::Over(outcomes) => return outcomes,
+            Attempt::Again(unstored_records, fault)
+                if mono_ms() >= deadline
                     || shard.ctx.closing.load(std::sync::atomic::Ordering::Relaxed) =>
             {
-                return vec![ProducedRecordOutcome::Refused(fault.into()); left.len()];
+                return vec![ProducedRecordOutcome::Refused(fault.into()); unstored_records.len()];
             }
-            Attempt::Again(left, _) => records = left,
+            Attempt::Again(unstored_records, _) => records = unstored_records,
         }
 
         select(
@@ -213,6 +216,7 @@ async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> A
     }
 }
 
+/// Forwards records to their partition's owner. They are tried again only if none was stored.
 async fn forward(
     shard: &Shard,
     topic: &Topic,
@@ -226,18 +230,21 @@ async fn forward(
         records: &records,
         hops: FORWARDED_HOPS,
     };
-    let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    let timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
 
-    let has_moved = |outcome: &ProducedRecordOutcome| matches!(outcome, ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
-    match peers::forward_produce(&shard.pool, owner, request, deadline).await {
-        Ok(placed) if placed.len() != records.len() => refused(
+    let has_moved = |outcome: &ProducedRecordOutcome| match outcome {
+        ProducedRecordOutcome::Refused(fault) => fault.code == ErrorCode::NotOwner,
+        ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => false,
+    };
+    match peers::forward_produce(&shard.pool, owner, request, timeout).await {
+        Ok(outcomes) if outcomes.len() != records.len() => refused(
             faults::internal("forwarding", "not one outcome a record"),
             records.len(),
         ),
-        Ok(placed) if placed.iter().all(has_moved) => {
+        Ok(outcomes) if outcomes.iter().all(has_moved) => {
             Attempt::Again(records, faults::log_still_opening(&shard.ctx.label(key)))
         }
-        Ok(placed) => Attempt::Over(placed),
+        Ok(outcomes) => Attempt::Over(outcomes),
         Err(error) if error_proves_nothing_stored(&error) => {
             Attempt::Again(records, error.into_fault())
         }

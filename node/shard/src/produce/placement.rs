@@ -42,34 +42,38 @@ pub async fn validate_and_store_records(
         .resolve_topic(&request.topic, request.options.named)
         .await?;
     check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.options)?;
-    let checks = RecordValidator::for_request(shard, &request).await;
+    let validator = RecordValidator::for_request(shard, &request).await;
 
-    let id = topic.id;
+    let topic_id = topic.id;
     let count = request.sizes.len();
-    let metered = ProduceCallMetrics {
+    let metrics = ProduceCallMetrics {
         shard: shard.clone(),
         began,
         sizes: request.sizes,
         _reservation: reservation,
     };
-    let (call, outcomes) = PendingProduce::begin(topic, request.options, count, Some(metered));
+    let (call, outcomes) = PendingProduce::begin(topic, request.options, count, Some(metrics));
 
     if call.topic.settings.ordered {
         let work = ordered::produce_to_ordered_topic(
             shard.clone(),
             call,
             request.records.into_vec(),
-            checks,
+            validator,
         );
         task::spawn_unboxed("an ordered produce", work);
-    } else if let Some(step) = steps(shard, id).add_call(
-        checks.filter_valid_records(call, request.records),
-        request.scatters,
-    ) {
-        let shard = shard.clone();
-        task::spawn_unboxed("a step of produces", async move {
-            place(&shard, id, step.await, &[]);
-        });
+    } else {
+        // The calls of a step are placed together, so that they can share frames.
+        let step = steps(shard, topic_id).add_call(
+            validator.filter_valid_records(call, request.records),
+            request.scatters,
+        );
+        if let Some(step) = step {
+            let shard = shard.clone();
+            task::spawn_unboxed("a step of produces", async move {
+                place(&shard, topic_id, step.await, &[]);
+            });
+        }
     }
 
     Ok(outcomes.await)
@@ -116,23 +120,25 @@ fn place(
     closed: &[PartitionIndex],
 ) {
     let state = shard.applied_metadata();
-    let is_alone = calls.len() == 1;
+    let is_only_call = calls.len() == 1;
     let mut frames = LogFrameBuilder::default();
     let mut routes = Vec::new();
 
-    for admitted in &mut calls {
-        routing::route_records_to_partitions(shard, &state, admitted, closed, &mut routes);
+    for validated in &mut calls {
+        routing::route_records_to_partitions(shard, &state, validated, closed, &mut routes);
         let ValidatedRecords {
             call,
             batch,
             indexes,
-        } = admitted;
+        } = validated;
 
+        // A batch that goes whole to one partition becomes a frame without a copy, unless it is
+        // small and may share a frame with other calls.
         if let [
             first @ Some(RecordDestination::Append(partition)),
             rest @ ..,
         ] = &routes[..]
-            && (is_alone || batch.bytes() >= FRAME_MERGE_LIMIT_BYTES)
+            && (is_only_call || batch.bytes() >= FRAME_MERGE_LIMIT_BYTES)
             && batch.bytes() <= APPEND_SPLIT_BYTES
             && indexes.is_none()
             && rest.iter().all(|route| route == first)
@@ -141,7 +147,7 @@ fn place(
             continue;
         }
 
-        let mut for_wal = Vec::new();
+        let mut wal_entries = Vec::new();
         for (nth, (record, route)) in batch.iter().zip(&routes).enumerate() {
             let index = indexes.as_ref().map_or(nth, |indexes| indexes[nth]);
             match *route {
@@ -149,16 +155,13 @@ fn place(
                     frames.add_record(partition, call, index, record, batch.has_ids())
                 }
                 Some(RecordDestination::Wal { partition, pinned }) => {
-                    let record = record.to_record();
-                    for_wal.push((
-                        index,
-                        WalEntry {
-                            topic,
-                            partition,
-                            pinned,
-                            record,
-                        },
-                    ));
+                    let entry = WalEntry {
+                        topic,
+                        partition,
+                        pinned,
+                        record: record.to_record(),
+                    };
+                    wal_entries.push((index, entry));
                 }
                 // Routing has refused the record.
                 Some(RecordDestination::UnknownPartition { .. }) | None => {}
@@ -166,12 +169,12 @@ fn place(
         }
 
         if batch.has_ids() {
-            for_wal = relay::relay_dedup_records(shard, call, for_wal);
+            wal_entries = relay::relay_dedup_records(shard, call, wal_entries);
         }
-        if !for_wal.is_empty() {
+        if !wal_entries.is_empty() {
             task::spawn_unboxed(
                 "accepting records",
-                ingress::write_to_wal_or_forward(shard.clone(), call.clone(), for_wal),
+                ingress::write_to_wal_or_forward(shard.clone(), call.clone(), wal_entries),
             );
         }
     }
@@ -195,6 +198,7 @@ async fn push(
     let callers = frame.callers;
     let key = PartitionKey { topic, partition };
 
+    // Frames that must keep their order share this lock.
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
     let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch));
     match steps(&shard, key.topic).track_in_flight(append).await {
@@ -206,6 +210,7 @@ async fn push(
                 );
             }
         }
+        // The records may be stored or cannot go elsewhere, so their callers get the fault.
         Err(AppendFailure {
             fault,
             records: None,
@@ -214,6 +219,7 @@ async fn push(
                 call.set_record_outcome(index, ProducedRecordOutcome::Refused(fault.clone()));
             }
         }
+        // The records came back, so they are routed again, around this partition.
         Err(AppendFailure {
             fault,
             records: Some(records),

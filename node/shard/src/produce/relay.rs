@@ -52,9 +52,12 @@ pub(super) fn relay_dedup_records(
     }
 
     let mut groups = BTreeMap::<_, Entries>::new();
-    let mut left = Vec::new();
-    for entry in entries {
-        groups.entry(entry.1.partition).or_default().push(entry);
+    let mut wal_entries = Vec::new();
+    for (index, entry) in entries {
+        groups
+            .entry(entry.partition)
+            .or_default()
+            .push((index, entry));
     }
 
     for (partition, group) in groups {
@@ -64,11 +67,11 @@ pub(super) fn relay_dedup_records(
         };
         match group.iter().any(has_id) && shard.prompt_owner(key).is_some() {
             true => task::spawn_unboxed("a relay", relay(shard.clone(), call.clone(), key, group)),
-            false => left.extend(group),
+            false => wal_entries.extend(group),
         }
     }
 
-    left
+    wal_entries
 }
 
 fn has_id((_, entry): &(usize, WalEntry)) -> bool {
@@ -88,24 +91,29 @@ fn split_by_ids(entries: Entries) -> impl Iterator<Item = Entries> {
         .flat_map(|run| split_by_size(run, |(_, entry)| entry.record.bytes()))
 }
 
+/// Stores one partition's entries in order: those with dedup ids at the owner, the others through
+/// the WAL. Once a part falls back to the WAL, all later ones follow it.
 async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, entries: Entries) {
+    // Earlier records in the WAL get a moment to arrive, so that these do not overtake them.
     shard
         .wait_for_wal_dispatch(key.topic, Some(key.partition), WAL_DRAIN_BEFORE_RELAY_MS)
         .await;
 
     let mut parts = split_by_ids(entries).peekable();
-    let until = mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS);
+    let deadline = mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS);
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
             // Records without dedup ids are never relayed: after a timeout, the owner could not
             // tell their second copy, sent from the WAL, from a new record.
             ingress::write_to_wal_or_forward(shard.clone(), call.clone(), part).await;
-            let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
-            if left_ms > 0
+
+            // The next part may go to the owner only once these records have arrived there.
+            let left_ms = parts.peek().map_or(0, |_| deadline.since(mono_ms()));
+            let has_arrived = left_ms > 0
                 && shard
                     .wait_for_wal_dispatch(key.topic, Some(key.partition), left_ms)
-                    .await
-            {
+                    .await;
+            if has_arrived {
                 continue;
             }
             return ingress::write_to_wal_or_forward(shard, call, parts.flatten().collect()).await;
@@ -154,24 +162,25 @@ impl Shard {
         is_until_done: bool,
     ) -> Option<Result<AppendedOffsets, WireFault>> {
         let owner = self.prompt_owner(key)?;
-        let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+        let call_timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
         let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
 
         if is_until_done {
             // Ping first: once the records are sent to an unresponsive owner, they cannot fall back
             // to the WAL.
             let pool = self.pool.clone();
-            let to = owner.clone();
-            let ping = async move { peers::ping(&pool, &to, deadline).await };
+            let member = owner.clone();
+            let ping = async move { peers::ping(&pool, &member, call_timeout).await };
             self.answer_within(wait_ms, &owner, ping).await.ok()?;
             wait_ms = PEER_CALL_TIMEOUT_MS;
         }
 
         let pool = self.pool.clone();
-        let to = owner.clone();
-        let sent =
-            async move { peers::relay_records_to_owner(&pool, &to, key, &batch, deadline).await };
-        match self.answer_within(wait_ms, &owner, sent).await {
+        let member = owner.clone();
+        let relay_call = async move {
+            peers::relay_records_to_owner(&pool, &member, key, &batch, call_timeout).await
+        };
+        match self.answer_within(wait_ms, &owner, relay_call).await {
             Ok((slots, is_full)) => {
                 self.note_owners_delay_limit(key, &owner, is_full);
                 self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
@@ -180,6 +189,8 @@ impl Shard {
             Err(WireError::Fault(fault)) if fault.detail == DEDUP_MEMORY_FULL_DETAIL => {
                 Some(Err(fault))
             }
+            // The WAL's copy could arrive after the first is done and its id is free again, so the
+            // caller has to decide.
             Err(error) if is_until_done && error.outcome_unknown() => {
                 Some(Err(faults::forward_outcome_unknown(&owner.addr, &error)))
             }
@@ -226,7 +237,7 @@ impl Shard {
         let is_moving = self
             .applied_metadata()
             .assignment(key)
-            .is_some_and(|now| now.target.is_some());
+            .is_some_and(|assignment| assignment.target.is_some());
         if is_moving && self.ctx.steered.steering_for_new_record(key).is_some() {
             return Err(faults::node_overloaded("the tail of a moving partition"));
         }
@@ -234,6 +245,7 @@ impl Shard {
         append_to_local_partition(self, key, batch)
             .await
             .map_err(|mut failure| {
+                // The append was cut off without returning its records, so they may be on the disk.
                 let is_cut_short = matches!(
                     failure.fault.code,
                     ErrorCode::Closed | ErrorCode::ShuttingDown

@@ -65,7 +65,7 @@ impl ParsedProduceRequest {
         let mut bytes = 0usize;
         let mut has_keys = false;
         let mut has_extras = false;
-        let mut is_simple = true;
+        let mut is_encodable = true;
         for record in &mut records {
             bytes = bytes.saturating_add(record.bytes());
             check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
@@ -75,13 +75,13 @@ impl ParsedProduceRequest {
             }
             if !record.extras.is_empty() {
                 has_extras = true;
-                is_simple &= record.extras.fields() == Fields::default()
+                is_encodable &= record.extras.fields() == Fields::default()
                     && record.extras.check(sender).is_ok();
             }
         }
 
-        let scatters = is_simple && has_keys && count > 1 && named.is_none();
-        let filled = |mut batch: Batch| {
+        let scatters = is_encodable && has_keys && count > 1 && named.is_none();
+        let encode_into = |mut batch: Batch| {
             records.iter().for_each(|record| batch.push(*record));
             ProduceRecords::Encoded(batch)
         };
@@ -94,9 +94,11 @@ impl ParsedProduceRequest {
                 sender,
             },
             cost_bytes: (bytes + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES) as u64,
-            records: match is_simple {
-                true if scatters => filled(Batch::unaligned(count, bytes)),
-                true => filled(Batch::with_capacity(count, bytes)),
+            records: match is_encodable {
+                // Records that scatter are copied again into their partitions' frames, so this
+                // batch needs no alignment.
+                true if scatters => encode_into(Batch::unaligned(count, bytes)),
+                true => encode_into(Batch::with_capacity(count, bytes)),
                 false => {
                     ProduceRecords::Unchecked(records.iter().map(RecordRef::to_record).collect())
                 }

@@ -33,22 +33,21 @@ pub(super) fn route_records_to_partitions(
         unkeyed.map(|record| record.bytes()).sum::<usize>()
     };
 
-    let mut any = None;
-    let spreads = topic.spreads_unkeyed_records();
+    let mut unkeyed_route = None;
+    let spreads_unkeyed = topic.spreads_unkeyed_records();
     let route_record = |record: RecordRef<'_>| {
         // Such a record cannot be rerouted: another partition would know neither its dedup id nor
         // its key's earlier records.
         let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
-        let bound = is_bound.then(|| record.routing_key()).flatten();
-        match (
-            bound.map(|key| partition_for_key(key, topic.partitions.len() as u32)),
-            record.key,
-        ) {
+        let binding_key = is_bound.then(|| record.routing_key()).flatten();
+        let home = binding_key.map(|key| partition_for_key(key, topic.partitions.len() as u32));
+        match (home, record.key) {
             (Some(home), _) => route(PartitionAffinity::Pinned(home), 0),
             (None, Some(key)) => route(PartitionAffinity::Keyed(key), 0),
-            (None, None) if spreads => route(PartitionAffinity::Any, record.bytes()),
+            (None, None) if spreads_unkeyed => route(PartitionAffinity::Any, record.bytes()),
+            // All records without a key share one route, which is chosen at the first of them.
             (None, None) => {
-                *any.get_or_insert_with(|| route(PartitionAffinity::Any, unkeyed_bytes()))
+                *unkeyed_route.get_or_insert_with(|| route(PartitionAffinity::Any, unkeyed_bytes()))
             }
         }
     };
@@ -59,7 +58,7 @@ pub(super) fn route_records_to_partitions(
             batch.len(),
             Some(route(PartitionAffinity::Pinned(named), 0)),
         ),
-        None if spreads || batch.has_keys() || batch.has_ids() => {
+        None if spreads_unkeyed || batch.has_keys() || batch.has_ids() => {
             routes.extend(batch.iter().map(route_record).map(Some))
         }
         None => routes.resize(
@@ -68,18 +67,21 @@ pub(super) fn route_records_to_partitions(
         ),
     }
 
+    // Only delayed records count against a partition's limit of those.
     if batch.last_due() == WallMs(0) {
         return;
     }
     for (nth, (record, route)) in batch.iter().zip(routes).enumerate() {
-        if let Some(RecordDestination::Append(partition) | RecordDestination::Wal { partition, .. }) =
-            *route
-            && let key = (PartitionKey {
-                topic: topic.id,
-                partition,
-            })
-            && let Err(fault) = shard.check_delayed_record_capacity(key, record, call.options.hops)
-        {
+        let partition = match *route {
+            Some(RecordDestination::Append(partition)) => partition,
+            Some(RecordDestination::Wal { partition, .. }) => partition,
+            Some(RecordDestination::UnknownPartition { .. }) | None => continue,
+        };
+        let key = PartitionKey {
+            topic: topic.id,
+            partition,
+        };
+        if let Err(fault) = shard.check_delayed_record_capacity(key, record, call.options.hops) {
             call.refuse_record(indexes.as_ref().map_or(nth, |indexes| indexes[nth]), fault);
             *route = None;
         }
@@ -124,19 +126,19 @@ impl Shard {
         usable: impl Fn(PartitionIndex) -> bool,
     ) -> RecordDestination {
         let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
-        let shards = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
+        let shard_count = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
         let context = RouteContext {
             state,
             topic,
             node: &self.ctx.id,
             shard: self.index,
-            shards,
+            shards: shard_count,
             take_turn: &|open| {
                 let mut turns = self.ctx.lock_keyless_rotations();
                 turns
                     .entry(topic.id)
                     .or_default()
-                    .next_partition(self.index, shards, open)
+                    .next_partition(self.index, shard_count, open)
             },
             open: &|index| {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
@@ -145,7 +147,7 @@ impl Shard {
 
         // Only a moving partition can have its writes diverted, so other partitions skip that
         // table's lock.
-        let steered = |partition| {
+        let steering_of = |partition| {
             target(partition).and_then(|_| {
                 let key = PartitionKey {
                     topic: topic.id,
@@ -161,7 +163,7 @@ impl Shard {
         };
 
         context.route_avoiding_steered(
-            steered,
+            steering_of,
             || self.wal().has_spare_room(bytes),
             affinity,
             bytes,

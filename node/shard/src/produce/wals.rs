@@ -92,21 +92,22 @@ impl IngressWalDispatchers {
         let mut indexes = vec![index.0];
         indexes.extend(orphans(root, ctx.config.shards.max(1), index)?);
 
-        let mut all = Vec::new();
-        for (n, of) in indexes.into_iter().enumerate() {
-            let dir = wal_dir(root, of);
+        let mut dispatchers = Vec::new();
+        for (position, wal_index) in indexes.into_iter().enumerate() {
+            let dir = wal_dir(root, wal_index);
             let wal = open_wal(&dir, &options).await?;
             let pending = wal.pending();
-            if n > 0 {
-                tracing::info!(shard = %index, of, records = pending.records, "the WAL of a shard that is gone is adopted");
+            let is_adopted = position > 0;
+            if is_adopted {
+                tracing::info!(shard = %index, of = wal_index, records = pending.records, "the WAL of a shard that is gone is adopted");
             } else {
                 tracing::info!(shard = %index, records = pending.records, cap_bytes = options.cap_bytes, "ingress WAL opened");
             }
-            all.push(RefCell::new(RunningDispatcher::new(wal)));
+            dispatchers.push(RefCell::new(RunningDispatcher::new(wal)));
         }
 
         Ok(Self {
-            all,
+            all: dispatchers,
             options,
             reroutes: Cell::new(0),
         })
@@ -124,20 +125,21 @@ impl IngressWalDispatchers {
     }
 
     /// Reopens a WAL whenever a disk error has stopped it.
-    async fn supervise(&self, at: usize, shard: &Rc<Shard>) {
+    async fn supervise(&self, wal_index: usize, shard: &Rc<Shard>) {
         let mut logged_reason = String::new();
         loop {
             glommio::timer::sleep(Duration::from_millis(WAL_RECOVERY_INTERVAL_MS)).await;
-            let dispatcher = self.all[at].borrow().dispatcher.clone();
+            let dispatcher = self.all[wal_index].borrow().dispatcher.clone();
             let Some(reason) = dispatcher.wal.failed() else {
                 continue;
             };
 
+            // Each cause is logged as an error once, not at every attempt.
             if logged_reason != reason {
                 tracing::error!(dir = %dispatcher.wal.dir().display(), reason, "an ingress WAL has stopped; it is recovered from the disk");
             }
 
-            match self.reopen(at, shard, &dispatcher).await {
+            match self.reopen(wal_index, shard, &dispatcher).await {
                 Ok(()) => logged_reason.clear(),
                 Err(error) => {
                     let error = error.to_string();

@@ -54,6 +54,8 @@ impl Shard {
             .collect()
     }
 
+    /// Keeps this shard's logs and WALs from deleting files during a backup, and lists their files
+    /// on request. Ends when the backup drops its handles.
     async fn run_hold(&self, answer: ReplySender<Result<BackupLogPin, WireFault>>) {
         let partitions = match self.owned_logs() {
             Ok(partitions) => partitions,
@@ -65,38 +67,38 @@ impl Shard {
 
         let mut pins: Vec<_> = partitions
             .iter()
-            .map(|open| open.log.pin(open.log.start()))
+            .map(|partition| partition.log.pin(partition.log.start()))
             .collect();
         let mut journal_pin = Some(JournalPin::new(self));
 
-        for open in &partitions {
-            let saved = async {
-                self.save_leases(open, usize::MAX).await?;
+        for partition in &partitions {
+            let save = async {
+                self.save_leases(partition, usize::MAX).await?;
                 // Also persist the log's start, which retention may have advanced and not written
                 // yet.
-                if open.log.start() > Offset(0) {
-                    open.log.persist_meta().await?;
+                if partition.log.start() > Offset(0) {
+                    partition.log.persist_meta().await?;
                 }
                 Ok::<_, narad_storage::StorageError>(())
             };
-            if let Err(error) = saved.await {
+            if let Err(error) = save.await {
                 let _ = answer.send(Err(faults::internal("backup", error)));
                 return;
             }
         }
 
         let dispatchers = self.dispatchers.active_dispatchers();
-        let mut locks = Vec::new();
+        let mut wal_delete_locks = Vec::new();
         for dispatcher in &dispatchers {
-            locks.push(dispatcher.delete_lock.lock().await);
+            wal_delete_locks.push(dispatcher.delete_lock.lock().await);
         }
 
         let dirs = partitions
             .iter()
-            .map(|open| open.log.dir().to_owned())
+            .map(|partition| partition.log.dir().to_owned())
             .chain(dispatchers.iter().map(|dispatcher| dispatcher.wal.dir()))
             .collect();
-        let (list_files, mut asked) = mpsc::channel(1);
+        let (list_files, mut listing_requests) = mpsc::channel(1);
         let (wal_guard, wals_copied) = oneshot::channel();
         let _ = answer.send(Ok(BackupLogPin {
             dirs,
@@ -105,40 +107,46 @@ impl Shard {
         }));
 
         let listings = async {
-            while let Some(answer) = asked.recv().await {
+            while let Some(answer) = listing_requests.recv().await {
                 // A backup copies the lease journals before it lists the log segments.
                 journal_pin.take();
 
-                let same_wals = self
+                // A WAL that failed and was reopened has a new dispatcher, whose lock is not held.
+                let are_wals_unchanged = self
                     .dispatchers
                     .active_dispatchers()
                     .iter()
                     .zip(&dispatchers)
-                    .all(|(now, held)| Rc::ptr_eq(now, held));
-                let logs = if same_wals {
+                    .all(|(current, held)| Rc::ptr_eq(current, held));
+                let logs = if are_wals_unchanged {
                     self.owned_logs()
                 } else {
                     Err(faults::wal_recovering("it failed during the backup"))
                 };
 
                 let _ = answer.send(logs.map(|logs| {
-                    pins.extend(logs.iter().map(|open| open.log.pin(open.log.start())));
-                    [
-                        dispatchers
-                            .iter()
-                            .flat_map(|dispatcher| dispatcher.wal.durable_files())
-                            .collect::<SegmentFileList>(),
+                    pins.extend(
                         logs.iter()
-                            .flat_map(|open| open.log.durable_files())
-                            .collect(),
-                    ]
+                            .map(|partition| partition.log.pin(partition.log.start())),
+                    );
+                    let wal_files: SegmentFileList = dispatchers
+                        .iter()
+                        .flat_map(|dispatcher| dispatcher.wal.durable_files())
+                        .collect();
+                    let log_files = logs
+                        .iter()
+                        .flat_map(|partition| partition.log.durable_files())
+                        .collect();
+                    [wal_files, log_files]
                 }));
             }
         };
 
+        // The WALs are released as soon as they are copied; the logs stay pinned while listings may
+        // come.
         futures::join!(listings, async {
             let _ = wals_copied.await;
-            drop(locks);
+            drop(wal_delete_locks);
         });
     }
 }

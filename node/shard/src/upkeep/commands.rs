@@ -52,6 +52,7 @@ pub async fn run_on_all_shards(
     Ok(all)
 }
 
+/// Explains to an operator why a record cannot be given back.
 fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> WireFault {
     let (problem, hint) = match why {
         GiveBackError::Done => ("is done already", "narad peek shows the unfinished records"),
@@ -72,17 +73,16 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
         ),
     };
 
+    let detail = match why {
+        GiveBackError::Done => JOB_FINISHED_ERROR_DETAIL,
+        _ => "",
+    };
+
     let place = partition.label();
-    WireFault::new(
-        ErrorCode::Refused,
-        format!("record {offset} of {place} {problem}"),
-    )
-    .hint(hint)
-    .detail(if matches!(why, GiveBackError::Done) {
-        JOB_FINISHED_ERROR_DETAIL
-    } else {
-        ""
-    })
+    let message = format!("record {offset} of {place} {problem}");
+    WireFault::new(ErrorCode::Refused, message)
+        .hint(hint)
+        .detail(detail)
 }
 
 fn keep_only(partitions: &mut Vec<Rc<Partition>>, index: PartitionIndex) -> Option<&Rc<Partition>> {
@@ -127,6 +127,8 @@ impl Partition {
 }
 
 impl Shard {
+    /// Runs an operator's command on this shard's partitions of a topic. The outcome names the
+    /// partitions that it has covered.
     pub(crate) async fn run_queue_command(
         self: &Rc<Self>,
         order: QueueCommandRequest,
@@ -134,9 +136,10 @@ impl Shard {
         let QueueCommandRequest {
             topic,
             applied,
-            what,
+            what: command,
         } = order;
 
+        // The command must see the metadata that its caller has seen.
         if !self
             .applied_within(COMMAND_METADATA_WAIT_MS, |state| state.applied >= applied)
             .await
@@ -148,8 +151,9 @@ impl Shard {
         let mut outcome = QueueCommandOutcome::default();
         partitions.retain(Partition::accepts_operator_commands);
 
-        match what {
+        match command {
             QueueCommand::Follow => {
+                // Taking each lock waits for the deliveries that began under the earlier settings.
                 for partition in &partitions {
                     drop(partition.delivery.lock().await);
                 }
@@ -166,7 +170,7 @@ impl Shard {
                 let home = PartitionKey { topic, partition };
                 return self.cancel(home, key.as_deref(), &dedup_id).await;
             }
-            QueueCommand::Consumers => outcome = self.holdings(topic, &partitions).await,
+            QueueCommand::Consumers => outcome = self.consumer_summaries(topic, &partitions).await,
             QueueCommand::Jobs {
                 state,
                 from,
@@ -180,15 +184,22 @@ impl Shard {
             } => outcome = listing::list_newest_jobs(&partitions, state, &below, max_each).await,
             QueueCommand::Details { places } => outcome = listing::details(&partitions, &places),
             QueueCommand::Settle { place, action, by } => {
-                if let Some(partition) = keep_only(&mut partitions, place.0) {
-                    return self.settle_job(partition, place.1, action, &by).await;
+                let (index, offset) = place;
+                if let Some(partition) = keep_only(&mut partitions, index) {
+                    return self.settle_job(partition, offset, action, &by).await;
                 }
             }
-            QueueCommand::Claim { place } => keep_only(&mut partitions, place.0)
-                .map_or(Ok(()), |partition| partition.claim(place.1))?,
+            QueueCommand::Claim { place } => {
+                let (index, offset) = place;
+                if let Some(partition) = keep_only(&mut partitions, index) {
+                    partition.claim(offset)?;
+                }
+            }
             QueueCommand::Unclaim { place } => {
-                keep_only(&mut partitions, place.0)
-                    .inspect(|partition| partition.claims.remove(place.1));
+                let (index, offset) = place;
+                if let Some(partition) = keep_only(&mut partitions, index) {
+                    partition.claims.remove(offset);
+                }
             }
         }
 
@@ -199,7 +210,12 @@ impl Shard {
         Ok(outcome)
     }
 
-    async fn holdings(&self, topic: TopicId, partitions: &[Rc<Partition>]) -> QueueCommandOutcome {
+    /// Lists the topic's recent consumers, and sums up the leases that each holds.
+    async fn consumer_summaries(
+        &self,
+        topic: TopicId,
+        partitions: &[Rc<Partition>],
+    ) -> QueueCommandOutcome {
         let mut outcome = QueueCommandOutcome {
             seen: self
                 .deliver
@@ -226,6 +242,8 @@ impl Shard {
         outcome
     }
 
+    /// Acks each partition's records below its entry in `ends`. A partition whose epoch differs
+    /// from that entry's is left out.
     async fn purge(
         &self,
         partitions: Vec<Rc<Partition>>,
@@ -239,12 +257,12 @@ impl Shard {
 
             // Wait for dead letters in flight, which would otherwise arrive after the purge has
             // returned.
-            let idle = partition.delivery.dead_letter_lock().lock().await;
+            let dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
             let records = partition
                 .leases
                 .borrow_mut()
                 .purge(partition.log.hwm().min(*end))?;
-            drop(idle);
+            drop(dead_letter_guard);
 
             partition.on_lease_table_changed();
             partition.update_delayed_backpressure();
@@ -253,18 +271,19 @@ impl Shard {
             Some(saved.map(|outcome| QueueCommandOutcome { has_ids, ..outcome }))
         });
 
-        let purged: Vec<_> = purges
+        let results: Vec<_> = purges
             .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
             .collect()
             .await;
 
         let mut outcome = QueueCommandOutcome::default();
-        for result in purged.into_iter().flatten() {
+        for result in results.into_iter().flatten() {
             outcome.merge(result?);
         }
         Ok(outcome)
     }
 
+    /// Gives back, dead-letters or discards one record, as the operator `by` has ordered.
     async fn settle_job(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -286,7 +305,7 @@ impl Shard {
         }
 
         // Holding the dead-letter lock also delays handing the leases over to a new owner.
-        let idle = partition.delivery.dead_letter_lock().lock().await;
+        let dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
         if !partition.accepts_operator_commands() {
             return Ok(QueueCommandOutcome::default());
         }
@@ -296,18 +315,18 @@ impl Shard {
         let job = partition.unfinished_job(offset, now)?;
         match action {
             JobAction::GiveBack => {
-                let given = partition
+                let result = partition
                     .leases
                     .borrow_mut()
                     .give_back_by_operator(offset, now);
-                given.map_err(|why| not_given_back(why, partition, offset))?;
+                result.map_err(|why| not_given_back(why, partition, offset))?;
             }
             JobAction::DeadLetter => self.dead_letter_by_operator(partition, &job, by).await?,
             JobAction::Discard => partition.leases.borrow_mut().mark_done(run),
         }
 
         partition.claims.remove(offset);
-        drop(idle);
+        drop(dead_letter_guard);
         self.save_command(partition, 1).await
     }
 
@@ -336,7 +355,7 @@ impl Shard {
         records: u64,
     ) -> Result<QueueCommandOutcome, WireFault> {
         partition.on_lease_table_changed();
-        let saved = async {
+        let save = async {
             self.save_leases(partition, usize::MAX).await?;
             // Another task may still be writing the partition's ack position to disk.
             partition.log.persist_meta().await
@@ -346,11 +365,12 @@ impl Shard {
             records,
             ..QueueCommandOutcome::default()
         };
-        let cause = match saved.await {
+        let cause = match save.await {
             Ok(()) => {
                 outcome.partitions.insert(partition.key().partition);
                 return Ok(outcome);
             }
+            // The outcome does not name the partition, so the command does not count as done there.
             Err(_) if partition.has_moved_or_been_deleted() => return Ok(outcome),
             Err(_) if *self.ctx.stop.borrow() => "its owner is shutting down".into(),
             Err(error) => error.to_string(),

@@ -124,25 +124,25 @@ impl Partition {
         conditions: PlanningContext,
     ) -> Vec<(OffsetRange, Option<Vec<OffsetRange>>)> {
         let mut segments = self.log.usage();
-        let mut kept = Vec::new();
+        let mut kept_runs = Vec::new();
         let end = plan.iter().map(|offsets| offsets.to).max();
         segments.retain(|segment| Some(segment.end) <= end);
 
         for segment in segments.iter_mut().rev() {
             let runs = self.unfinished_runs(segment.offset_range());
             segment.unfinished = runs.iter().map(|run| run.to.0 - run.from.0).sum();
-            kept.extend(runs.into_iter().rev());
+            kept_runs.extend(runs.into_iter().rev());
             glommio::yield_if_needed().await;
         }
-        kept.reverse();
+        kept_runs.reverse();
 
-        let with_kept = |offsets: OffsetRange| {
-            let [from, to] =
-                [offsets.from, offsets.to].map(|at| kept.partition_point(|run| run.from < at));
-            (offsets, Some(kept[from..to].to_vec()))
+        let with_kept_runs = |offsets: OffsetRange| {
+            let [from, to] = [offsets.from, offsets.to]
+                .map(|offset| kept_runs.partition_point(|run| run.from < offset));
+            (offsets, Some(kept_runs[from..to].to_vec()))
         };
         let ranges = planner.in_key_order(plan, &segments, conditions);
-        ranges.into_iter().map(with_kept).collect()
+        ranges.into_iter().map(with_kept_runs).collect()
     }
 
     /// The compaction planner's inputs for the records below `end`; `None` if the partition may not
@@ -160,11 +160,13 @@ impl Partition {
         let is_moving =
             state.assignment(self.key())?.target.is_some() || self.saving.needs_source();
 
+        // Near means above three quarters of the limit.
         let is_near_retention = topic
             .settings
             .retention_bytes
             .is_some_and(|max| self.log.stats().bytes > max - max / 4);
 
+        // The pin exists only so that `pinned_from` below includes the dedup window.
         let _pin = self.pin_log_for_dedup();
         (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| PlanningContext {
             now,
@@ -186,10 +188,9 @@ impl Partition {
         compactor: &mut Compactor,
         is_disk_full: bool,
     ) -> Option<PlanningContext> {
-        if self.may_consume()
-            && !self.saving.needs_source()
-            && !std::mem::replace(&mut compactor.is_reconciled, true)
-        {
+        // Once after each opening, the lease table is checked against the compacted segments.
+        if self.may_consume() && !self.saving.needs_source() && !compactor.is_reconciled {
+            compactor.is_reconciled = true;
             self.mark_removed_records_done(compactor).await;
         }
 
@@ -209,6 +210,7 @@ impl Partition {
             self.log.seal_below(last.end).await;
         }
 
+        // Only sealed segments are compacted, so the limit is the start of the active one.
         let held_from = self
             .log
             .usage()
@@ -240,35 +242,34 @@ impl Shard {
         barrier.filter(|_| self.ctx.applied_metadata().allows_compaction)
     }
 
-    /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that
-    /// fails stops the others only in an ordered topic.
+    /// Compacts the ranges that the planner chooses below the offset `context.held_from`. A range
+    /// that fails stops the others only in an ordered topic.
     async fn compact(
         &self,
         partition: &Rc<Partition>,
         compactor: &mut Compactor,
-        seen: PlanningContext,
+        context: PlanningContext,
     ) -> Result<(), StorageError> {
-        let conditions = || partition.conditions(seen.held_from, seen.now, seen.is_short_of_space);
+        let conditions =
+            || partition.conditions(context.held_from, context.now, context.is_short_of_space);
         self.ctx
             .clock
             .now()
-            .inspect(|now| partition.log.stamp(*now));
+            .inspect(|current| partition.log.stamp(*current));
 
         let segments = partition.usage(compactor).await;
         let mut outcome = Ok(());
         let planner = &mut compactor.planner;
-        let Some(planned_under) = conditions() else {
+        let Some(initial_conditions) = conditions() else {
             return outcome;
         };
-        let candidates = planner.candidate_segments(&segments, planned_under);
+        let candidates = planner.candidate_segments(&segments, initial_conditions);
 
+        // Measure the unfinished records of the candidates, which the plan depends on.
         for segment in &segments {
             for run in planner.ranges_to_measure(segment, &candidates) {
-                match partition
-                    .log
-                    .record_sizes(&partition.unfinished_runs(run))
-                    .await
-                {
+                let unfinished = partition.unfinished_runs(run);
+                match partition.log.record_sizes(&unfinished).await {
                     Ok(sizes) => planner.set_record_sizes(segment.id, run, sizes),
                     Err(error) => {
                         planner.forget_record_sizes(segment.offset_range());
@@ -282,10 +283,14 @@ impl Shard {
             }
         }
 
-        let plan = planner.plan(&segments, planned_under);
+        let plan = planner.plan(&segments, initial_conditions);
         let is_ordered = partition.leases.borrow().policy().ordered;
         let steps = match is_ordered {
-            true => partition.in_key_order(planner, &plan, planned_under).await,
+            true => {
+                partition
+                    .in_key_order(planner, &plan, initial_conditions)
+                    .await
+            }
             false => plan.into_iter().map(|offsets| (offsets, None)).collect(),
         };
 
@@ -294,7 +299,8 @@ impl Shard {
         {
             for (offsets, kept) in steps {
                 let mut compacted = Ok(false);
-                if conditions().is_some_and(|now| offsets.to <= now.held_from) {
+                // A move or a pin may have begun since the plan was made.
+                if conditions().is_some_and(|current| offsets.to <= current.held_from) {
                     let kept = kept.unwrap_or_else(|| partition.unfinished_runs(offsets));
                     compacted = self.compact_range(partition, barrier, offsets, &kept).await;
                 }
@@ -302,6 +308,7 @@ impl Shard {
                 let is_done = matches!(compacted, Ok(true));
                 let compacted = compacted.inspect_err(|_| planner.forget_record_sizes(offsets));
                 outcome = outcome.and(compacted.map(drop));
+                // In an ordered topic, no finished record may stay before one that is removed.
                 if is_ordered && !is_done {
                     break;
                 }
@@ -342,7 +349,8 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
     loop {
         sleep_ms(DELETE_ACKED_TICK_MS).await;
         let state = shard.ctx.applied_metadata();
-        let mut before = std::mem::take(&mut compactors);
+        // The map is rebuilt in each round, which drops the compactors of closed partitions.
+        let mut previous_compactors = std::mem::take(&mut compactors);
         if !state.all_members_support(Feature::Compaction) {
             continue;
         }
@@ -355,19 +363,20 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
         let partitions: Vec<_> = partitions
             .filter(|partition| partition.is_subject_to_compaction())
             .collect();
-        let Some(any) = partitions.first() else {
+        let Some(first_partition) = partitions.first() else {
             continue;
         };
 
-        let is_disk_full = any.log.is_near_reserve().await.unwrap_or(false);
+        let is_disk_full = first_partition.log.is_near_reserve().await.unwrap_or(false);
         for partition in partitions {
-            let opening = (partition.copy, partition.opened_at);
-            let compactor = before.remove(&opening).unwrap_or_default();
-            compactors.insert(opening, compactor.clone());
+            let opening_id = (partition.copy, partition.opened_at);
+            let compactor = previous_compactors.remove(&opening_id).unwrap_or_default();
+            compactors.insert(opening_id, compactor.clone());
 
+            // A compactor stays locked while its compaction runs.
             if let Ok(mut compactor) = compactor.try_lock_owned()
                 && compactor.retry_at <= mono_ms()
-                && let Some(seen) = partition
+                && let Some(conditions) = partition
                     .look_for_compaction(&mut compactor, is_disk_full)
                     .await
             {
@@ -375,7 +384,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
                 let permits = permits.clone();
                 task::spawn("compacting a log", async move {
                     let _permit = permits.acquire().await;
-                    match shard.compact(&partition, &mut compactor, seen).await {
+                    match shard.compact(&partition, &mut compactor, conditions).await {
                         Ok(()) | Err(StorageError::Closed { .. }) => {}
                         Err(error) => {
                             compactor.retry_at = mono_ms().plus_ms(COMPACTION_RETRY_MS);

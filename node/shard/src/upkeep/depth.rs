@@ -63,6 +63,8 @@ pub(crate) async fn load_oldest_record_ages(partitions: &[Rc<Partition>]) {
 }
 
 impl Shard {
+    /// Publishes this shard's counts to the metrics, and returns the depth of each partition that
+    /// it serves.
     pub(crate) async fn queue_depths(&self) -> Vec<(TopicId, PartitionDepth)> {
         for (topic, flow) in self.upkeep.flows.borrow().iter() {
             self.ctx.metrics.topics.add_counts(*topic, flow);
@@ -89,22 +91,22 @@ impl Shard {
             .iter()
             .filter(|partition| partition.may_consume())
         {
-            let figures = partition.counters(Retention::default());
+            let counters = partition.counters(Retention::default());
             let view = PartitionView {
-                hwm: figures.hwm.0,
-                frontier: figures.frontier.0,
-                backlog: figures.backlog,
+                hwm: counters.hwm.0,
+                frontier: counters.frontier.0,
+                backlog: counters.backlog,
                 ..PartitionView::default()
             };
             let depth = PartitionDepth {
                 waiting: view.waiting(),
                 ready: view.ready(),
-                backlog: figures.backlog,
-                bytes: figures.bytes,
+                backlog: counters.backlog,
+                bytes: counters.bytes,
                 at_quota: state.at_quota.contains(&partition.key().topic),
                 holds_dead_letters: dead_letter_topics.contains(&partition.key().topic),
                 paused: partition.leases.borrow().policy().paused,
-                first_unfinished: (partition.key().partition.0, figures.frontier.0),
+                first_unfinished: (partition.key().partition.0, counters.frontier.0),
             };
             depths.push((partition.key().topic, depth));
             glommio::yield_if_needed().await;

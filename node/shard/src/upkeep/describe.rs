@@ -58,9 +58,13 @@ pub fn view_without_dead_letter_sources(
                 index,
                 owner: assignment.owner.0.clone(),
                 epoch: assignment.epoch.0,
-                target: target.map(|t| t.node.0.clone()).unwrap_or_default(),
-                move_id: target.map_or(0, |t| t.move_id.0),
-                handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
+                target: target
+                    .map(|target| target.node.0.clone())
+                    .unwrap_or_default(),
+                move_id: target.map_or(0, |target| target.move_id.0),
+                handoff_id: target
+                    .and_then(|target| target.handoff)
+                    .map_or(0, |id| id.0),
                 ..PartitionView::default()
             }
         });
@@ -78,11 +82,11 @@ pub fn view_without_dead_letter_sources(
         ..ChildView::default()
     });
 
-    let fed = state.attached_parent(topic);
+    let attachment = state.attached_parent(topic);
     let all_settings = settings_to_view(&topic.settings);
     TopicView {
-        attached: fed.is_some(),
-        delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
+        attached: attachment.is_some(),
+        delay_ms: attachment.map_or(0, |(_, child)| child.delay_ms),
         children: children.collect(),
         dead_letter_missing: state.is_dead_letter_topic_missing(topic),
         at_quota: state.at_quota.contains(&topic.id),
@@ -92,7 +96,7 @@ pub fn view_without_dead_letter_sources(
         parent: topic
             .parent
             .as_ref()
-            .map(|p| p.0.clone())
+            .map(|parent| parent.0.clone())
             .unwrap_or_default(),
         settings: (&all_settings).into(),
         all_settings,
@@ -117,38 +121,37 @@ impl Shard {
         ids: &[TopicId],
         retention: Retention,
     ) -> Vec<FullTopicView> {
-        let confirmed = *self.ctx.confirmed.borrow();
+        let is_confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.applied_metadata();
         let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
 
-        let apart = topics.len() <= ASKED_APART_MAX;
-        let mut questions: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
+        // Each owner gets one request per topic or, if there are many topics, one for all.
+        let asks_per_topic = topics.len() <= ASKED_APART_MAX;
+        let mut requests: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
         for topic in &topics {
-            questions.extend(
+            requests.extend(
                 topic
                     .partitions
                     .iter()
-                    .map(|a| (&a.owner, apart.then_some(topic.id))),
+                    .map(|assignment| (&assignment.owner, asks_per_topic.then_some(topic.id))),
             );
         }
 
-        let asked =
-            questions
-                .into_iter()
-                .map(async |(owner, topic)| match state.members.get(owner) {
-                    _ if *owner == self.ctx.id => {
-                        local_partition_stats(&self.ctx, topic, retention).await
-                    }
-                    Some(member) if state.is_alive(owner) => {
-                        let deadline = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
-                        peers::fetch_partition_stats(&self.pool, member, topic, retention, deadline)
-                            .await
-                            .unwrap_or_default()
-                    }
-                    _ => Vec::new(),
-                });
+        // An owner that is dead or does not answer contributes nothing.
+        let responses = requests.into_iter().map(async |(owner, topic)| {
+            if *owner == self.ctx.id {
+                return local_partition_stats(&self.ctx, topic, retention).await;
+            }
+            let Some(member) = state.members.get(owner).filter(|_| state.is_alive(owner)) else {
+                return Vec::new();
+            };
+            let timeout = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+            peers::fetch_partition_stats(&self.pool, member, topic, retention, timeout)
+                .await
+                .unwrap_or_default()
+        });
 
-        let stats = cold::join_all(asked)
+        let stats = cold::join_all(responses)
             .await
             .into_iter()
             .flatten()
@@ -159,22 +162,23 @@ impl Shard {
             .into_iter()
             .map(|topic| {
                 let view = topic_view_from_metadata(&state, topic);
-                with_figures(view, topic, &stats, confirmed)
+                with_counters(view, topic, &stats, is_confirmed)
             })
             .collect()
     }
 }
 
-fn with_figures(
+/// Fills a topic's view with the counters and child lags that its partitions' owners have reported.
+fn with_counters(
     mut view: TopicView,
     topic: &Topic,
     stats: &HashMap<CopyId, PartitionStat>,
-    confirmed: bool,
+    is_confirmed: bool,
 ) -> FullTopicView {
     // For each attached child topic: the summed lag, and the number of partitions that reported
     // one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
-    let mut logs = 0;
+    let mut log_count = 0;
     let mut failures = 0_u64;
 
     for (partition, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
@@ -186,40 +190,40 @@ fn with_figures(
             key,
             epoch: Epoch(partition.epoch),
         });
-        let figures = stat.and_then(|stat| stat.figures);
+        let counters = stat.and_then(|stat| stat.figures);
 
         // A partition that was never appended to has no log. But a starting node's metadata may not
         // show the log yet.
         partition.known =
-            figures.is_some() || (confirmed && !partition_log_was_created(assignment));
+            counters.is_some() || (is_confirmed && !partition_log_was_created(assignment));
         partition.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
-        logs += usize::from(figures.is_some() || partition_log_was_created(assignment));
+        log_count += usize::from(counters.is_some() || partition_log_was_created(assignment));
 
         for lag in stat.iter().flat_map(|stat| &stat.lags) {
-            let (sum, reported) = lags.entry(lag.epoch.0).or_default();
+            let (sum, report_count) = lags.entry(lag.epoch.0).or_default();
             *sum += *lag;
-            *reported += 1;
+            *report_count += 1;
         }
 
-        let figures = figures.unwrap_or_default();
-        partition.start = figures.start.0;
-        partition.frontier = figures.frontier.0;
-        partition.hwm = figures.hwm.0;
-        partition.bytes = figures.bytes;
-        partition.backlog = figures.backlog;
-        partition.expiring = figures.expiring;
-        partition.segments = figures.segments;
-        failures = failures.saturating_add(figures.failures);
+        let counters = counters.unwrap_or_default();
+        partition.start = counters.start.0;
+        partition.frontier = counters.frontier.0;
+        partition.hwm = counters.hwm.0;
+        partition.bytes = counters.bytes;
+        partition.backlog = counters.backlog;
+        partition.expiring = counters.expiring;
+        partition.segments = counters.segments;
+        failures = failures.saturating_add(counters.failures);
     }
 
     for child in &mut view.children {
-        let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
+        let (lag, report_count) = lags.remove(&child.epoch).unwrap_or_default();
         child.lag_records = lag.records;
         child.lag_bytes = lag.bytes;
         child.lag_ms = lag.overdue_ms;
         child.not_due_records = lag.not_due;
         child.dropped_records = lag.dropped;
-        child.lag_complete = reported == logs;
+        child.lag_complete = report_count == log_count;
     }
 
     FullTopicView::new(view, failures)

@@ -42,35 +42,36 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
 /// close their files first.
 pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
     let shards = u64::from(shard.ctx.config.shards).max(1);
-    let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
+    let mut previous_activity: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
         narad_storage::more_open_files_than(files::log_files_assured() / shards).await;
 
         // From here on the share depends on the connections, which come and go unannounced.
-        let most = files::log_files_max() / shards;
-        if narad_storage::open_files() <= most {
-            let exceeded = pin!(narad_storage::more_open_files_than(most));
+        let max_files = files::log_files_max() / shards;
+        if narad_storage::open_files() <= max_files {
+            let exceeded = pin!(narad_storage::more_open_files_than(max_files));
             select(exceeded, pin!(sleep_ms(LOG_FILES_SHARE_CHECK_MS))).await;
             continue;
         }
 
-        let open = shard.all_open_partitions().into_iter();
-        let open: Vec<_> = open
+        let open_logs = shard.all_open_partitions().into_iter();
+        let open_logs: Vec<_> = open_logs
             .filter(|partition| partition.log.has_open_files())
             .collect();
-        let (quiet, busy): (Vec<_>, Vec<_>) = open
-            .iter()
-            .partition(|partition| before.get(&partition.copy) == Some(&partition.log.activity()));
-        for partition in quiet.into_iter().chain(busy) {
-            if narad_storage::open_files() <= most / 2 {
+        let (idle, busy): (Vec<_>, Vec<_>) = open_logs.iter().partition(|partition| {
+            previous_activity.get(&partition.copy) == Some(&partition.log.activity())
+        });
+        // Close down to half of the limit, so that it is not reached again at once.
+        for partition in idle.into_iter().chain(busy) {
+            if narad_storage::open_files() <= max_files / 2 {
                 break;
             }
             partition.log.close_files();
         }
-        let seen = open
+        let activity = open_logs
             .iter()
             .map(|partition| (partition.copy, partition.log.activity()));
-        before = seen.collect();
+        previous_activity = activity.collect();
         // Files in use close when their append or read ends.
         sleep_ms(PAUSE_AFTER_CLOSING_FILES_MS).await;
     }

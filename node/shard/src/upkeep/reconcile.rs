@@ -29,18 +29,20 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
     let mut meta = shard.ctx.meta.clone();
     let tick = Duration::from_millis(RECONCILE_TICK_MS);
     // The metadata that was reconciled last.
-    let mut seen: Option<Arc<MetaState>> = None;
+    let mut last_state: Option<Arc<MetaState>> = None;
     let mut full_pass_at = Instant::now();
 
     loop {
-        let woken = shard.upkeep.reconcile_queue.wait();
+        let wakeup = shard.upkeep.reconcile_queue.wait();
         let state = meta.borrow_and_update().clone();
         let mut keys = shard.upkeep.reconcile_queue.take();
 
-        let changed = seen
+        // Usually only what has changed is reconciled. The first pass is a full one, and so is one
+        // from time to time, which repairs missed events.
+        let changed = last_state
             .as_ref()
             .filter(|_| Instant::now() < full_pass_at)
-            .map(|seen| state.partitions_changed_since(seen));
+            .map(|last_state| state.partitions_changed_since(last_state));
         match changed {
             Some(changed) => {
                 keys.extend(
@@ -48,31 +50,35 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
                         .into_iter()
                         .filter(|key| shard.hashes_to_this_shard(*key)),
                 );
-                keys.iter()
-                    .for_each(|key| reconcile_one(&shard, &state, *key));
+                for key in &keys {
+                    reconcile_one(&shard, &state, *key);
+                }
                 shard.dispatchers.notify_metadata_changed();
                 // New settings may release records for which consumers wait.
-                seen.iter()
-                    .flat_map(|seen| state.topics_with_new_policy_since(seen))
+                last_state
+                    .iter()
+                    .flat_map(|last_state| state.topics_with_new_policy_since(last_state))
                     .flat_map(|topic| shard.open_partitions_of_topic(topic))
                     .for_each(|partition| partition.apply_latest_metadata());
             }
             None => {
                 let began = Instant::now();
                 reconcile_all(&shard);
+                // The pause grows with the duration of a pass, which limits its cost with many
+                // partitions.
                 full_pass_at =
                     began + (began.elapsed() * RECONCILE_PAUSE_FACTOR).clamp(tick, 30 * tick);
             }
         }
 
-        seen = Some(state);
-        let left = full_pass_at.saturating_duration_since(Instant::now());
+        last_state = Some(state);
+        let until_full_pass = full_pass_at.saturating_duration_since(Instant::now());
         futures::select_biased! {
             changed = Box::pin(meta.changed()).fuse() => if changed.is_err() {
                 return;
             },
-            () = Box::pin(woken).fuse() => {}
-            () = Box::pin(glommio::timer::sleep(left)).fuse() => {}
+            () = Box::pin(wakeup).fuse() => {}
+            () = Box::pin(glommio::timer::sleep(until_full_pass)).fuse() => {}
         }
     }
 }
@@ -82,17 +88,18 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
 async fn find_copies(shard: &Rc<Shard>) {
     loop {
         match layout::scan(&shard.root).await {
-            Ok(found) => {
+            Ok(scan) => {
+                // Every shard scans the same directory, so only the first one warns.
                 if shard.index.0 == 0 {
-                    for path in &found.unknown {
+                    for path in &scan.unknown {
                         tracing::warn!(path = %path.display(), "not a partition of this program; left alone");
                     }
                 }
 
                 let mut copies = shard.logs.copies.borrow_mut();
-                for found in found.copies {
-                    if shard.hashes_to_this_shard(found.copy.key) {
-                        copies.insert(found.copy, found.install);
+                for on_disk in scan.copies {
+                    if shard.hashes_to_this_shard(on_disk.copy.key) {
+                        copies.insert(on_disk.copy, on_disk.install);
                     }
                 }
                 tracing::info!(shard = %shard.index, copies = copies.len(), "copies on the disk");
@@ -125,6 +132,8 @@ fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
     shard.retire_copies_of_partition(key);
 }
 
+/// Checks every partition of this shard against the metadata, and forgets what deleted topics and
+/// removed members have left.
 fn reconcile_all(shard: &Rc<Shard>) {
     // The partitions' state machines for outgoing moves must see the applied metadata before any
     // other check.
@@ -151,8 +160,8 @@ fn reconcile_all(shard: &Rc<Shard>) {
 
     shard.dispatchers.notify_metadata_changed();
     shard.logs.installed.borrow_mut().retain(|copy, _| {
-        let now = state.assignment(copy.key);
-        now.is_some_and(|now| now.epoch <= copy.epoch)
+        let assignment = state.assignment(copy.key);
+        assignment.is_some_and(|assignment| assignment.epoch <= copy.epoch)
     });
 
     shard.drop_deleted_topics(|topic| state.topics.contains_key(&topic));

@@ -140,7 +140,7 @@ impl Shard {
     /// retention, and retention for produce. `cuts` has the logs that cannot shrink before their
     /// next append.
     async fn cut_logs_on_full_disk(&self, cuts: &mut HashMap<CopyId, (Offset, SizeLimit)>) {
-        let before = std::mem::take(cuts);
+        let previous_cuts = std::mem::take(cuts);
         if !self
             .ctx
             .applied_metadata()
@@ -151,15 +151,16 @@ impl Shard {
 
         for partition in self.all_open_partitions() {
             let log = &partition.log;
-            let pays = |limit: &SizeLimit| {
+            let is_worth_cutting = |limit: &SizeLimit| {
                 limit.is_worth_cutting(log.stats().bytes, log.first_segment_bytes())
             };
-            let Some(limit) = partition.size_limit().filter(pays) else {
+            let Some(limit) = partition.size_limit().filter(is_worth_cutting) else {
                 continue;
             };
 
             let hwm = log.hwm();
-            if before.get(&partition.copy) == Some(&(hwm, limit)) {
+            if previous_cuts.get(&partition.copy) == Some(&(hwm, limit)) {
+                // The log was cut already, and neither its end nor its limit has changed since.
                 cuts.insert(partition.copy, (hwm, limit));
             } else if log.is_disk_full().await.unwrap_or(false) {
                 let Some(barrier) = self.barrier_to_compact().await else {

@@ -42,14 +42,15 @@ fn next(shard: &Shard, done: Option<CopyId>) -> Option<Rc<Partition>> {
     })
 }
 
+/// Reads a partition's sealed segments to find damage, and gives up if the partition is closed.
 async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
-    let closing = async {
+    let until_closed = async {
         while is_open(shard, partition) {
             sleep_ms(SCRUB_CANCEL_CHECK_MS).await;
         }
     };
     // A scrub is safe to cancel at any point.
-    let outcome = match select(pin!(partition.log.scrub(rate)), pin!(closing)).await {
+    let outcome = match select(pin!(partition.log.scrub(rate)), pin!(until_closed)).await {
         Either::Left((outcome, _)) => outcome,
         Either::Right(_) => return,
     };

@@ -8,6 +8,7 @@ use std::rc::Rc;
 /// Periodically checks the timeouts of outgoing partition moves, and whether the process has
 /// stalled.
 pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
+    // `tick` returns to 0 once every `WAITER_SWEEP_MS`.
     for tick in (0..WAITER_SWEEP_MS / MOVE_SOURCE_TICK_MS).cycle() {
         shard
             .deliver
@@ -25,7 +26,7 @@ pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
         // Only a moving partition has deadlines.
         let state = shard.ctx.applied_metadata();
         let moving = state.moving_partitions().into_iter();
-        let outbound = moving.filter(|(_, now)| shard.node_owns_partition(now));
+        let outbound = moving.filter(|(_, assignment)| shard.node_owns_partition(assignment));
         for partition in
             outbound.filter_map(|(key, _)| shard.existing_partition_slot(key)?.partition_if_open())
         {

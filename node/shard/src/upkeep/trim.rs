@@ -63,6 +63,7 @@ impl Partition {
             return Ok(());
         };
 
+        // In a topic that only feeds its children, what they have copied counts as acked.
         if let Some(end) = self.fed_end(topic, hwm)
             && self.leases.borrow_mut().purge(end).is_some()
         {
@@ -73,6 +74,7 @@ impl Partition {
         // ones later.
         if may_delete && topic.settings.delete_acked && self.source.is_idle() {
             let end = self.deletable_end_offset(topic, self.log.frontier().min(hwm));
+            // Only sealed segments can be deleted.
             self.log.seal_below(end).await;
             self.delete_before(barrier, end).await?;
         }
@@ -84,14 +86,18 @@ impl Partition {
 impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub async fn delete_acked_records(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
-        let open = self.open_partitions_of_topic(topic);
+        let partitions = self.open_partitions_of_topic(topic);
         // Read the logs' end offsets before the Raft read barrier: a child topic attached after the
         // barrier may need the records stored from now on.
-        let ends: Vec<_> = open.iter().map(|partition| partition.log.hwm()).collect();
+        let ends: Vec<_> = partitions
+            .iter()
+            .map(|partition| partition.log.hwm())
+            .collect();
         let barrier = read_barrier_before_delete(&self.ctx).await?;
 
-        let mut sum = (0, 0);
-        for (partition, hwm) in open
+        let mut total_records = 0;
+        let mut total_bytes = 0;
+        for (partition, hwm) in partitions
             .iter()
             .zip(ends)
             .filter(|(partition, _)| partition.may_consume())
@@ -102,7 +108,7 @@ impl Shard {
                 .get(&topic)
                 .ok_or_else(|| faults::topic_id_gone(topic))?;
 
-            let before = partition.log.manifest().segments;
+            let segments_before = partition.log.manifest().segments;
             let end = partition.deletable_end_offset(topic, partition.log.frontier().min(hwm));
             let records = match partition.delete_before(barrier, end).await {
                 // A move has closed the log. The caller repeats the deletion at the partition's new
@@ -111,14 +117,15 @@ impl Shard {
                 deleted => deleted.map_err(|error| faults::internal("trim", error))?,
             };
 
-            let gone = before
+            let deleted_segments = segments_before
                 .iter()
                 .filter(|segment| segment.end <= partition.log.start());
-            let bytes: u64 = gone.map(|segment| segment.durable_len).sum();
-            sum = (sum.0 + records, sum.1 + bytes);
+            let bytes: u64 = deleted_segments.map(|segment| segment.durable_len).sum();
+            total_records += records;
+            total_bytes += bytes;
         }
 
-        Ok(sum)
+        Ok((total_records, total_bytes))
     }
 }
 
@@ -126,58 +133,61 @@ impl Shard {
 /// require.
 pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
     // Each partition's high-watermark at the last check, and the time of its last deletion.
-    let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
+    let mut last_checks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
 
     loop {
         sleep_ms(DELETE_ACKED_TICK_MS).await;
         let state = shard.ctx.applied_metadata();
         let now = mono_ms();
-        let before = std::mem::take(&mut looks);
+        let previous_checks = std::mem::take(&mut last_checks);
 
-        let mut due = Vec::new();
+        let mut due_partitions = Vec::new();
         for topic in state.topics_of_kind(TopicKind::DropsFinished) {
             for partition in shard.open_partitions_of_topic(topic.id) {
                 let log = &partition.log;
                 let hwm = partition.log.hwm();
-                let (last_hwm, since) = before
+                let (last_hwm, deleted_at) = previous_checks
                     .get(&partition.copy)
                     .copied()
                     .unwrap_or((Offset(0), now));
 
-                let fed = partition.fed_end(topic, hwm).unwrap_or_default();
+                let fed_end = partition.fed_end(topic, hwm).unwrap_or_default();
                 let end = partition
                     .deletable_end_offset(topic, log.frontier())
-                    .max(fed);
-                let bytes = log
+                    .max(fed_end);
+                let deletable_bytes = log
                     .bytes_from(log.start())
                     .saturating_sub(log.bytes_from(end));
 
-                let deletes = topic.settings.delete_acked
+                let is_quiet = last_hwm == hwm;
+                let should_delete = topic.settings.delete_acked
                     && end > log.start()
-                    && should_delete_acked_now(bytes, last_hwm == hwm, now.since(since));
-                looks.insert(partition.copy, (hwm, if deletes { now } else { since }));
-                if deletes || fed > log.frontier() {
-                    due.push((partition, hwm, deletes));
+                    && should_delete_acked_now(deletable_bytes, is_quiet, now.since(deleted_at));
+                let deleted_at = if should_delete { now } else { deleted_at };
+                last_checks.insert(partition.copy, (hwm, deleted_at));
+                if should_delete || fed_end > log.frontier() {
+                    due_partitions.push((partition, hwm, should_delete));
                 }
             }
             glommio::yield_if_needed().await;
         }
 
-        if due.is_empty() {
+        if due_partitions.is_empty() {
             continue;
         }
+        // Nothing is deleted on a local view. Without a barrier, a later round tries again.
         let Ok(barrier) = read_barrier_with_timeout(&shard.ctx).await else {
             continue;
         };
 
-        for (partition, hwm, deletes) in due {
+        for (partition, hwm, should_delete) in due_partitions {
             // Deleting segments is paced, so a deletion that is still running must not keep the
             // next from beginning.
             let permit = permits.clone().acquire_owned().await;
             task::spawn("deleting acked records", async move {
                 let _permit = permit;
-                match partition.reclaim_acked(barrier, hwm, deletes).await {
+                match partition.reclaim_acked(barrier, hwm, should_delete).await {
                     Ok(()) | Err(StorageError::Closed { .. }) => {}
                     Err(error) => {
                         tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")

@@ -58,7 +58,7 @@ impl Partition {
         let scope = self.dedup.rule.get().scope;
 
         for mut run in self.log.with_ids(WallMs(0)) {
-            while let Some(at) = self.next_unfinished(run) {
+            while let Some(next_offset) = self.next_unfinished(run) {
                 if !self.may_consume() {
                     return Ok(None);
                 }
@@ -73,16 +73,17 @@ impl Partition {
                 }
 
                 let read = self
-                    .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .read_for_delivery(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                     .await;
-                let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
+                let batch =
+                    read.inspect_err(|error| self.record_read_failure(next_offset, error))?;
                 for (offset, record) in &batch.records {
                     if let Some(id) = id_of(record.get(), scope) {
                         table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
                     }
                 }
 
-                run.from = batch.next.max(at.plus(1));
+                run.from = batch.next.max(next_offset.plus(1));
                 self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
@@ -145,18 +146,18 @@ impl Partition {
     ) -> Result<CancelOutcome, WireFault> {
         // Wait for dead letters in flight, which would otherwise arrive after the cancel has
         // returned.
-        let idle = self.delivery.dead_letter_lock().lock().await;
+        let dead_letter_guard = self.delivery.dead_letter_lock().lock().await;
         self.check_append_allowed()?;
-        let ended = self.end_by_id(key, id)?;
+        let cancelled_jobs = self.end_by_id(key, id)?;
         // A move's write freeze waits until this cancel is saved, so a move never leaves its
         // outcome unknown.
         let _in_flight = self.appends.enter();
-        drop(idle);
+        drop(dead_letter_guard);
 
         self.ctx
             .metrics
             .cancelled_records
-            .inc_by(ended.len() as u64);
+            .inc_by(cancelled_jobs.len() as u64);
 
         // Save the lease table even if no job was found to cancel: that result may rest on an ack
         // or a cancel that a crash would undo.
@@ -169,13 +170,15 @@ impl Partition {
                 .hint("the job may still be delivered; cancel it again"));
         }
 
-        let outcomes = ended.iter().map(|job| match job.state {
+        // If several jobs had the id, one that is running decides the outcome.
+        let outcomes = cancelled_jobs.iter().map(|job| match job.state {
             JobState::InFlight => CancelOutcome::Running,
             JobState::Waiting | JobState::Delayed => CancelOutcome::Waiting,
         });
         Ok(outcomes.max().unwrap_or_default())
     }
 
+    /// Ends the unfinished jobs with this key and dedup id in the lease table, and returns them.
     fn end_by_id(
         self: &Rc<Self>,
         key: Option<&[u8]>,
@@ -189,7 +192,7 @@ impl Partition {
 
         if !self.knows_ids(rule, WallMs(0)) {
             self.load_ids(WallMs(0));
-            let (is, hint, detail) = match self.dedup.is_too_large.get() {
+            let (problem, hint, detail) = match self.dedup.is_too_large.get() {
                 true => (
                     "has no memory for",
                     "wait until some jobs are done, or give the node more memory",
@@ -198,7 +201,7 @@ impl Partition {
                 false => ("is still reading", "try again shortly", ""),
             };
             let place = self.label();
-            let message = format!("the owner of {place} {is} the ids of its unfinished jobs");
+            let message = format!("the owner of {place} {problem} the ids of its unfinished jobs");
             return Err(WireFault::new(ErrorCode::Unavailable, message)
                 .hint(hint)
                 .detail(detail));
@@ -211,11 +214,13 @@ impl Partition {
         let mut leases = self.leases.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
-        let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
-        let ended = ended.ok_or_else(|| faults::awaiting_handover(&self.label()))?;
+        let cancelled_jobs = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
+        let cancelled_jobs =
+            cancelled_jobs.ok_or_else(|| faults::awaiting_handover(&self.label()))?;
 
+        // "Not found" would be wrong if the job is among records above the high-watermark.
         let hides_ids = |run: &OffsetRange| run.to > self.log.hwm();
-        if ended.is_empty()
+        if cancelled_jobs.is_empty()
             && rule.hidden_end.is_some()
             && self.log.with_ids(WallMs(0)).iter().any(hides_ids)
         {
@@ -228,6 +233,6 @@ impl Partition {
                 .detail("hidden_records"));
         }
 
-        Ok(ended)
+        Ok(cancelled_jobs)
     }
 }

@@ -26,6 +26,7 @@ pub(crate) struct WalDispatchBatch {
     pub(crate) seqs: Vec<WalSeq>,
 }
 
+/// Appends a batch of WAL records at its partition's owner. Any failure asks for a retry.
 pub(crate) async fn send_batch_to_owner(
     dispatcher: &IngressWalDispatcher,
     shard: &Rc<Shard>,
@@ -45,7 +46,7 @@ pub(crate) async fn send_batch_to_owner(
     }
 
     let count = records.len() as u64;
-    let oldest = batch.seqs.first().copied();
+    let oldest_seq = batch.seqs.first().copied();
     let records: Vec<_> = records
         .iter()
         .map(|(seq, record)| (*seq, Record::as_ref(record)))
@@ -55,15 +56,13 @@ pub(crate) async fn send_batch_to_owner(
         epoch: batch.epoch,
     };
 
-    match shard
-        .append_at_owner(&batch.to, copy, dispatcher.wal.id(), &records)
-        .await
-    {
+    let append = shard.append_at_owner(&batch.to, copy, dispatcher.wal.id(), &records);
+    match append.await {
         Ok((_, duplicates)) => {
-            let fresh = count.saturating_sub(u64::from(duplicates));
+            let new_count = count.saturating_sub(u64::from(duplicates));
             let metrics = &shard.ctx.metrics;
-            metrics.dispatched_records.inc_by(fresh);
-            if let Some(age_ms) = oldest.and_then(|seq| dispatcher.age_of_record_ms(seq)) {
+            metrics.dispatched_records.inc_by(new_count);
+            if let Some(age_ms) = oldest_seq.and_then(|seq| dispatcher.age_of_record_ms(seq)) {
                 let age = Duration::from_millis(age_ms).as_secs_f64();
                 metrics.dispatch_lag_seconds.observe(age);
             }
@@ -98,12 +97,12 @@ impl Shard {
                 records: WalSequencedBatch::from_wal_records(records),
                 answer,
             };
-            let answered = self
+            let reply = self
                 .ctx
                 .shard_for_partition(key)
                 .send_and_await_reply(request)
                 .await;
-            return answered
+            return reply
                 .unwrap_or_else(|_| Err(faults::shutting_down()))
                 .map_err(WireError::Fault);
         }
