@@ -120,6 +120,7 @@ impl Lanes {
         (self.turn - 1) % STREAMS_PER_MOVE
     }
 
+    /// Sends requests until the pipeline is full or none is left.
     async fn fill_pipeline(&mut self, sizes: DownloadSizes) -> Result<(), BulkError> {
         while self.asked.len() < STREAMS_PER_MOVE * COPY_PIPELINE_DEPTH && !self.requests.is_empty()
         {
@@ -150,6 +151,7 @@ impl Lanes {
         Ok(())
     }
 
+    /// Reads the next chunk from the stream with the oldest request; `None` at the download's end.
     async fn next(&mut self, sizes: DownloadSizes) -> Result<Option<Chunk>, BulkError> {
         loop {
             if self.request_error.is_none() {
@@ -163,16 +165,19 @@ impl Lanes {
                 return Ok(None);
             };
 
-            // An unaligned write needs exclusive access to the file, so a long piece goes on at a
-            // page.
-            let room = sizes.chunk_bytes - (piece.from % PAGE_BYTES) as usize;
-            let len = usize::try_from(piece.len).map_or(room, |left| left.min(room));
+            // A long piece is cut at a page boundary, because an unaligned write needs exclusive
+            // access to the file.
+            let max_len = sizes.chunk_bytes - (piece.from % PAGE_BYTES) as usize;
+            let len =
+                usize::try_from(piece.len).map_or(max_len, |piece_len| piece_len.min(max_len));
             let mut bytes = StageBuf::new(len);
             let source_times = stream.read_piece(bytes.as_mut()).await?;
-            if piece.rest == 0 && piece.len == len as u64 {
+            let is_request_complete = piece.rest == 0 && piece.len == len as u64;
+            if is_request_complete {
                 self.asked.pop_front();
             }
 
+            // An empty piece yields no chunk, so the loop reads on.
             if len > 0 {
                 return Ok(Some(Chunk {
                     segment: piece.segment,

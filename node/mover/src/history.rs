@@ -122,10 +122,10 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
     let topic = state.topics.get(&progress.key.topic);
     let target = state
         .assignment(progress.key)
-        .and_then(|a| a.target.as_ref())
-        .filter(|t| t.move_id == progress.move_id);
+        .and_then(|assignment| assignment.target.as_ref())
+        .filter(|target| target.move_id == progress.move_id);
     let elapsed_ms = micros_since(stats.began) / 1_000;
-    let so_far = stats.copied.bytes_per_s();
+    let measured_bytes_per_s = stats.copied.bytes_per_s();
 
     MoveView {
         topic: topic.map_or_else(String::new, |topic| topic.name.0.clone()),
@@ -136,7 +136,7 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
         phase: phase_name(progress.phase).into(),
         bytes_done: progress.bytes_done + stats.live_bytes,
         bytes_left: progress.bytes_left.saturating_sub(stats.live_bytes),
-        bytes_per_s: progress.bytes_per_s.unwrap_or(so_far),
+        bytes_per_s: progress.bytes_per_s.unwrap_or(measured_bytes_per_s),
         write_bytes_per_s: progress.write_bytes_per_s,
         passes: progress.passes,
         converged: progress.converged.unwrap_or(false),
@@ -144,10 +144,12 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
         freeze_us: stats.freeze.whole_us,
         split: stats.freeze.split,
         last_error: progress.last_error.clone().unwrap_or_default(),
-        handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
+        handoff_id: target
+            .and_then(|target| target.handoff)
+            .map_or(0, |id| id.0),
         outcome: String::new(),
         tails: progress.tails.clone(),
-        manual: target.is_some_and(|t| t.manual),
+        manual: target.is_some_and(|target| target.manual),
         frozen_for_us: frozen_for_us(progress.phase, &stats.freeze),
         ..MoveView::default()
     }
@@ -171,33 +173,37 @@ impl FinishedMoveHistory {
         mut view: FullMoveView,
         outcome: MoveOutcome,
         freeze: &MoveFreezeTimings,
-        promoted: bool,
-        m: &Metrics,
+        is_promotion: bool,
+        metrics: &Metrics,
     ) {
         let (name, label) = match outcome {
-            MoveOutcome::Flipped | MoveOutcome::FlippedAndEnded if promoted => {
+            MoveOutcome::Flipped | MoveOutcome::FlippedAndEnded if is_promotion => {
                 ("promoted", Ended::Promoted)
             }
             MoveOutcome::Flipped | MoveOutcome::FlippedAndEnded => ("flipped", Ended::Flipped),
             MoveOutcome::Superseded => ("superseded", Ended::Superseded),
             MoveOutcome::NoRoom => ("no_room", Ended::NoRoom),
             MoveOutcome::Cancelled | MoveOutcome::TopicGone => ("cancelled", Ended::Cancelled),
+            // A stopped move is not finished: it resumes at the node's next start.
             MoveOutcome::Stopped => return,
         };
 
         view.progress.outcome = name.into();
         view.progress.phase = "done".into();
 
-        m.moves_ended
+        metrics
+            .moves_ended
             .get_or_create(&MoveLabel { outcome: label })
             .inc();
         if outcome == MoveOutcome::Flipped {
-            m.move_seconds.observe(view.elapsed_ms as f64 / 1_000.0);
-            if !promoted && freeze.requested_at.is_some() {
-                observe_freeze(freeze, m);
+            metrics
+                .move_seconds
+                .observe(view.elapsed_ms as f64 / 1_000.0);
+            if !is_promotion && freeze.requested_at.is_some() {
+                observe_freeze(freeze, metrics);
             }
-            if !promoted && view.passes > 0 && !view.converged {
-                m.moves_not_converged.inc();
+            if !is_promotion && view.passes > 0 && !view.converged {
+                metrics.moves_not_converged.inc();
             }
         }
 

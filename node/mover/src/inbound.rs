@@ -68,9 +68,10 @@ impl InboundMoves {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn assign_to_mover(&self, worker: InboundMoveMachine, parts: usize) {
+    /// Hands a move to the mover thread that runs the fewest.
+    pub(super) fn assign_to_mover(&self, machine: InboundMoveMachine, parts: usize) {
         let mut moves = self.lock();
-        let load = |mover: &usize| {
+        let move_count = |mover: &usize| {
             moves
                 .running
                 .values()
@@ -78,11 +79,11 @@ impl InboundMoves {
                 .count()
         };
         let mover = (0..self.queues.len())
-            .min_by_key(load)
+            .min_by_key(move_count)
             .expect("a node has a mover");
 
         moves.running.insert(
-            worker.partition_key(),
+            machine.partition_key(),
             RunningMove {
                 mover,
                 parts,
@@ -92,7 +93,7 @@ impl InboundMoves {
         self.count_busy(&moves);
 
         // The send fails only at shutdown, because a mover thread runs as long as its node.
-        let _ = self.queues[mover].send(worker);
+        let _ = self.queues[mover].send(machine);
     }
 
     /// How much of the limit on concurrent moves is in use, in units of 1/`per_slot` of a slot.

@@ -27,73 +27,78 @@ impl PartitionMover {
         .detach();
     }
 
+    /// Deletes the stagings, set-aside copies and report files that ended moves have left.
     async fn sweep_now(&self) -> Result<(), String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let found = layout::scan_staged(&self.root)
+        let to_message = |error: &dyn std::fmt::Display| error.to_string();
+        let scan = layout::scan_staged(&self.root)
             .await
-            .map_err(|e| text(&e))?;
+            .map_err(|error| to_message(&error))?;
 
-        let idle = |key| !self.inbound.lock().running.contains_key(&key);
-        let left: Vec<_> = found
+        let is_idle = |key| !self.inbound.lock().running.contains_key(&key);
+        let stagings: Vec<_> = scan
             .stagings
             .into_iter()
-            .filter(|staging| idle(staging.key))
+            .filter(|staging| is_idle(staging.key))
             .collect();
-        let asides: Vec<_> = found
+        let asides: Vec<_> = scan
             .asides
             .into_iter()
             .filter_map(|path| Some((key_of(&path)?, path)))
-            .filter(|(key, _)| idle(*key))
+            .filter(|(key, _)| is_idle(*key))
             .collect();
 
         // Check for report files too: a move that crashed after installing its copy leaves them,
         // but no staging.
-        let no_moves = self.inbound.lock().running.is_empty();
-        if left.is_empty()
-            && asides.is_empty()
-            && !(no_moves && report_file::any_move_has_report(&self.root).await)
-        {
+        let has_no_moves = self.inbound.lock().running.is_empty();
+        let has_leftovers = !stagings.is_empty()
+            || !asides.is_empty()
+            || (has_no_moves && report_file::any_move_has_report(&self.root).await);
+        if !has_leftovers {
             return Ok(());
         }
 
         // The metadata is read after the barrier, so that nothing is deleted on a stale view.
-        let barrier = self.ctx.raft_read_barrier().await.map_err(|e| text(&e))?;
+        let barrier = self
+            .ctx
+            .raft_read_barrier()
+            .await
+            .map_err(|error| to_message(&error))?;
         let state = self.ctx.applied_metadata();
 
-        for staging in left {
-            let gone = self.may_delete(&state, staging.key, &staging.path).await;
+        for staging in stagings {
+            let may_delete_staging = self.may_delete(&state, staging.key, &staging.path).await;
             // Check again before deleting: a move of this partition may have begun during the call
             // to its owner.
-            if gone && idle(staging.key) {
+            if may_delete_staging && is_idle(staging.key) {
                 barrier
                     .delete_staged_copy(&self.root, staging.key, staging.move_id)
                     .await
-                    .map_err(|e| text(&e))?;
+                    .map_err(|error| to_message(&error))?;
                 self.inbound.lock().out_of_space.remove(&staging.key);
                 tracing::info!(key = %staging.key, move_id = %staging.move_id, "left-over staging deleted");
             }
         }
 
         for (key, path) in asides {
-            if self.may_delete(&state, key, &path).await && idle(key) {
+            if self.may_delete(&state, key, &path).await && is_idle(key) {
                 barrier
                     .delete_set_aside_copies(&self.root, key)
                     .await
-                    .map_err(|e| text(&e))?;
+                    .map_err(|error| to_message(&error))?;
                 tracing::info!(%key, "bytes that were set aside are deleted: the partition is served");
             }
         }
 
         // Read the metadata again, because moves may have begun meanwhile. Every move that runs
         // here has been applied here, so this version names them all.
-        let recorded = self
+        let current_moves = self
             .ctx
             .applied_metadata()
             .moving_partitions()
             .into_iter()
-            .filter_map(|(key, a)| Some((key, a.target.as_ref()?.move_id)))
+            .filter_map(|(key, assignment)| Some((key, assignment.target.as_ref()?.move_id)))
             .collect();
-        report_file::delete_ended_moves_reports(&self.root, recorded).await;
+        report_file::delete_ended_moves_reports(&self.root, current_moves).await;
         Ok(())
     }
 

@@ -139,21 +139,22 @@ impl UnstartedMover {
             ctx,
         });
 
-        let shared = mover.clone();
-        let _forwarding = cold::spawn(async move {
-            shared
+        let forwarding_mover = mover.clone();
+        let _forwarding_task = cold::spawn(async move {
+            forwarding_mover
                 .watchers
-                .forward_relevant_changes(shared.ctx.meta.clone())
+                .forward_relevant_changes(forwarding_mover.ctx.meta.clone())
                 .await
         });
 
-        let working = async {
-            while let Some(worker) = self.moves.recv().await {
-                mover.begin(worker);
+        let run_moves = async {
+            while let Some(machine) = self.moves.recv().await {
+                mover.begin(machine);
             }
             Ok(())
         };
         let until_stop = async {
+            // Only one mover has the requests, and that one also assigns the moves to all.
             match self.requests {
                 Some(requests) => lead(&mover, requests).await,
                 None => {
@@ -163,10 +164,10 @@ impl UnstartedMover {
             }
         };
 
-        select(pin!(until_stop), pin!(working))
+        let (result, _) = select(pin!(until_stop), pin!(run_moves))
             .await
-            .factor_first()
-            .0
+            .factor_first();
+        result
     }
 }
 
@@ -181,40 +182,41 @@ async fn lead(
     let mut meta = mover.ctx.meta.clone();
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
-    let mut swept = Instant::now();
+    let mut swept_at = Instant::now();
 
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
             break;
         }
 
+        // Before the first read barrier, the metadata may be stale.
         if *confirmed.borrow_and_update() {
             // The clone needs its own statement: the lock is held until the statement ends, spawned
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
             mover.reconcile(&state, std::mem::take(&mut unresolved));
-            if swept.elapsed() >= Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS) {
-                swept = Instant::now();
+            if swept_at.elapsed() >= Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS) {
+                swept_at = Instant::now();
                 mover.clone().delete_unused_staging();
             }
         }
 
-        let changed = async {
+        let any_change = async {
             let meta = pin!(next_value(&mut meta));
             let confirmed = pin!(next_value(&mut confirmed));
             let stop = pin!(stop.changed());
-            let ended = pin!(mover.inbound.ended.notified());
-            let janitor = pin!(glommio::timer::sleep(Duration::from_millis(
+            let move_ended = pin!(mover.inbound.ended.notified());
+            let sweep_timer = pin!(glommio::timer::sleep(Duration::from_millis(
                 limits::STAGING_CLEANUP_INTERVAL_MS
             )));
             select(
                 select(meta, confirmed),
-                select(select(stop, ended), janitor),
+                select(select(stop, move_ended), sweep_timer),
             )
             .await;
         };
 
-        match select(pin!(changed), pin!(requests.recv())).await {
+        match select(pin!(any_change), pin!(requests.recv())).await {
             Either::Left(((), _)) => {}
             Either::Right((Some(MoverStatusRequest::Moves { answer }), _)) => {
                 let _ = answer.send(mover.inbound.running_and_finished_views());
@@ -256,18 +258,18 @@ impl PartitionMover {
     /// Starts a task for each inbound move without one, and for each installed copy whose ownership
     /// change is unknown.
     fn reconcile(&self, state: &MetaState, unresolved: Vec<InstalledCopyAtStartup>) {
-        let per_slot = self.ctx.config.moves.small_per_slot;
-        for found in unresolved {
-            let assignment = state.assignment(found.copy.key);
+        let parts_per_slot = self.ctx.config.moves.small_per_slot;
+        for installed_copy in unresolved {
+            let assignment = state.assignment(installed_copy.copy.key);
             let id = self.ctx.id.clone();
-            let worker = InboundMoveMachine::resume_from_installed_copy(
+            let machine = InboundMoveMachine::resume_from_installed_copy(
                 id,
-                found,
+                installed_copy,
                 state.applied,
                 assignment,
             )
             .with_catch_up_limits(self.limits());
-            self.inbound.assign_to_mover(worker, per_slot);
+            self.inbound.assign_to_mover(machine, parts_per_slot);
         }
 
         for (key, assignment) in state.moving_partitions() {
@@ -281,9 +283,9 @@ impl PartitionMover {
 
             // The leader has already checked a planned move's size against the concurrency limit.
             // This node learns the size only from the source.
-            let parts = if target.manual { per_slot } else { 1 };
-            if self.inbound.used_concurrency(per_slot) + parts
-                > self.ctx.config.moves.max_in * per_slot
+            let parts = if target.manual { parts_per_slot } else { 1 };
+            if self.inbound.used_concurrency(parts_per_slot) + parts
+                > self.ctx.config.moves.max_in * parts_per_slot
             {
                 // The limit on concurrent moves is reached. The rest are tried again when a running
                 // move ends.
@@ -291,10 +293,10 @@ impl PartitionMover {
             }
 
             let id = self.ctx.id.clone();
-            let worker =
+            let machine =
                 InboundMoveMachine::new(id, key, target.move_id, state.applied, assignment)
                     .with_catch_up_limits(self.limits());
-            self.inbound.assign_to_mover(worker, parts);
+            self.inbound.assign_to_mover(machine, parts);
         }
     }
 

@@ -67,7 +67,7 @@ impl HandoffPermit {
 
     /// Releases the permit unless the move's next step is part of the ownership handoff.
     pub(super) fn release_unless_needed_for(&self, effect: &InboundMoveEffect) {
-        let keeps = match effect {
+        let is_needed = match effect {
             InboundMoveEffect::RefreshSource
             | InboundMoveEffect::SteerSource(_)
             | InboundMoveEffect::PrepareInstall { .. }
@@ -80,6 +80,7 @@ impl HandoffPermit {
             | InboundMoveEffect::Interrupt
             | InboundMoveEffect::Log(_) => true,
             InboundMoveEffect::CopyRanges { ranges, renew, .. } => {
+                // A drain inside the freeze keeps the permit, and so does a small pass.
                 renew.is_some() || range_bytes(ranges) <= SMALL_COPY_PASS_MAX_BYTES
             }
             InboundMoveEffect::CheckLocal
@@ -95,7 +96,7 @@ impl HandoffPermit {
             | InboundMoveEffect::Done { .. } => false,
         };
 
-        if !keeps {
+        if !is_needed {
             self.state.replace(PermitState::Released);
         }
     }

@@ -105,9 +105,9 @@ impl Receiver<'_> {
         staging: &mut StagedCopy,
         until: Option<LogPosition>,
     ) -> Result<(), SegmentCopyError> {
-        let mut renewed = Instant::now();
-        let mut saved = Instant::now();
-        let mut watch = Stopwatch::start();
+        let mut renewed_at = Instant::now();
+        let mut checkpoint_at = Instant::now();
+        let mut stopwatch = Stopwatch::start();
 
         while !until.is_some_and(|until| download.has_reached(until)) {
             self.priority.apply();
@@ -117,7 +117,7 @@ impl Receiver<'_> {
                 self.stop
                     .run_until_cancelled(throttle.wait_until_repaid())
                     .await?;
-                watch.spent.throttle_us += watch.lap_us();
+                stopwatch.spent.throttle_us += stopwatch.lap_us();
             }
 
             let sizes = DownloadSizes {
@@ -134,7 +134,7 @@ impl Receiver<'_> {
             else {
                 break;
             };
-            watch.spent.socket_us += watch.lap_us();
+            stopwatch.spent.socket_us += stopwatch.lap_us();
 
             let source_times = chunk.source_times;
             self.write(staging, chunk).await?;
@@ -143,18 +143,21 @@ impl Receiver<'_> {
                 .throttle
                 .is_some_and(InboundCopyThrottle::yields_to_clients)
             {
-                true => watch.spent.throttle_us += watch.lap_us(),
-                false => watch.spent.disk_us += watch.lap_us(),
+                true => stopwatch.spent.throttle_us += stopwatch.lap_us(),
+                false => stopwatch.spent.disk_us += stopwatch.lap_us(),
             }
 
+            // A source that sends pieces reports its times with only some of them, so the laps add
+            // up until then.
             if self.is_timed && (source_times.is_some() || !download.sends_pieces) {
-                watch.add_to(self.measurements, source_times);
+                stopwatch.add_to(self.measurements, source_times);
             }
 
-            self.renew_if_due(&mut renewed);
-            let due = saved.elapsed() >= Duration::from_millis(COPY_CHECKPOINT_INTERVAL_MS);
-            if due && self.makes_checkpoints && staging.try_checkpoint() {
-                saved = Instant::now();
+            self.renew_if_due(&mut renewed_at);
+            let is_checkpoint_due =
+                checkpoint_at.elapsed() >= Duration::from_millis(COPY_CHECKPOINT_INTERVAL_MS);
+            if is_checkpoint_due && self.makes_checkpoints && staging.try_checkpoint() {
+                checkpoint_at = Instant::now();
             }
         }
         Ok(())
@@ -186,21 +189,23 @@ impl Receiver<'_> {
         staging: &mut StagedCopy,
         tail: &BufferedLogTail,
     ) -> Result<(), SegmentCopyError> {
-        let last = staging
+        let last_staged = staging
             .progress()
             .pop()
-            .filter(|last| last.id == tail.segment);
-        let at = last.map_or(0, |last| last.durable_len).max(tail.from);
-        let rest = tail
+            .filter(|last_staged| last_staged.id == tail.segment);
+        let position = last_staged
+            .map_or(0, |last_staged| last_staged.durable_len)
+            .max(tail.from);
+        let missing_bytes = tail
             .bytes
-            .get((at - tail.from) as usize..)
+            .get((position - tail.from) as usize..)
             .unwrap_or_default();
 
-        if !rest.is_empty() {
+        if !missing_bytes.is_empty() {
             let chunk = Chunk {
                 segment: tail.segment,
-                at,
-                bytes: StageBuf::copy_of(rest),
+                at: position,
+                bytes: StageBuf::copy_of(missing_bytes),
                 is_below_hwm: false,
                 source_times: None,
             };

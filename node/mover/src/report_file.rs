@@ -118,6 +118,7 @@ pub(super) async fn save_move_report(
     report: SourcePartitionReport,
 ) -> io::Result<SavedMoveSourceReport> {
     let generation = saved.generation + 1;
+    // The two files take turns, so a torn write leaves the previous report intact.
     let path = path(root, key, report.move_id, generation % 2);
     let bytes = encode(generation, &report)?;
     let dir = dir(root);

@@ -242,8 +242,10 @@ impl InboundMoveDriver {
         }
     }
 
+    /// Proposes a command to Raft, and tells the state machine whether it was applied, refused,
+    /// never proposed, or has an unknown outcome.
     async fn propose(&self, command: Command) -> InboundMoveInput {
-        let flip = matches!(command, Command::CompleteMove { .. });
+        let is_flip = matches!(command, Command::CompleteMove { .. });
         match command {
             Command::BeginHandoff { .. } => self.measurements.forget_freeze(),
             Command::ForcePromote { .. } => {
@@ -255,17 +257,17 @@ impl InboundMoveDriver {
         }
 
         let began = Instant::now();
-        let lost = narad_base::failpoint::should_drop_reply(&command);
+        let is_reply_dropped = narad_base::failpoint::should_drop_reply(&command);
         // The order matters: the ownership change goes to the control core before the shard is
         // given work.
-        let asked = join(self.mover.ctx.propose_metadata_command(command), async {
-            if flip {
+        let proposal = join(self.mover.ctx.propose_metadata_command(command), async {
+            if is_flip {
                 self.announce_installed();
             }
         });
-        let (answer, ()) = asked.await;
-        let outcome = match answer {
-            _ if lost => ProposeOutcome::Unknown,
+        let (response, ()) = proposal.await;
+        let outcome = match response {
+            _ if is_reply_dropped => ProposeOutcome::Unknown,
             Ok((_, Reply::Done { index })) => ProposeOutcome::Done { index },
             Ok((_, Reply::Refused { refusal })) => ProposeOutcome::Refused(refusal),
             Err(ProposeError::Unavailable { .. } | ProposeError::NotLeader { .. }) => {
@@ -273,7 +275,7 @@ impl InboundMoveDriver {
             }
             Err(ProposeError::Unknown { .. }) => ProposeOutcome::Unknown,
         };
-        if flip {
+        if is_flip {
             self.measurements.note_freeze(|freeze| {
                 freeze.flip = Some((began, Instant::now()));
                 freeze.split.flip_us = micros_since(began);

@@ -135,9 +135,9 @@ impl MoveSourceClient {
         let mut request = peer.recheck_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_move_id(self.move_id.0);
-        let mut named = request.get().init_segment();
-        named.set_base(segment.base.0);
-        named.set_epoch(segment.epoch.0);
+        let mut segment_builder = request.get().init_segment();
+        segment_builder.set_base(segment.base.0);
+        segment_builder.set_epoch(segment.epoch.0);
 
         let result = call(
             Duration::from_millis(SEGMENT_RECHECK_TIMEOUT_MS),
@@ -221,27 +221,31 @@ impl MoveSourceClient {
         request.get().set_move_id(self.move_id.0);
         request.get().set_handoff_id(handoff_id.0);
         if wants_tail {
-            let last = request.get().init_staged();
+            let last_segment = request.get().init_staged();
             if let Some(staged) = &staged {
-                write_segment(last, staged);
+                write_segment(last_segment, staged);
             }
         }
 
         let ttl_ms = self.ctx.config.moves.freeze_ttl_ms;
-        let deadline = Duration::from_millis(FREEZE_CALL_TIMEOUT_MS.min(ttl_ms / 5 * 4));
-        let result = call(deadline, request.send(), |answer| {
+        // The call must time out before the freeze does, so that a lost answer is noticed before
+        // the source cancels the handoff.
+        let timeout = Duration::from_millis(FREEZE_CALL_TIMEOUT_MS.min(ttl_ms / 5 * 4));
+        let result = call(timeout, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             let manifest = read_manifest(answer.get_capture()?)?;
-            let bytes = answer.get_tail()?;
+            let tail_bytes = answer.get_tail()?;
 
-            let last = manifest
+            let last_segment = manifest
                 .segments
                 .last()
-                .filter(|_| (1..=HANDOFF_TAIL_MAX_BYTES).contains(&bytes.len()));
-            let tail = last.map(|last| BufferedLogTail {
-                segment: last.id,
-                from: last.durable_len.saturating_sub(bytes.len() as u64),
-                bytes: bytes.to_vec(),
+                .filter(|_| (1..=HANDOFF_TAIL_MAX_BYTES).contains(&tail_bytes.len()));
+            let tail = last_segment.map(|last_segment| BufferedLogTail {
+                segment: last_segment.id,
+                from: last_segment
+                    .durable_len
+                    .saturating_sub(tail_bytes.len() as u64),
+                bytes: tail_bytes.to_vec(),
             });
             Ok(FrozenLogSnapshot {
                 manifest,

@@ -37,6 +37,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
     let key = machine.partition_key();
     let move_id = machine.move_id();
     tracing::info!(%key, %move_id, from = %machine.source_node(), mover = mover.index, "move into this node");
+
     let owner = machine.source_node().clone();
     let shell = InboundMoveDriver::new(
         mover.clone(),
@@ -48,20 +49,23 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
     let mut meta = mover
         .watchers
         .watch_partition(key, mover.ctx.applied_metadata());
-    let mut owner_watch = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
-    let mut events = EventLog::default();
-    let mut shown = EarlierViews::default();
+    let mut dead_owner_timer = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
+    let mut event_log = EventLog::default();
+    let mut earlier_views = EarlierViews::default();
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
+
     let outcome = loop {
-        let mut ended = None;
+        // Feed the machine all that has happened. An effect that needs I/O becomes the one running
+        // operation.
+        let mut final_outcome = None;
         while let Some(input) = inputs.pop_front() {
             for effect in machine.step(input) {
                 match effect {
-                    InboundMoveEffect::Log(event) => events.log(&machine, event),
+                    InboundMoveEffect::Log(event) => event_log.log(&machine, event),
                     InboundMoveEffect::Interrupt => shell.interrupt.cancel(),
-                    InboundMoveEffect::Done { outcome } => ended = Some(outcome),
-                    wanted => {
+                    InboundMoveEffect::Done { outcome } => final_outcome = Some(outcome),
+                    io_effect => {
                         shell.interrupt.reset();
                         shell.hear(machine.source_report());
 
@@ -70,7 +74,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                         let step = steps::run_with_move_failpoint(
                             key,
                             (&owner, move_id),
-                            wanted,
+                            io_effect,
                             move |effect| shell.perform_effect(effect, is_following),
                         );
                         operation = Some(step.boxed_local());
@@ -78,11 +82,15 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                 }
             }
         }
-        let view = current_view(&mover, &machine, &shell, began, &mut shown);
+
+        let view = current_view(&mover, &machine, &shell, began, &mut earlier_views);
         mover.inbound.update_progress(key, view);
-        if let Some(outcome) = ended {
+        if let Some(outcome) = final_outcome {
             break outcome;
         }
+
+        // Wait for the operation's result, a change of the metadata, or the timer that checks the
+        // owner.
         match next(&mut operation, &mut meta).await {
             Wakeup::Answer(input) => {
                 operation = None;
@@ -92,17 +100,18 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
             Wakeup::Meta => {
                 let state = meta.borrow_and_update().clone();
                 inputs.push_back(applied(&machine, &state));
-                inputs.extend(owner_watch.observe_metadata(key, &state, mono_ms()));
+                inputs.extend(dead_owner_timer.observe_metadata(key, &state, mono_ms()));
             }
             Wakeup::Tick => {
                 let state = meta.borrow().clone();
-                inputs.extend(owner_watch.observe_metadata(key, &state, mono_ms()));
+                inputs.extend(dead_owner_timer.observe_metadata(key, &state, mono_ms()));
             }
             Wakeup::Stopping => inputs.push_back(InboundMoveInput::Shutdown),
         }
     };
+
     drop(operation);
-    let view = current_view(&mover, &machine, &shell, began, &mut shown);
+    let view = current_view(&mover, &machine, &shell, began, &mut earlier_views);
     finish(&mover, &machine, &shell, view, outcome).await;
 }
 
@@ -144,6 +153,7 @@ struct EarlierViews {
     manual: bool,
 }
 
+/// Builds the view that operators see of a running move.
 fn current_view(
     mover: &PartitionMover,
     machine: &InboundMoveMachine,
@@ -163,32 +173,34 @@ fn current_view(
 
     let (damaged_records, damage) = shell.lost_records_summary();
     let progress = machine.progress();
-    let mut basic = MoveView {
+    let mut base_view = MoveView {
         damaged_records,
         damage,
         ..build_move_view(&progress, &stats)
     };
 
-    match basic.topic.is_empty() {
-        true => basic.topic.clone_from(&earlier.topic),
-        false => earlier.topic.clone_from(&basic.topic),
+    // The metadata forgets a deleted topic's name and an ended move's origin, so earlier views
+    // supply them.
+    match base_view.topic.is_empty() {
+        true => base_view.topic.clone_from(&earlier.topic),
+        false => earlier.topic.clone_from(&base_view.topic),
     }
-    earlier.manual |= basic.manual;
-    basic.manual = earlier.manual;
+    earlier.manual |= base_view.manual;
+    base_view.manual = earlier.manual;
 
     if progress.phase == MovePhase::CatchUp {
         // The partition grows during a long pass.
         let session = shell.session();
-        let left = session.partition_bytes.saturating_sub(basic.bytes_done);
-        basic.bytes_left = basic.bytes_left.max(left);
-        basic.write_bytes_per_s = session.write_bytes_per_s;
+        let bytes_left = session.partition_bytes.saturating_sub(base_view.bytes_done);
+        base_view.bytes_left = base_view.bytes_left.max(bytes_left);
+        base_view.write_bytes_per_s = session.write_bytes_per_s;
     }
 
-    let mut view = FullMoveView::from(basic);
+    let mut view = FullMoveView::from(base_view);
     // In the other phases the move waits for something else, such as a source that does not answer.
     let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
-    let slowest = earlier.recent.observe(times).filter(|_| is_copying);
-    name_bottleneck(&mut view, slowest);
+    let bottleneck = earlier.recent.observe(times).filter(|_| is_copying);
+    name_bottleneck(&mut view, bottleneck);
     view.copy_times = (times != CopyTimes::default()).then(|| times.into());
     view
 }
@@ -200,6 +212,7 @@ fn name_bottleneck(view: &mut FullMoveView, slowest: Option<Bottleneck>) {
     view.bottleneck = slowest.filter(|_| has_bytes);
 }
 
+/// Logs the end of a move, and records it in the history.
 async fn finish(
     mover: &PartitionMover,
     machine: &InboundMoveMachine,
@@ -226,12 +239,12 @@ async fn finish(
     );
 
     let metrics = &mover.ctx.metrics;
-    let promoted = shell.is_promotion();
+    let is_promotion = shell.is_promotion();
     mover
         .inbound
         .lock()
         .history
-        .add(view, outcome, &freeze, promoted, metrics);
+        .add(view, outcome, &freeze, is_promotion, metrics);
     if outcome == MoveOutcome::NoRoom {
         mover
             .inbound
@@ -240,6 +253,7 @@ async fn finish(
             .insert(machine.partition_key());
     }
 
+    // A stopped move resumes at the next start, and needs its report then.
     if outcome != MoveOutcome::Stopped {
         crate::report_file::delete_move_report_unsynced(
             &mover.root,
@@ -284,8 +298,8 @@ fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
             elapsed_us,
             tail,
         } => {
-            let b = machine.progress().bytes_per_s;
-            tracing::info!(%key, %move_id, pass, bytes, elapsed_us, bytes_per_s = b, tail, "pass copied");
+            let bytes_per_s = machine.progress().bytes_per_s;
+            tracing::info!(%key, %move_id, pass, bytes, elapsed_us, bytes_per_s, tail, "pass copied");
         }
         MoveLoggingEvent::Converged { tail, lag_bound } => {
             tracing::info!(%key, %move_id, tail, lag_bound, "converged: handing over");

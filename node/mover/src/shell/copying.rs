@@ -43,6 +43,8 @@ impl From<SegmentCopyError> for CopyFailure {
 }
 
 impl InboundMoveDriver {
+    /// Copies ranges into the staging, as a catch-up pass or as the drain inside a freeze, and
+    /// measures it.
     pub(super) async fn copy_segment_ranges(
         &self,
         ranges: &[SegmentByteRange],
@@ -57,8 +59,8 @@ impl InboundMoveDriver {
         let result = match kind {
             CopyKind::Pass { .. } => self.run_pass(&mut staging, ranges, kind).await,
             CopyKind::Drain(_) => {
-                let drained = self.receive_into_staging(&mut staging, ranges, kind).await;
-                drained.map_err(CopyFailure::from)
+                let result = self.receive_into_staging(&mut staging, ranges, kind).await;
+                result.map_err(CopyFailure::from)
             }
         };
         let copied = self.measurements.end_copy();
@@ -160,6 +162,7 @@ impl InboundMoveDriver {
         }
     }
 
+    /// Receives the ranges into the staging, and notes any damage that shows on the way.
     async fn receive_into_staging(
         &self,
         staging: &mut StagedCopy,
@@ -189,6 +192,7 @@ impl InboundMoveDriver {
         if let Err(error) = &result {
             damage.record_copy_failure(error);
         }
+        // A segment that differs from the source's fails the copy, unless it has failed already.
         if damage.mark_mismatched_segments(&staging.progress()) {
             return result.and(Err(SegmentCopyError::Differs));
         }
@@ -249,31 +253,35 @@ impl InboundMoveDriver {
         ranges: &[SegmentByteRange],
         mode: DownloadMode,
     ) -> Result<(), SegmentCopyError> {
-        let Some(last) = ranges.last() else {
+        let Some(last_range) = ranges.last() else {
             return Ok(());
         };
 
-        let mut is_kept = true;
-        let running = self.streams.take_following();
-        let mut download = match running.filter(|running| running.leads_to(ranges)) {
-            Some(running) => running,
+        let mut has_reused_streams = true;
+        let following = self.streams.take_following();
+        let mut download = match following.filter(|following| following.leads_to(ranges)) {
+            Some(following) => following,
             None => {
                 let streams = self.take_streams(receiver.stop).await?;
-                is_kept = !streams.is_empty();
+                has_reused_streams = !streams.is_empty();
                 self.new_download(streams, ranges, mode)?
             }
         };
 
-        let before_bytes = self.measurements.live_bytes();
+        let bytes_before = self.measurements.live_bytes();
         loop {
-            let until = download.follows.then_some((last.segment, last.to));
+            let until = download
+                .follows
+                .then_some((last_range.segment, last_range.to));
             let result = receiver.run(&mut download, staging, until).await;
-            let has_nothing = self.measurements.live_bytes() == before_bytes;
+            let has_received_nothing = self.measurements.live_bytes() == bytes_before;
             match result {
                 Ok(()) => return self.keep_download(download),
-                Err(SegmentCopyError::Bulk(_)) if is_kept && has_nothing => {
+                // A reused stream that fails before its first byte was probably closed while it was
+                // idle.
+                Err(SegmentCopyError::Bulk(_)) if has_reused_streams && has_received_nothing => {
                     download = self.new_download(Vec::new(), ranges, mode)?;
-                    is_kept = false;
+                    has_reused_streams = false;
                 }
                 Err(error) => return Err(error),
             }

@@ -39,14 +39,12 @@ impl InboundMoveDriver {
         Ok(answer)
     }
 
+    /// Opens a copy session at the source, while the bulk stream connects.
     pub(super) async fn open_source(&self) -> InboundMoveInput {
         self.connect_early();
 
-        let copy = match self
-            .interrupt
-            .run_until_cancelled(self.open_session())
-            .await
-        {
+        let opening = self.interrupt.run_until_cancelled(self.open_session());
+        let copy = match opening.await {
             Ok(Ok(copy)) => copy,
             Ok(Err(error)) => {
                 // The connection would take a thread of the source until the next attempt.
@@ -100,6 +98,8 @@ impl InboundMoveDriver {
             .start(ctx, copy, self.session.get().token);
     }
 
+    /// Fetches the source's current manifest. With `steer`, it also asks the source to divert new
+    /// records.
     pub(super) async fn refresh(&self, steer: Option<Steer>) -> InboundMoveInput {
         let refreshing = self.interrupt.run_until_cancelled(async {
             // The first update may be long, and the tail grows meanwhile.
@@ -182,6 +182,8 @@ impl InboundMoveDriver {
         InboundMoveInput::PrefixesChecked { matching }
     }
 
+    /// Freezes the partition at its source, and keeps the log's tail if that comes with the
+    /// capture.
     pub(super) async fn freeze_source(&self, handoff_id: HandoffId) -> InboundMoveInput {
         self.measurements.forget_freeze();
         self.measurements
@@ -192,8 +194,10 @@ impl InboundMoveDriver {
         let lag = self.session.get().lag_of(&staged);
         let wants_tail = !self.streams.is_following() || lag.wants_tail_with_capture();
 
-        let last = staged.last().copied();
-        let call = self.source.freeze_partition(handoff_id, last, wants_tail);
+        let last_staged = staged.last().copied();
+        let call = self
+            .source
+            .freeze_partition(handoff_id, last_staged, wants_tail);
         let call = self.interrupt.run_until_cancelled(call);
         let capture = match self.while_following(call).await {
             Ok(Ok(capture)) => capture,

@@ -145,6 +145,7 @@ impl InboundMoveDriver {
         Ok(())
     }
 
+    /// Checks the staging against the source's capture, and makes it ready to install.
     pub(super) async fn finalize_staged_copy(
         &self,
         capture: &Manifest,
@@ -158,17 +159,18 @@ impl InboundMoveDriver {
         };
 
         let finishing = staging.finish(capture, mark, next);
-        let finished = self.measurements.on_target_disk(finishing).await;
+        let result = self.measurements.on_target_disk(finishing).await;
         self.measurements
             .note_freeze(|freeze| freeze.split.persist_us = micros_since(began));
 
-        match finished {
+        match result {
             Ok(installed) => {
                 // The files stay open, since closing them would prolong the freeze.
                 self.put_back_staging(staging);
                 self.installed.set(Some((next, installed)));
                 InboundMoveInput::Finished
             }
+            // The staged bytes differ from the capture, but the staging stays usable.
             Err(
                 error @ (StageError::Mismatch { .. }
                 | StageError::Short { .. }
@@ -223,6 +225,8 @@ impl InboundMoveDriver {
         Ok(self.reports.save().await?)
     }
 
+    /// Undoes an install: saves the source's report, syncs and closes the staging, and has the
+    /// shard take the copy back.
     pub(super) async fn roll_back_install(&self, copy: CopyId) -> InboundMoveInput {
         self.installed.set(None);
         if let Err(error) = self.save_installed_report(copy).await {
