@@ -29,11 +29,12 @@ pub fn run() -> ExitCode {
         Err(error) => return not_understood(&error),
     };
 
+    let as_json = cli.global.json;
     match cli.command {
         Command::Serve { args, check: true } if dev::is_dev_mode(&args) => {
-            check(dev::with_dev_defaults(*args), cli.global.json)
+            check(dev::with_dev_defaults(*args), as_json)
         }
-        Command::Serve { args, check: true } => check(*args, cli.global.json),
+        Command::Serve { args, check: true } => check(*args, as_json),
         Command::Serve { args, .. } if !dev::is_dev_mode(&args) => serve(*args, |_| ()),
         Command::Serve { args, .. } | Command::Dev(args) => {
             serve(dev::with_dev_defaults(*args), dev::print_banner)
@@ -41,36 +42,21 @@ pub fn run() -> ExitCode {
         Command::Completions { shell, words } => {
             finish(completions::run_completions_command(shell, words), false)
         }
-        Command::Man { dir } => finish(completions::write_man_pages(&dir), cli.global.json),
-        Command::Restore(args) => finish(
-            restore::run_restore_command(&args, cli.global.json),
-            cli.global.json,
-        ),
-        Command::Verify(args) => finish(
-            offline::run_verify_command(&args, cli.global.json),
-            cli.global.json,
-        ),
-        Command::Dump(args) => finish(
-            offline::run_dump_command(&args, cli.global.json),
-            cli.global.json,
-        ),
+        Command::Man { dir } => finish(completions::write_man_pages(&dir), as_json),
+        Command::Restore(args) => finish(restore::run_restore_command(&args, as_json), as_json),
+        Command::Verify(args) => finish(offline::run_verify_command(&args, as_json), as_json),
+        Command::Dump(args) => finish(offline::run_dump_command(&args, as_json), as_json),
         Command::RecoverQuorum(args) => finish(
             rescue::run_recover_quorum_command(&args, &cli.global),
-            cli.global.json,
+            as_json,
         ),
-        Command::Salvage(args) => finish(
-            rescue::run_salvage_command(&args, &cli.global),
-            cli.global.json,
-        ),
-        Command::Client(command) => finish(
-            narad_cli::run(&cli.global, command, &LINE_NAMES),
-            cli.global.json,
-        ),
-        Command::Backup(args) => finish(narad_cli::run_backup(&cli.global, args), cli.global.json),
-        Command::Report { file } => {
-            finish(narad_cli::run_report(&cli.global, &file), cli.global.json)
+        Command::Salvage(args) => finish(rescue::run_salvage_command(&args, &cli.global), as_json),
+        Command::Client(command) => {
+            finish(narad_cli::run(&cli.global, command, &LINE_NAMES), as_json)
         }
-        Command::Ping => finish(narad_cli::run_ping(&cli.global), cli.global.json),
+        Command::Backup(args) => finish(narad_cli::run_backup(&cli.global, args), as_json),
+        Command::Report { file } => finish(narad_cli::run_report(&cli.global, &file), as_json),
+        Command::Ping => finish(narad_cli::run_ping(&cli.global), as_json),
     }
 }
 
@@ -118,7 +104,7 @@ fn serve(
 
 /// Runs `narad serve --check`, which validates the setup without starting a node.
 fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
-    let checked = crate::serve::run_startup_checks(args).map_err(|error| CliError {
+    let config_or_error = crate::serve::run_startup_checks(args).map_err(|error| CliError {
         usage: error.exit_code() == 2,
         ..CliError::new(
             "config",
@@ -127,7 +113,7 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
         )
     });
 
-    let told = checked.and_then(|config| {
+    let printed = config_or_error.and_then(|config| {
         let node = &config.node_id;
         let dir = config.data_dir.display().to_string();
         let addr = &config.addr;
@@ -142,7 +128,7 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
         }
         out.flush()
     });
-    finish(told, as_json)
+    finish(printed, as_json)
 }
 
 fn finish(result: CliResult, as_json: bool) -> ExitCode {

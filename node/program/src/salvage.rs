@@ -131,27 +131,27 @@ pub fn resend_removed_node_records(
             topics: None,
         };
 
-        let mut handed = SalvagedRecordCounts::default();
-        let mut refused = None;
+        let mut counts = SalvagedRecordCounts::default();
+        let mut refusal = None;
         // If one topic refuses a salvaged record, the salvage continues with the other logs.
-        let mut count = |outcome| {
+        let mut add_outcome = |outcome| {
             match outcome {
-                Ok(more) => handed += more,
-                Err(error @ SalvageError::Refused { .. }) => refused = Some(error),
+                Ok(log_counts) => counts += log_counts,
+                Err(error @ SalvageError::Refused { .. }) => refusal = Some(error),
                 Err(error) => return Err(error),
             }
             Ok(())
         };
 
         for wal in wals {
-            count(salvage.wal(&wal).await)?;
+            add_outcome(salvage.wal(&wal).await)?;
         }
         if scope == SalvageScope::Everything {
-            for found in layout::scan(&root).await?.copies {
-                count(salvage.copy(&root, found.copy).await)?;
+            for scanned in layout::scan(&root).await?.copies {
+                add_outcome(salvage.copy(&root, scanned.copy).await)?;
             }
         }
-        refused.map_or(Ok(handed), Err)
+        refusal.map_or(Ok(counts), Err)
     })
 }
 
@@ -199,10 +199,11 @@ impl Salvage {
         outcome.map(|()| handed)
     }
 
+    /// Hands a WAL's undelivered records to the cluster, and marks them done.
     async fn pending(
         &mut self,
         wal: &Wal,
-        handed: &mut SalvagedRecordCounts,
+        counts: &mut SalvagedRecordCounts,
     ) -> Result<(), SalvageError> {
         let mut from = WalSeq(1);
         loop {
@@ -232,7 +233,7 @@ impl Salvage {
                 // Unless the WAL entry is pinned to its partition, the cluster may choose another
                 // one.
                 let named = pinned.then_some(partition);
-                *handed += self.hand_over(topic, named, records).await?;
+                *counts += self.hand_over(topic, named, records).await?;
                 wal.done(&seqs);
             }
         }
@@ -256,17 +257,18 @@ impl Salvage {
         outcome.map(|()| handed)
     }
 
+    /// Hands a log's unacked records to the cluster, with those that a child topic still lacks.
     async fn unacked(
         &mut self,
         log: &Log,
-        handed: &mut SalvagedRecordCounts,
+        counts: &mut SalvagedRecordCounts,
     ) -> Result<(), SalvageError> {
         log.restore_acked().await;
 
         let key = log.copy().key;
-        let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
+        let deadline = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
         if log.start() < log.hwm()
-            && let Some(topic) = self.topic(key.topic, until).await?
+            && let Some(topic) = self.topic(key.topic, deadline).await?
         {
             let children = topic.children.iter().map(|child| {
                 (
@@ -278,12 +280,12 @@ impl Salvage {
             log.unack_for_children(children).await?;
         }
 
-        let mut at: Offset = log.frontier().max(log.start());
-        while at < log.hwm() {
+        let mut next_offset: Offset = log.frontier().max(log.start());
+        while next_offset < log.hwm() {
             let batch = log
-                .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .read(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                 .await?;
-            handed.damaged += batch.skipped;
+            counts.damaged += batch.skipped;
 
             let records: Vec<Record> = batch
                 .records
@@ -291,22 +293,24 @@ impl Salvage {
                 .filter(|(offset, _)| !log.is_acked_ahead(*offset))
                 .map(|(_, record)| record.to_record())
                 .collect();
-            *handed += self
+            *counts += self
                 .hand_over(key.topic, Some(key.partition), records)
                 .await?;
 
-            if batch.next <= at {
+            if batch.next <= next_offset {
                 return Err(SalvageError::System(format!(
-                    "reading {} does not get past {at}",
+                    "reading {} does not get past {next_offset}",
                     log.copy()
                 )));
             }
-            at = batch.next;
-            log.set_frontier(at);
+            next_offset = batch.next;
+            // Note the progress in the log, so that another run does not hand these records over
+            // again.
+            log.set_frontier(next_offset);
             let mut cursors = log.cursors();
             cursors
                 .iter_mut()
-                .for_each(|cursor| cursor.next = cursor.next.max(at));
+                .for_each(|cursor| cursor.next = cursor.next.max(next_offset));
             log.set_cursors(cursors);
         }
         Ok(())
@@ -320,14 +324,14 @@ impl Salvage {
         mut records: Vec<Record>,
     ) -> Result<SalvagedRecordCounts, SalvageError> {
         let count = records.len() as u64;
-        let unwanted = SalvagedRecordCounts {
+        let all_unwanted = SalvagedRecordCounts {
             unwanted: count,
             ..SalvagedRecordCounts::default()
         };
 
-        let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
-        let Some(view) = self.topic(topic, until).await? else {
-            return Ok(unwanted);
+        let deadline = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
+        let Some(view) = self.topic(topic, deadline).await? else {
+            return Ok(all_unwanted);
         };
 
         let name = view.name.clone();
@@ -338,11 +342,11 @@ impl Salvage {
             .collect();
 
         while !records.is_empty() {
-            let produced = self
+            let response = self
                 .client
                 .produce_salvaged_full(&name, &records, named)
                 .await;
-            let error = match produced {
+            let error = match response {
                 Ok(outcomes) => match keep_untaken(&mut records, outcomes) {
                     None => break,
                     Some(fault) => WireError::Fault(fault),
@@ -356,10 +360,11 @@ impl Salvage {
                     // topic is deleted.
                     ErrorCode::UnknownTopic => {
                         self.topics = None;
-                        if self.topic(topic, until).await?.is_none() {
-                            return Ok(unwanted);
+                        if self.topic(topic, deadline).await?.is_none() {
+                            return Ok(all_unwanted);
                         }
                     }
+                    // A retry would be refused in the same way.
                     ErrorCode::TooLarge | ErrorCode::Invalid | ErrorCode::UnknownPartition => {
                         let topic = name;
                         let fault = Box::new(fault.clone());
@@ -368,7 +373,7 @@ impl Salvage {
                     _ => {}
                 }
             }
-            pause(until, error).await?;
+            pause(deadline, error).await?;
         }
 
         Ok(SalvagedRecordCounts {
@@ -452,8 +457,8 @@ fn keep_untaken<T>(
     records: &mut Vec<Record>,
     outcomes: Vec<Result<T, WireFault>>,
 ) -> Option<WireFault> {
-    let mut first = None;
-    let mut anew = None;
+    let mut first_fault = None;
+    let mut timestamp_fault = None;
     let mut outcomes = outcomes.into_iter();
     records.retain_mut(|record| match outcomes.next() {
         Some(Ok(_)) => false,
@@ -461,14 +466,14 @@ fn keep_untaken<T>(
             // The timestamp is older than the topic's retention, or from a wrong clock. The record
             // was confirmed to its producer, so it is kept and gets a new timestamp on arrival.
             record.time = WallMs(0);
-            anew.get_or_insert(WireFault {
+            timestamp_fault.get_or_insert(WireFault {
                 code: ErrorCode::Unavailable,
                 ..fault
             });
             true
         }
         Some(Err(fault)) => {
-            first.get_or_insert(fault);
+            first_fault.get_or_insert(fault);
             true
         }
         None => true,
@@ -477,7 +482,7 @@ fn keep_untaken<T>(
     if records.is_empty() {
         return None;
     }
-    Some(first.or(anew).unwrap_or_else(|| {
+    Some(first_fault.or(timestamp_fault).unwrap_or_else(|| {
         WireFault::new(
             ErrorCode::Internal,
             "the node left records without an outcome",

@@ -136,14 +136,14 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
 
     files::raise_open_file_limit();
     panics::abort_on_panic();
-    let set = signals::block_stop_signals().map_err(|error| ServeError::System {
+    let stop_signals = signals::block_stop_signals().map_err(|error| ServeError::System {
         action: "block signals",
         message: error.to_string(),
     })?;
 
-    let (events, received) = mpsc::channel();
+    let (events, event_receiver) = mpsc::channel();
     let on_signal = events.clone();
-    signals::spawn_stop_signal_thread(set, move |signal| {
+    signals::spawn_stop_signal_thread(stop_signals, move |signal| {
         let _ = on_signal.send(MainThreadEvent::Signal(signal));
     })
     .map_err(|error| ServeError::System {
@@ -151,7 +151,7 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
         message: error.to_string(),
     })?;
 
-    let timeout = Duration::from_millis(config.timings.stop_timeout_ms);
+    let stop_timeout = Duration::from_millis(config.timings.stop_timeout_ms);
     tracing::info!(
         node = %config.node_id,
         version = env!("CARGO_PKG_VERSION"),
@@ -168,7 +168,8 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
     drop(events);
     parts.announce_ready(when_ready);
 
-    let ended = match received.recv() {
+    // The node runs until a signal comes or an executor ends.
+    let failure = match event_receiver.recv() {
         Ok(MainThreadEvent::Signal(signal)) => {
             tracing::info!(%signal, "stopping; a second signal ends the process at once");
             None
@@ -177,58 +178,64 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
             parts.mark_executor_ended(part);
             // The control core ends without an error when the node has left its cluster. A
             // supervisor must not start it again.
-            let left = part == ExecutorRole::Control && error.is_none();
+            let has_left_cluster = part == ExecutorRole::Control && error.is_none();
             let message =
                 error.unwrap_or_else(|| "it returned although nobody had asked it to".into());
             let part = part.to_string();
-            (!left).then_some(ServeError::Part { part, message })
+            (!has_left_cluster).then_some(ServeError::Part { part, message })
         }
         Err(mpsc::RecvError) => unreachable!("the parts hold their ends of the channel"),
     };
-    if let Some(error) = &ended {
+    if let Some(error) = &failure {
         tracing::error!("{error}");
     }
 
-    let stopped = parts.stop(&received, Instant::now() + timeout, timeout);
-    let farewell = parts.salvage_after_removal().filter(|_| stopped.is_ok());
-    if let Some(farewell) = farewell
-        && (take_leave(&dir, farewell, Credentials { tls, login: None })? || ended.is_none())
-    {
-        // A service manager treats an exit without a readiness notification as a failed start.
-        notify::send_state_to_systemd(
-            notify::SystemdServiceState::Ready,
-            "out of the cluster; nothing is left to do",
-        );
-        tracing::info!("stopped");
-        return Ok(());
+    let stop_result = parts.stop(&event_receiver, Instant::now() + stop_timeout, stop_timeout);
+    let pending_salvage = parts
+        .salvage_after_removal()
+        .filter(|_| stop_result.is_ok());
+    if let Some(pending_salvage) = pending_salvage {
+        let credentials = Credentials { tls, login: None };
+        let was_removed_by_force = salvage_before_exit(&dir, pending_salvage, credentials)?;
+        // After a forced removal the salvage was this run's purpose, so a failure no longer counts.
+        if was_removed_by_force || failure.is_none() {
+            // A service manager treats an exit without a readiness notification as a failed
+            // start.
+            notify::send_state_to_systemd(
+                notify::SystemdServiceState::Ready,
+                "out of the cluster; nothing is left to do",
+            );
+            tracing::info!("stopped");
+            return Ok(());
+        }
     }
 
     // Release the data directory's lock only after everything that writes to it.
     drop(dir);
-    match ended {
+    match failure {
         Some(error) => Err(error),
-        None => stopped.inspect(|()| tracing::info!("stopped")),
+        None => stop_result.inspect(|()| tracing::info!("stopped")),
     }
 }
 
 /// Salvages the records left on a removed node's disk. Returns `true` if the node had been removed
 /// by force, so that the salvage was the purpose of this run.
-fn take_leave(
+fn salvage_before_exit(
     dir: &DataDir,
-    farewell: PendingSalvage,
+    pending_salvage: PendingSalvage,
     credentials: Credentials,
 ) -> Result<bool, ServeError> {
-    let PendingSalvage { scope, servers } = farewell;
-    let handing = || salvage::resend_removed_node_records(dir, servers, credentials, scope);
-    let handed =
-        notify::with_extended_systemd_timeout("handing over what only this disk holds", handing)
+    let PendingSalvage { scope, servers } = pending_salvage;
+    let hand_over = || salvage::resend_removed_node_records(dir, servers, credentials, scope);
+    let counts =
+        notify::with_extended_systemd_timeout("handing over what only this disk holds", hand_over)
             .map_err(ServeError::Salvage)?;
 
-    if handed.records > 0 || handed.damaged > 0 {
+    if counts.records > 0 || counts.damaged > 0 {
         tracing::warn!(
-            records = handed.records,
-            unwanted = handed.unwanted,
-            damaged = handed.damaged,
+            records = counts.records,
+            unwanted = counts.unwanted,
+            damaged = counts.damaged,
             "records that only this disk held were handed to the cluster"
         );
     }

@@ -59,14 +59,15 @@ pub(super) fn run_completions_command(shell: Shell, words: Vec<String>) -> CliRe
 /// The connection options, and whether the next word is a node or else a topic. `None` if it is
 /// neither.
 fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
-    let all = super::without_blank_variables(Cli::command())
+    // A placeholder stands for the next word, and the parser tells which argument it lands in.
+    let root_matches = super::without_blank_variables(Cli::command())
         .ignore_errors(true)
         .try_get_matches_from(words.into_iter().chain([CURSOR.into()]))
         .ok()?;
 
-    let (command, matches) = all.subcommand()?;
+    let (command, matches) = root_matches.subcommand()?;
     let (action, matches) = matches.subcommand().unwrap_or(("", matches));
-    let at = |id: &&str| {
+    let is_at_cursor = |id: &&str| {
         matches
             .try_get_raw(id)
             .ok()
@@ -74,26 +75,27 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
             .is_some_and(|mut values| values.any(|value| value == CURSOR))
     };
 
-    let nodes = match (
-        command,
-        action,
-        [
-            "node",
-            "to",
-            "topic",
-            "parent",
-            "dead_letter",
-            "partition",
-            "name",
-        ]
-        .into_iter()
-        .find(at)?,
-    ) {
+    let completable = [
+        "node",
+        "to",
+        "topic",
+        "parent",
+        "dead_letter",
+        "partition",
+        "name",
+    ];
+    let argument = completable.into_iter().find(is_at_cursor)?;
+
+    let wants_node = match (command, action, argument) {
         (_, _, "node") | ("cluster", _, "to") => true,
+        // A new topic, a user or a context is not among the names that are offered.
         ("topic", "create", "name") | ("user" | "context", ..) => return None,
         _ => false,
     };
-    Some((GlobalArgs::from_arg_matches(&all).ok()?, nodes))
+    Some((
+        GlobalArgs::from_arg_matches(&root_matches).ok()?,
+        wants_node,
+    ))
 }
 
 pub(super) fn write_man_pages(dir: &Path) -> CliResult {

@@ -53,6 +53,7 @@ fn exports(addr: &str, certs_dir: Option<&Path>, node_id: &str) -> String {
     lines
 }
 
+/// Tells a newcomer where the node runs, and what to type next.
 pub(super) fn print_banner(config: &Config) {
     let addr = &config.addr;
     let http = &config.http_addr;

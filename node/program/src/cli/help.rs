@@ -24,13 +24,14 @@ fn layout() -> Command {
     short(root).mut_subcommands(|command| subcommand(command, &globals))
 }
 
+/// Shortens the help of a subcommand and of those below it, and hides the global options there.
 fn subcommand(command: Command, globals: &[Arg]) -> Command {
     let mut command = short(command);
     match command.get_name() {
         "dev" => {
             command = command.mut_args(|arg| {
-                let rare = arg.get_help_heading().is_some();
-                arg.hide(rare)
+                let is_rare = arg.get_help_heading().is_some();
+                arg.hide(is_rare)
             });
         }
         // The global options are for client commands, so the help of commands that start a node
@@ -48,7 +49,7 @@ fn subcommand(command: Command, globals: &[Arg]) -> Command {
     for global in globals {
         if command
             .get_arguments()
-            .all(|own| own.get_id() != global.get_id())
+            .all(|arg_of_command| arg_of_command.get_id() != global.get_id())
         {
             command = command.arg(global.clone().hide(true));
         }

@@ -28,8 +28,10 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
     }
 
     let report = offline::verify(&args.dir).map_err(storage_to_cli_error)?;
-    let known = ["node.json", "partitions", "shards", "raft"];
-    if report.logs.is_empty() && !known.iter().any(|name| args.dir.join(name).exists()) {
+    // A node without logs is fine, but a directory with none of a node's files is probably a wrong
+    // path.
+    let node_entries = ["node.json", "partitions", "shards", "raft"];
+    if report.logs.is_empty() && !node_entries.iter().any(|name| args.dir.join(name).exists()) {
         return Err(CliError::new(
             "file",
             format!("{} is not a node's data directory", args.dir.display()),
@@ -53,7 +55,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
         return Ok(());
     }
 
-    let damaged = report
+    let damaged_logs = report
         .logs
         .iter()
         .filter(|log| !log.problems.is_empty())
@@ -61,7 +63,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
     Err(CliError::new(
         "corrupt",
         format!(
-            "damage in {damaged} of {}",
+            "damage in {damaged_logs} of {}",
             count_with_noun(report.logs.len(), "log", "logs")
         ),
         "the readable records are still served; keep the directory, and look at the disk (kernel log, SMART)",
@@ -136,12 +138,13 @@ pub(super) fn storage_to_cli_error(error: StorageError) -> CliError {
     )
 }
 
+/// Renders a report as a table of its logs, followed by their damage and notes.
 fn text(report: &Report, dir: &Path) -> String {
     if report.logs.is_empty() {
         return "no logs: this node holds no partition and has nothing to deliver".to_owned();
     }
 
-    let heads = [
+    let headers = [
         "log",
         ">segments",
         ">records",
@@ -152,15 +155,15 @@ fn text(report: &Report, dir: &Path) -> String {
         ">damaged",
         ">torn",
     ];
-    let mut rows = table_with_headers(&heads);
-    let name = |log: &LogReport| {
+    let mut table = table_with_headers(&headers);
+    let relative_path = |log: &LogReport| {
         let path = log.path.strip_prefix(dir).unwrap_or(&log.path);
         path.display().to_string()
     };
 
     for log in &report.logs {
-        rows.add_row(vec![
-            name(log),
+        table.add_row(vec![
+            relative_path(log),
             log.segments.to_string(),
             units::format_count(log.records),
             units::format_size(log.bytes),
@@ -172,13 +175,13 @@ fn text(report: &Report, dir: &Path) -> String {
         ]);
     }
 
-    let mut text = render_table(&rows);
+    let mut text = render_table(&table);
     for log in &report.logs {
         for problem in &log.problems {
-            text.push_str(&format!("\ndamage: {}: {problem}", name(log)));
+            text.push_str(&format!("\ndamage: {}: {problem}", relative_path(log)));
         }
         for note in &log.notes {
-            text.push_str(&format!("\nnote: {}: {note}", name(log)));
+            text.push_str(&format!("\nnote: {}: {note}", relative_path(log)));
         }
     }
     text

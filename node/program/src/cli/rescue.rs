@@ -117,7 +117,7 @@ async fn make_only_voter(dir: &DataDir) -> CliResult {
 pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResult {
     let dir = hold(&args.dir)?;
     let id = dir.node_id().as_str();
-    let accept = args.accept_loss;
+    let accepts_loss = args.accept_loss;
     let as_json = global.json;
 
     let standing = super::executor("recover")?.run(async {
@@ -127,7 +127,8 @@ pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs)
         let standing = rescue::look(&dir.path().join("raft"), id).await;
         let standing = standing.map_err(quorum_recovery_cli_error)?;
 
-        if accept {
+        // Without `--accept-loss`, the command only shows what it has found.
+        if accepts_loss {
             if standing.members.voters.keys().eq([id]) {
                 return Err(quorum_recovery_cli_error(RescueError::Alone));
             }
@@ -145,10 +146,10 @@ pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs)
             "last_index": standing.last_index,
             "voters": standing.members.voters.keys().collect::<Vec<_>>(),
             "learners": standing.members.learners.keys().collect::<Vec<_>>(),
-            "done": accept,
+            "done": accepts_loss,
         }))?;
     } else {
-        out.write_line(text(id, &standing, accept))?;
+        out.write_line(text(id, &standing, accepts_loss))?;
     }
     out.flush()
 }
@@ -202,7 +203,9 @@ pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult
     super::uring()?;
     let dir = hold(&args.dir)?;
 
-    let handed = salvage::resend_removed_node_records(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {
+    let result =
+        salvage::resend_removed_node_records(&dir, servers, credentials, SalvageScope::Everything);
+    let counts = result.map_err(|error| {
         let hint = match &error {
             SalvageError::Storage(_) => "narad verify shows what is damaged",
             SalvageError::Cluster(_) => "name living nodes with --server",
@@ -219,16 +222,16 @@ pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult
     let mut out = BufferedStdout::new();
     if as_json {
         out.write_json_line(&json!({
-            "records": handed.records,
-            "unwanted": handed.unwanted,
-            "damaged": handed.damaged,
+            "records": counts.records,
+            "unwanted": counts.unwanted,
+            "damaged": counts.damaged,
         }))?;
     } else {
         out.write_line(format_args!(
             "{} handed to the cluster, {} of deleted topics left, {} lost to damage",
-            count_with_noun(units::format_count(handed.records), "record", "records"),
-            units::format_count(handed.unwanted),
-            units::format_count(handed.damaged)
+            count_with_noun(units::format_count(counts.records), "record", "records"),
+            units::format_count(counts.unwanted),
+            units::format_count(counts.damaged)
         ))?;
     }
     out.flush()

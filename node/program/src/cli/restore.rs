@@ -121,6 +121,7 @@ fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io:
     std::fs::remove_dir(stage)
 }
 
+/// Runs `narad restore`: copies a backup into a data directory, and verifies the result.
 pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResult {
     let from = &args.backup;
     let to = &std::path::absolute(&args.data_dir)?;
@@ -145,20 +146,23 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
     }
 
     private::set_restrictive_umask();
+    // Root gives the files to the data directory's owner or, if there is none yet, to the backup's.
     let owner = to.metadata().or_else(|_| from.metadata());
     let owner = owner.map_err(not_restored)?;
     let lock = claim::vacate_for_restore(to).map_err(not_vacant)?;
 
-    let copying = copy(from, to).map_err(not_restored)?;
-    mark_as_copy(&copying.partial, args).map_err(not_restored)?;
+    let partial_copy = copy(from, to).map_err(not_restored)?;
+    mark_as_copy(&partial_copy.partial, args).map_err(not_restored)?;
     if args.first {
-        make_first(&copying.partial)?;
+        make_first(&partial_copy.partial)?;
     }
-    install(&copying, to, &owner).map_err(not_restored)?;
+    install(&partial_copy, to, &owner).map_err(not_restored)?;
     drop(lock);
 
-    let complete = super::offline::check_backup_complete(from);
-    let clean = complete.is_ok()
+    // An incomplete or damaged backup is still restored. That is reported first, and the error
+    // after it.
+    let completeness = super::offline::check_backup_complete(from);
+    let is_clean = completeness.is_ok()
         && narad_storage::offline::verify(to)
             .map_err(super::offline::storage_to_cli_error)?
             .is_clean();
@@ -172,11 +176,11 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
             format!("{dir} is restored; start the node on it, and never again on its old directory")
         }
     };
-    let fields = json!({ "data_dir": dir, "first": args.first, "new_cluster": args.new_cluster, "clean": clean });
+    let fields = json!({ "data_dir": dir, "first": args.first, "new_cluster": args.new_cluster, "clean": is_clean });
     print_result(as_json, &fields, text)?;
 
-    complete?;
-    if clean {
+    completeness?;
+    if is_clean {
         Ok(())
     } else {
         Err(CliError::new(

@@ -97,9 +97,9 @@ impl NodeExecutors {
         let placements =
             CpuAssignments::choose_and_claim(&config.cpus, config.node_id.as_str(), config.shards);
 
-        let (stop, stopping) = watch::channel(false);
-        let (stop_control, control_stopping) = watch::channel(false);
-        let (confirmed, confirmed_seen) = watch::channel(false);
+        let (stop, stop_receiver) = watch::channel(false);
+        let (stop_control, control_stop_receiver) = watch::channel(false);
+        let (confirmed, confirmed_receiver) = watch::channel(false);
         let (control_handle, requests) =
             ExecutorRequestSender::channel(limits::CONTROL_CHANNEL_CAPACITY);
         let (shards, shard_receivers): (Vec<_>, Vec<_>) = (0..config.shards)
@@ -135,7 +135,7 @@ impl NodeExecutors {
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta.subscribe(),
-            confirmed: confirmed_seen,
+            confirmed: confirmed_receiver,
             lease: MoveLeaseExpiry::default(),
             steered: Default::default(),
             clock: Default::default(),
@@ -147,19 +147,19 @@ impl NodeExecutors {
             metrics,
             security,
             pace,
-            stop: stopping,
+            stop: stop_receiver,
             closing: false.into(),
             close_connections: watch::Sender::new(false),
             pending_salvage: std::sync::OnceLock::new(),
         });
 
         let bulk = Arc::new(start_bulk(&ctx, listeners.bulk)?);
-        let setup = ControlCoreChannels {
+        let control_channels = ControlCoreChannels {
             meta,
             confirmed,
             bulk: bulk.clone(),
             requests,
-            stop: control_stopping,
+            stop: control_stop_receiver,
         };
         spawn(
             events,
@@ -168,11 +168,11 @@ impl NodeExecutors {
             memory,
             {
                 let ctx = ctx.clone();
-                move || control::run_control_core(ctx, setup)
+                move || control::run_control_core(ctx, control_channels)
             },
         )?;
 
-        let data = start_data(
+        let data = start_shards_and_movers(
             &ctx,
             &placements,
             memory,
@@ -223,6 +223,7 @@ impl NodeExecutors {
 
         self.stop.send_replace(true);
         while !self.data.is_empty() || self.control_runs {
+            // The control core stops last, since shards and movers need Raft until they have ended.
             if self.data.is_empty() {
                 self.stop_control.send_replace(true);
             }
@@ -240,12 +241,9 @@ impl NodeExecutors {
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
+                    let late_part = self.data.first().unwrap_or(&ExecutorRole::Control);
                     return Err(ServeError::StopTimeout {
-                        part: self
-                            .data
-                            .first()
-                            .unwrap_or(&ExecutorRole::Control)
-                            .to_string(),
+                        part: late_part.to_string(),
                         after_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
                     });
                 }
@@ -326,9 +324,10 @@ fn start_bulk(
     listener: std::net::TcpListener,
 ) -> Result<BulkServer, ServeError> {
     let tls = ctx.security.bulk.clone();
-    let encrypts = tls.as_ref().is_some_and(|tls| tls.encrypts);
+    let is_encrypted = tls.as_ref().is_some_and(|tls| tls.encrypts);
     let options = BulkOptions {
-        path: encrypts
+        // Bytes that are encrypted have to pass through the process, so they cannot be spliced.
+        path: is_encrypted
             .then_some(CopyPath::PreadSend)
             .or(ctx.config.moves.copy_path),
         disk_lock: ctx.pace.disk_lock.clone(),
@@ -338,7 +337,7 @@ fn start_bulk(
     };
 
     let metrics = ctx.metrics.access.clone();
-    let unproven: narad_wire::bulk::OnUnauthenticated = Arc::new(move |from, why| {
+    let on_unauthenticated: narad_wire::bulk::OnUnauthenticated = Arc::new(move |from, why| {
         narad_base::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
     });
 
@@ -346,7 +345,7 @@ fn start_bulk(
         listener,
         ctx.sessions.clone(),
         options,
-        tls.zip(Some(unproven)),
+        tls.zip(Some(on_unauthenticated)),
     )
     .map_err(|error| ServeError::System {
         action: "start the bulk channel",
@@ -356,7 +355,8 @@ fn start_bulk(
     Ok(bulk)
 }
 
-fn start_data(
+/// Starts the shards and the movers, and returns their roles.
+fn start_shards_and_movers(
     ctx: &Arc<NodeContext>,
     placements: &CpuAssignments,
     memory: MemlockBudget,
@@ -366,10 +366,8 @@ fn start_data(
     events: &Sender<MainThreadEvent>,
 ) -> Result<Vec<ExecutorRole>, ServeError> {
     let mut parts = Vec::new();
-    for (index, shard) in narad_api::executor::create_shards(ctx, shards, http)
-        .into_iter()
-        .enumerate()
-    {
+    let shards = narad_api::executor::create_shards(ctx, shards, http);
+    for (index, shard) in shards.into_iter().enumerate() {
         let part = ExecutorRole::Shard(index);
         spawn(
             events,
@@ -381,18 +379,12 @@ fn start_data(
         parts.push(part);
     }
 
-    for (index, mover) in narad_mover::create_movers(ctx, mover)
-        .into_iter()
-        .enumerate()
-    {
-        spawn(
-            events,
-            ExecutorRole::Mover(index),
-            None,
-            memory,
-            move || mover.run(),
-        )?;
-        parts.push(ExecutorRole::Mover(index));
+    let movers = narad_mover::create_movers(ctx, mover);
+    for (index, mover) in movers.into_iter().enumerate() {
+        let part = ExecutorRole::Mover(index);
+        let cpu = None;
+        spawn(events, part, cpu, memory, move || mover.run())?;
+        parts.push(part);
     }
     Ok(parts)
 }
@@ -410,19 +402,19 @@ where
     E: std::fmt::Display + 'static,
 {
     let name = &part.to_string();
-    let system = |message: String| ServeError::System {
+    let system_error = |message: String| ServeError::System {
         action: "start an executor",
         message: format!("{name}: {message}"),
     };
 
-    let work = match part {
+    let workload = match part {
         ExecutorRole::Mover(_) => ExecutorWorkload::Copies,
         ExecutorRole::Control | ExecutorRole::Shard(_) => ExecutorWorkload::Calls,
     };
     let main: ExecutorMain =
         Box::new(move || Box::pin(async move { run().await.err().map(|error| error.to_string()) }));
-    let handle = executors::spawn_executor_thread(name, cpu, work, memory, main)
-        .map_err(|error| system(error.to_string()))?;
+    let handle = executors::spawn_executor_thread(name, cpu, workload, memory, main)
+        .map_err(|error| system_error(error.to_string()))?;
 
     let events = events.clone();
     // Only joining the thread reveals whether the executor could be created.
@@ -435,7 +427,7 @@ where
             let _ = events.send(MainThreadEvent::Ended { part, error });
         })
         .map(|_| ())
-        .map_err(|error| system(error.to_string()))
+        .map_err(|error| system_error(error.to_string()))
 }
 
 /// Blocks on a future, so that an ordinary thread can send requests to the executors.
@@ -455,21 +447,22 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are
                 // served.
-                if block_on(narad_api::ready::check_startup_finished(&ctx)).is_ok() {
-                    if ctx.restored
-                        && let Err(error) = narad_base::data_dir::restored::set_restored(
-                            &ctx.config.data_dir,
-                            false,
-                        )
-                    {
-                        tracing::warn!(%error, "the next start counts as a restore again");
-                    }
-                    tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
-                    notify::send_state_to_systemd(notify::SystemdServiceState::Ready, "serving");
-                    when_ready(&ctx.config);
-                    return;
+                if block_on(narad_api::ready::check_startup_finished(&ctx)).is_err() {
+                    std::thread::sleep(Duration::from_millis(limits::READINESS_POLL_INTERVAL_MS));
+                    continue;
                 }
-                std::thread::sleep(Duration::from_millis(limits::READINESS_POLL_INTERVAL_MS));
+
+                // The restore is over once the node is ready, so its mark is removed.
+                if ctx.restored
+                    && let Err(error) =
+                        narad_base::data_dir::restored::set_restored(&ctx.config.data_dir, false)
+                {
+                    tracing::warn!(%error, "the next start counts as a restore again");
+                }
+                tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
+                notify::send_state_to_systemd(notify::SystemdServiceState::Ready, "serving");
+                when_ready(&ctx.config);
+                return;
             }
         });
 
