@@ -66,6 +66,8 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
     let began = Instant::now();
     let progress = ProgressDisplay::new(session.json);
 
+    // A node cannot begin while it is busy, as with a move, so all are asked again for up to
+    // --wait.
     let (members, backups) = loop {
         let mut members = session.members().await?.members;
         members.retain(|member| args.node.as_ref().is_none_or(|id| *id == member.id));
@@ -94,12 +96,12 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
     };
 
     progress.set_message("copying and verifying");
-    let finished = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
+    let outcomes = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
     drop((progress, backups));
 
     let mut rows = table_with_headers(&["node", "directory", ">records", ">size"]);
     let mut nodes = BTreeMap::new();
-    for (member, view) in members.iter().zip(finished) {
+    for (member, view) in members.iter().zip(outcomes) {
         let view = view.map_err(|error| failed_at(member, error))?;
         if !view.warning.is_empty() {
             stderr_line!("narad: warning: {}: {}", member.id, view.warning);
@@ -119,10 +121,11 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
         render_table(&rows),
     )?;
 
-    match nodes
+    // Damage fails the command only now, after the backups have been listed.
+    let first_damage = nodes
         .iter()
-        .find_map(|(id, view)| Some(format!("{id}: {}", view.damaged.first()?)))
-    {
+        .find_map(|(id, view)| Some(format!("{id}: {}", view.damaged.first()?)));
+    match first_damage {
         Some(damage) => Err(CliError::new(
             "corrupt",
             format!("the backup is made, and has damage: {damage}"),

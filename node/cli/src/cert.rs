@@ -86,7 +86,8 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
         .unwrap_or(Path::new("certs"));
     let note = |text: &str| ProgressDisplay::new(global.json).print_notice(text);
 
-    let most = match command {
+    // A leaf's file has its intermediates too, which only `list` shows.
+    let certificates_per_file = match command {
         CertCommand::Node { .. } | CertCommand::User(_) => 1,
         CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
     };
@@ -94,12 +95,12 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
         CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
         CertCommand::Node { leaves, host } => {
             let hosts = narad_text::user_input::split_list(&host);
-            if let Some(wrong) = hosts
+            if let Some(invalid_host) = hosts
                 .iter()
                 .find(|host| !narad_text::user_input::is_valid_host(host.trim_start_matches("*.")))
             {
                 return Err(CliError::usage(
-                    format!("{wrong:?} is no host"),
+                    format!("{invalid_host:?} is no host"),
                     "name it without scheme and port",
                 ));
             }
@@ -119,14 +120,14 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
             let mut files: Vec<_> = entries
                 .flatten()
                 .map(|entry| entry.path())
-                .filter(|path| path.extension().is_some_and(|end| end == "crt"))
+                .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
                 .collect();
             files.sort();
             files
         }
     };
 
-    show(&files, most, global.json)
+    show(&files, certificates_per_file, global.json)
 }
 
 fn params(name: String, hosts: &[String], lifetime: Duration) -> CliResult<CertificateParams> {
@@ -159,6 +160,8 @@ fn keep(files: &[PathBuf], flag: &str) -> CliResult {
     }
 }
 
+/// Makes a certificate authority, and returns the path of its certificate. With `rotate`, the
+/// earlier certificates stay in that file, behind the new one.
 fn authority(
     dir: &Path,
     rotate: bool,
@@ -166,7 +169,7 @@ fn authority(
     note: impl Fn(&str),
 ) -> CliResult<PathBuf> {
     let files = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
-    let older = if rotate {
+    let earlier_certificates = if rotate {
         as_pem(&files[0])?
     } else {
         keep(&files, "--rotate")?;
@@ -182,18 +185,19 @@ fn authority(
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let key = KeyPair::generate()?;
 
-    let [crt, key_file] = files;
+    let [certificate_file, key_file] = files;
     if key_file.exists() {
-        let kept = set_aside(&key_file)?;
+        let kept_path = set_aside(&key_file)?;
         note(&format!(
             "the earlier key is kept as {}; delete it when its authority is needed no more",
-            kept.display()
+            kept_path.display()
         ));
     }
 
     replace_atomically(&key_file, &key.serialize_pem(), 0o600)?;
-    replace_atomically(&crt, &(params.self_signed(&key)?.pem() + &older), 0o644)?;
-    Ok(crt)
+    let certificates = params.self_signed(&key)?.pem() + &earlier_certificates;
+    replace_atomically(&certificate_file, &certificates, 0o644)?;
+    Ok(certificate_file)
 }
 
 /// Renames a key to the first free name of `ca.key.1`, `ca.key.2` and so on. It may be a company's
@@ -216,7 +220,8 @@ fn as_pem(path: &Path) -> CliResult<String> {
     }
 }
 
-/// Nothing is written unless every certificate could be made.
+/// Makes a key and a certificate for each name, and returns the certificates' files. Nothing is
+/// written unless every certificate could be made.
 fn sign(
     dir: &Path,
     leaves: &LeafArgs,
@@ -225,7 +230,7 @@ fn sign(
     note: impl Fn(&str),
 ) -> CliResult<Vec<PathBuf>> {
     let issuer = CertificateIssuer::load(dir)?;
-    let mut made = Vec::new();
+    let mut certificates = Vec::new();
     let mut notes = BTreeSet::new();
     for holder in leaves.names.iter().cloned().map(holder) {
         let files = tls::files_of(dir, &holder);
@@ -237,30 +242,31 @@ fn sign(
             Principal::Node(_) => hosts::choose(&files[0], hosts, leaves.renew, &mut notes),
             _ => Vec::new(),
         };
-        let mut issued = issuer.issue(&holder, &hosts, leaves.lifetime)?;
-        notes.extend(issued.notes.drain(..));
-        made.push((files, issued));
+        let mut certificate = issuer.issue(&holder, &hosts, leaves.lifetime)?;
+        notes.extend(certificate.notes.drain(..));
+        certificates.push((files, certificate));
     }
     notes.iter().for_each(|text| note(text));
-    made.into_iter()
-        .map(|([crt, key], issued)| {
-            replace_atomically(&key, &issued.key_pem, 0o600)?;
-            replace_atomically(&crt, &issued.chain_pem, 0o644)?;
-            Ok(crt)
-        })
-        .collect()
+
+    let mut certificate_files = Vec::new();
+    for ([certificate_file, key_file], certificate) in certificates {
+        replace_atomically(&key_file, &certificate.key_pem, 0o600)?;
+        replace_atomically(&certificate_file, &certificate.chain_pem, 0o644)?;
+        certificate_files.push(certificate_file);
+    }
+    Ok(certificate_files)
 }
 
-/// Shows up to `most` certificates of each file.
-fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
+/// Shows up to `certificates_per_file` certificates of each file.
+fn show(files: &[PathBuf], certificates_per_file: usize, as_json: bool) -> CliResult {
     let mut rows = table_with_headers(&["file", "for", "expires"]);
-    let mut all = Vec::new();
+    let mut json_rows = Vec::new();
     for path in files {
         let certificates = File::read(path)?.certificates().unwrap_or_else(|error| {
             ProgressDisplay::new(as_json).print_notice(&error.to_string());
             Vec::new()
         });
-        for der in certificates.iter().take(most) {
+        for der in certificates.iter().take(certificates_per_file) {
             let parsed = certificates::parse_der_certificate(der);
             let is_ca = path.ends_with(CA_FILE)
                 || parsed
@@ -277,14 +283,14 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
             );
 
             let file = path.display().to_string();
-            all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
+            json_rows.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
             rows.add_row([file, holder, expires]);
         }
     }
 
     crate::terminal::output::print_result(
         as_json,
-        &serde_json::json!({ "certificates": all }),
+        &serde_json::json!({ "certificates": json_rows }),
         render_table(&rows),
     )
 }

@@ -39,7 +39,7 @@ pub(crate) async fn run_cluster_command(
     let mut out = BufferedStdout::new();
     match command {
         ClusterCommand::Members(args) => {
-            let look = async || {
+            let render_members = async || {
                 let view = session.full_members().await?;
                 Ok(if session.json {
                     serde_json::to_string(&view).expect("a view is JSON")
@@ -49,9 +49,9 @@ pub(crate) async fn run_cluster_command(
             };
 
             if args.watch {
-                screen::poll_and_redraw(session.json, interrupt, &mut out, look).await?;
+                screen::poll_and_redraw(session.json, interrupt, &mut out, render_members).await?;
             } else {
-                out.write_line(look().await?)?;
+                out.write_line(render_members().await?)?;
             }
         }
         ClusterCommand::Moves(args) => {
@@ -87,6 +87,7 @@ pub(crate) async fn run_cluster_command(
             deaths,
         } => {
             forget::run_forget_command(session, &node, accept_loss, deaths, &mut out).await?;
+            // Only the loss was listed, which a script must not take for success.
             if !accept_loss && !dry_run {
                 out.flush()?;
                 return Err(forget::loss_not_accepted_error(&node));
@@ -96,22 +97,22 @@ pub(crate) async fn run_cluster_command(
             clock::run_confirm_clock_command(session, &node, &mut out).await?
         }
         ClusterCommand::Pause | ClusterCommand::Resume => {
-            let wanted = matches!(command, ClusterCommand::Pause);
-            let paused = session.pause_rebalance(Some(wanted)).await?;
+            let should_pause = matches!(command, ClusterCommand::Pause);
+            let is_paused = session.pause_rebalance(Some(should_pause)).await?;
             if session.json {
-                out.write_json_line(&json!({"paused": paused}))?;
-            } else if paused {
+                out.write_json_line(&json!({"paused": is_paused}))?;
+            } else if is_paused {
                 out.write_line("no more moves are started, drains included; running ones go on. narad cluster resume ends this")?;
             } else {
                 out.write_line("moves are started again; narad cluster plan shows which")?;
             }
         }
         ClusterCommand::Throttle { rate } => {
-            let set = rate.map(|rate| match rate {
+            let new_limit = rate.map(|rate| match rate {
                 ThrottleRate::Adaptive => (0, true),
                 ThrottleRate::Fixed(rate) => (rate, false),
             });
-            let (bytes_per_s, adaptive) = session.copy_limit(set).await?;
+            let (bytes_per_s, is_adaptive) = session.copy_limit(new_limit).await?;
 
             if rate == Some(ThrottleRate::Fixed(0)) && !session.json {
                 stderr_line!(
@@ -120,8 +121,8 @@ pub(crate) async fn run_cluster_command(
             }
 
             if session.json {
-                out.write_json_line(&json!({"bytes_per_s": bytes_per_s, "adaptive": adaptive}))?;
-            } else if adaptive {
+                out.write_json_line(&json!({"bytes_per_s": bytes_per_s, "adaptive": is_adaptive}))?;
+            } else if is_adaptive {
                 out.write_line(
                     "copies are adaptive: they yield while produce suffers and take the rest",
                 )?;
@@ -202,10 +203,11 @@ fn print<V: serde::Serialize>(
 }
 
 /// Formats a value that nodes report only to the leader; `-` if it has not been reported yet.
-fn told(value: Option<u64>, shown: fn(u64) -> String) -> String {
-    value.map_or_else(|| "-".to_owned(), shown)
+fn format_reported(value: Option<u64>, format: fn(u64) -> String) -> String {
+    value.map_or_else(|| "-".to_owned(), format)
 }
 
+/// Formats the table of members, with the notes about them and the leader below it.
 fn members(view: &FullMembersView) -> String {
     let heads = [
         "node", "status", "role", ">owned", ">in/out", ">WAL", ">used", ">free", ">sh", "version",
@@ -223,7 +225,7 @@ fn members(view: &FullMembersView) -> String {
             (status, true) => format!("{status}, draining"),
         };
         // A node that could not query its disk reports 0 for both.
-        let (used, free) = match (member.disk_used_bytes, member.disk_free_bytes) {
+        let (used_bytes, free_bytes) = match (member.disk_used_bytes, member.disk_free_bytes) {
             (Some(0), Some(0)) => (None, None),
             reported => reported,
         };
@@ -233,17 +235,17 @@ fn members(view: &FullMembersView) -> String {
             member.role.clone(),
             member.owned.to_string(),
             format!("{}/{}", member.inbound, member.outbound),
-            told(member.undispatched, units::format_count),
-            told(used, units::format_size),
-            told(free, units::format_size),
+            format_reported(member.undispatched, units::format_count),
+            format_reported(used_bytes, units::format_size),
+            format_reported(free_bytes, units::format_size),
             member.shards.to_string(),
             member.version.clone(),
             member.addr.clone(),
         ]);
     }
 
-    let held = view.members.iter().filter(|member| !member.held.is_empty());
-    let held: String = held
+    let held_members = view.members.iter().filter(|member| !member.held.is_empty());
+    let hold_notes: String = held_members
         .map(|member| {
             format!(
                 "\n{}",
@@ -258,7 +260,7 @@ fn members(view: &FullMembersView) -> String {
         .chain(disk_warnings(view))
         .collect();
 
-    let unconfirmed = if view.local {
+    let stale_warning = if view.local {
         "\nnot confirmed: the leader could not be asked. This is what the node that answered knows; it may be old"
     } else {
         ""
@@ -274,7 +276,7 @@ fn members(view: &FullMembersView) -> String {
     };
 
     format!(
-        "{}\n{held}{notes}\n{leader}{unconfirmed}",
+        "{}\n{hold_notes}{notes}\n{leader}{stale_warning}",
         render_table(&rows)
     )
 }

@@ -49,13 +49,18 @@ impl CliSession {
         let has_tls = credentials.tls.is_some();
         let client = Client::secure(Tokio, options, credentials);
 
-        let mut last = None;
+        let mut last_error = None;
         let until = Instant::now() + deadline;
-        for (tried, server) in servers.iter().enumerate() {
+        for (index, server) in servers.iter().enumerate() {
             // The connect timeout leaves time to try the other servers if one hangs.
-            let left = until.saturating_duration_since(Instant::now());
-            let share = left / if tried + 1 < servers.len() { 2 } else { 1 };
-            match client.connect(server, share).await {
+            let time_left = until.saturating_duration_since(Instant::now());
+            let is_last_server = index + 1 == servers.len();
+            let connect_timeout = if is_last_server {
+                time_left
+            } else {
+                time_left / 2
+            };
+            match client.connect(server, connect_timeout).await {
                 Ok(_) => {
                     return Ok(Self {
                         client,
@@ -64,12 +69,13 @@ impl CliSession {
                         has_tls,
                     });
                 }
+                // A fault is a refusal and not an unreachable server, so no other is tried.
                 Err(error) if error.fault().is_some() => return Err(error.into()),
-                Err(error) => last = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
 
-        let mut error = CliError::from(last.expect("a server is named"));
+        let mut error = CliError::from(last_error.expect("a server is named"));
         if servers.len() > 1 {
             error.message = format!(
                 "none of {} can be reached; the last: {}",

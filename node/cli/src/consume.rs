@@ -120,6 +120,7 @@ pub(crate) async fn run_consume_command(
         }
     };
 
+    // A pipe gets one line at a time, so that only the records that were read are acked.
     let pipe = if args.buffered || args.no_ack {
         None
     } else {
@@ -142,11 +143,10 @@ pub(crate) async fn run_consume_command(
         .await
         .unwrap_or_else(|| run.interrupted());
 
+    // Dropping the pipe finishes a line that was begun.
     run.pipe = None;
-    if !matches!(
-        interrupt.run_with_grace_period(run.give_back()).await,
-        Some(Ok(()))
-    ) {
+    let give_back_outcome = interrupt.run_with_grace_period(run.give_back()).await;
+    if !matches!(give_back_outcome, Some(Ok(()))) {
         stderr_line!(
             "narad: some records could not be given back; they come again when their leases end"
         );
@@ -162,15 +162,16 @@ pub(crate) async fn run_consume_command(
         }
     };
     let remaining =
-        remaining.map(|asked| asked.map(|topic| RemainingRecordCounts::of_topic(&topic)));
-    let unread = remaining
+        remaining.map(|response| response.map(|topic| RemainingRecordCounts::of_topic(&topic)));
+    let failed_partitions_error = remaining
         .as_ref()
-        .and_then(|asked| asked.as_ref().ok()?.failed_partitions_error());
+        .and_then(|response| response.as_ref().ok()?.failed_partitions_error());
     report(session.json, run.args.no_ack, &run.tally, took, remaining);
 
     result?;
+    // Having found no more records proves nothing while some partitions cannot be read.
     let has_run_dry = !run.args.follow && run.args.count != Some(run.tally.printed);
-    if let Some(error) = unread.filter(|_| has_run_dry) {
+    if let Some(error) = failed_partitions_error.filter(|_| has_run_dry) {
         return Err(error);
     }
     if run.args.fail_empty && run.tally.printed == 0 {
@@ -198,11 +199,11 @@ fn report(
     };
 
     if as_json {
-        let own = [
+        let extra_counts = [
             ("acknowledged", tally.acked),
             ("delivered_again", tally.again),
         ];
-        let mut totals = totals.to_json(&own);
+        let mut totals = totals.to_json(&extra_counts);
         totals["remaining"] = serde_json::json!(remaining.and_then(Result::ok));
         stderr_line!("{totals}");
         return;
@@ -235,21 +236,23 @@ fn report(
 }
 
 impl Run<'_> {
+    /// Leases batches and hands them to the reader, until the count is reached, no record is left,
+    /// or the user stops it.
     async fn pump(&mut self) -> CliResult {
         let progress = ProgressDisplay::for_streaming_output(self.session.json);
         let began = Instant::now();
-        let mut batch = if self.pipe.is_some() {
+        let mut batch_records = if self.pipe.is_some() {
             PIPE_RECORDS
         } else {
             BATCH_RECORDS
         };
 
         loop {
-            let left = self
+            let records_left = self
                 .args
                 .count
                 .map_or(u64::MAX, |count| count - self.tally.printed);
-            if left == 0 {
+            if records_left == 0 {
                 return Ok(());
             }
             if self.interrupt.is_requested() {
@@ -259,8 +262,10 @@ impl Run<'_> {
                 return Err(CliError::broken_pipe());
             }
 
-            let ask = ConsumeRequest {
-                max_records: u32::try_from(left).unwrap_or(u32::MAX).min(batch),
+            let request = ConsumeRequest {
+                max_records: u32::try_from(records_left)
+                    .unwrap_or(u32::MAX)
+                    .min(batch_records),
                 max_bytes: BATCH_BYTES,
                 wait_ms: PARK_MS,
                 visibility_ms: self.args.visibility_ms.unwrap_or(0),
@@ -268,7 +273,7 @@ impl Run<'_> {
             };
             let deliveries = self
                 .session
-                .consume_once_full(&self.args.topic, ask)
+                .consume_once_full(&self.args.topic, request)
                 .await?;
             if deliveries.is_empty() {
                 if self.args.follow {
@@ -278,7 +283,8 @@ impl Run<'_> {
             }
 
             let turns = self.hand_over(&deliveries).await?;
-            batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
+            // The next batch is sized so that the reader needs about four turns for it.
+            batch_records = (4 * batch_records / turns.max(1)).clamp(1, BATCH_RECORDS);
             progress.set_message_if_terminal(format!(
                 "{} printed, {}",
                 count_with_noun(units::format_count(self.tally.printed), "record", "records"),
@@ -307,62 +313,73 @@ impl Run<'_> {
         let visibility_ms = self.visibility_ms;
         let renew_after = Duration::from_millis(visibility_ms.into()) / 3;
         let mut turns = 0_u32;
-        let mut renewed = Instant::now();
-        let mut last = false;
+        let mut renewed_at = Instant::now();
+        let mut is_last_turn = false;
 
-        while !rest.is_empty() && !last {
-            last = self.interrupt.is_requested();
-            let (offered, turn) = match last {
-                false => (rest, PIPE_TURN),
-                true if self
-                    .pipe
-                    .as_ref()
-                    .is_some_and(LineByLinePipe::has_unread_line) =>
-                {
-                    (&rest[..1], LAST_TURN)
-                }
-                true => break,
+        while !rest.is_empty() && !is_last_turn {
+            is_last_turn = self.interrupt.is_requested();
+            // After a signal, only a line that is in the pipe already is still waited for.
+            let (offered, turn_time) = if !is_last_turn {
+                (rest, PIPE_TURN)
+            } else if self
+                .pipe
+                .as_ref()
+                .is_some_and(LineByLinePipe::has_unread_line)
+            {
+                (&rest[..1], LAST_TURN)
+            } else {
+                break;
             };
 
-            if renewed.elapsed() >= renew_after {
-                renewed = Instant::now();
+            if renewed_at.elapsed() >= renew_after {
+                renewed_at = Instant::now();
                 let extend = Settle::Extend { visibility_ms };
                 self.session
                     .settle_once(&self.args.topic, &self.unread, extend)
                     .await?;
             }
 
-            let mut count = 0;
-            let printed = self.print(offered, Instant::now() + turn.min(renew_after), &mut count);
-            let shown;
-            (shown, rest) = rest.split_at(count);
-            self.tally.printed += count as u64;
-            self.tally.bytes += shown
+            let mut printed_count = 0;
+            let turn_end = Instant::now() + turn_time.min(renew_after);
+            let print_outcome = self.print(offered, turn_end, &mut printed_count);
+            let printed_records;
+            (printed_records, rest) = rest.split_at(printed_count);
+            self.tally.printed += printed_count as u64;
+            self.tally.bytes += printed_records
                 .iter()
                 .map(|delivery| delivery.record.bytes() as u64)
                 .sum::<u64>();
 
-            let leases: Vec<Lease> = self.unread.drain(..count).collect();
+            let leases: Vec<Lease> = self.unread.drain(..printed_count).collect();
             if self.args.no_ack {
                 self.held.extend(leases);
                 self.held.drain(..self.held.len().saturating_sub(HELD_MAX));
-            } else if count > 0 {
+            } else if printed_count > 0 {
                 ack(self.session, &self.args.topic, &leases, &mut self.tally).await?;
             }
 
-            printed?;
+            // An error of the output waits until what was printed before it has been counted and
+            // acked.
+            print_outcome?;
             turns = turns.saturating_add(1);
         }
         Ok(turns)
     }
 
-    /// Prints a batch's records in order, for a pipe no longer than `until`; `count` says how many,
-    /// also after an error.
-    fn print(&mut self, deliveries: &[Delivery], until: Instant, count: &mut usize) -> CliResult {
+    /// Prints a batch's records in order, for a pipe no longer than `until`; `printed_count` says
+    /// how many, also after an error.
+    fn print(
+        &mut self,
+        deliveries: &[Delivery],
+        until: Instant,
+        printed_count: &mut usize,
+    ) -> CliResult {
         let as_json = self.session.json;
+        // A parent that reads only after this process has ended would wait for ever, so from here
+        // on the pipe is filled like a file.
         if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_parent_not_reading()) {
             pipe.write_rest_of_line()?;
-            *count = 1;
+            *printed_count = 1;
         } else if let Some(pipe) = &mut self.pipe {
             for delivery in deliveries {
                 let line = || {
@@ -375,7 +392,7 @@ impl Run<'_> {
                 if !pipe.write_and_await_read(line, until)? {
                     break;
                 }
-                *count += 1;
+                *printed_count += 1;
                 if Instant::now() >= until {
                     break;
                 }
@@ -389,7 +406,7 @@ impl Run<'_> {
                 }
             }
             self.out.flush()?;
-            *count = deliveries.len();
+            *printed_count = deliveries.len();
         }
         Ok(())
     }

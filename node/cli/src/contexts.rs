@@ -109,13 +109,14 @@ fn path() -> Option<PathBuf> {
     Some(narad_xdg_dir("XDG_CONFIG_HOME", ".config")?.join("contexts.toml"))
 }
 
+/// Reads the saved contexts. Without their file there are none.
 fn load() -> CliResult<Saved> {
     // A dangling symlink counts as an unreadable file, not as a missing one.
     let Some(path) = path().filter(|path| path.symlink_metadata().is_ok()) else {
         return Ok(Saved::default());
     };
 
-    let wrong = |why: String| {
+    let file_error = |why: String| {
         CliError::new(
             "file",
             format!("{}: {why}", path.display()),
@@ -124,18 +125,18 @@ fn load() -> CliResult<Saved> {
     };
 
     let text = read_text(&path)?;
-    let table = user_input::parse_toml(&text).map_err(wrong)?;
-    check_keys(&table, &Saved::default()).map_err(wrong)?;
+    let table = user_input::parse_toml(&text).map_err(file_error)?;
+    check_keys(&table, &Saved::default()).map_err(file_error)?;
 
     let contexts = table.get("contexts").and_then(toml::Value::as_table);
     for (name, context) in contexts.into_iter().flatten() {
         if let Some(context) = context.as_table() {
             check_keys(context, &Context::default())
-                .map_err(|why| wrong(format!("context {name:?}: {why}")))?;
+                .map_err(|why| file_error(format!("context {name:?}: {why}")))?;
         }
     }
 
-    toml::from_str(&text).map_err(|error| wrong(error.to_string()))
+    toml::from_str(&text).map_err(|error| file_error(error.to_string()))
 }
 
 /// Refuses a key that `sample` has no field for. Serde's error would quote the line, which may hold
@@ -192,19 +193,21 @@ impl Saved {
     /// A warning if a command without --server and --context may go to a different cluster than the
     /// user expects.
     fn doubt(&self) -> Option<String> {
-        let misspelt = std::env::vars_os().find_map(|(name, value)| {
+        let misspelling_warning = std::env::vars_os().find_map(|(name, value)| {
             let name = name.into_string().ok().filter(|_| !value.is_empty())?;
-            let meant = match name.strip_prefix("NARAD_")? {
+            let intended_name = match name.strip_prefix("NARAD_")? {
                 "SERVER" | "CONTEXT" => return None,
                 // The environment variable that the Go implementation of Narad uses.
                 "ADDR" => "SERVER",
                 word => closest_known_name(word, ["SERVER", "CONTEXT"])?,
             };
-            Some(format!("{name} is not read; did you mean NARAD_{meant}?"))
+            Some(format!(
+                "{name} is not read; did you mean NARAD_{intended_name}?"
+            ))
         });
 
-        if misspelt.is_some() || self.current.is_some() {
-            return misspelt;
+        if misspelling_warning.is_some() || self.current.is_some() {
+            return misspelling_warning;
         }
         if !self.contexts.is_empty() {
             return Some(format!(
@@ -212,6 +215,7 @@ impl Saved {
             ));
         }
 
+        // If its directory cannot be searched, `load` has treated the file as missing.
         let path = path()?;
         let error = path.symlink_metadata().err()?;
         (error.kind() == ErrorKind::PermissionDenied).then(|| {
@@ -225,37 +229,37 @@ impl Saved {
 
 /// Merges the command-line options over the `saved` context.
 fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
-    let given = global.login.clone();
-    let old = saved.sources;
+    let options = global.login.clone();
+    let saved_sources = saved.sources;
     let absolute =
         |path: Option<PathBuf>| path.map(|path| std::path::absolute(&path).unwrap_or(path));
 
     // Login options that name another identity replace the context's saved login as a whole.
-    let other = given.user.is_some()
-        || given.as_node.is_some()
-        || given.token_file.is_some()
+    let names_other_identity = options.user.is_some()
+        || options.as_node.is_some()
+        || options.token_file.is_some()
         || is_set("NARAD_TOKEN").is_some();
-    let who = if other {
+    let saved_login = if names_other_identity {
         Sources::default()
     } else {
-        old.clone()
+        saved_sources.clone()
     };
     let sources = Sources {
-        certs_dir: absolute(given.certs_dir).or(old.certs_dir),
-        tls: given.tls.or(old.tls),
-        user: given.user.or(who.user),
-        as_node: given.as_node.or(who.as_node),
-        password_file: absolute(given.password_file).or(who.password_file),
-        token_file: absolute(given.token_file).or(who.token_file),
+        certs_dir: absolute(options.certs_dir).or(saved_sources.certs_dir),
+        tls: options.tls.or(saved_sources.tls),
+        user: options.user.or(saved_login.user),
+        as_node: options.as_node.or(saved_login.as_node),
+        password_file: absolute(options.password_file).or(saved_login.password_file),
+        token_file: absolute(options.token_file).or(saved_login.token_file),
     };
 
-    let server = [&global.server, &saved.server]
-        .into_iter()
-        .find(|list| !list.is_empty())
-        .map_or_else(
-            || vec![DEFAULT_SERVER.into()],
-            |list| user_input::split_list(list),
-        );
+    let server = if !global.server.is_empty() {
+        user_input::split_list(&global.server)
+    } else if !saved.server.is_empty() {
+        user_input::split_list(&saved.server)
+    } else {
+        vec![DEFAULT_SERVER.into()]
+    };
     validate_server_addresses(&server)?;
     Ok(Context { server, sources })
 }
@@ -265,7 +269,7 @@ pub fn resolve_servers_and_credentials(
     global: &GlobalArgs,
 ) -> CliResult<(Vec<String>, Credentials)> {
     let saved = load()?;
-    let named = global.login.context.is_some();
+    let is_context_named = global.login.context.is_some();
     let context = match saved.chosen(global)? {
         Some((name, context)) if global.server.is_empty() && context.server.is_empty() => {
             return Err(CliError::usage(
@@ -275,7 +279,7 @@ pub fn resolve_servers_and_credentials(
         }
         // Other servers may be another cluster, which must not get the saved login unasked.
         Some((_, context))
-            if named
+            if is_context_named
                 || user_input::split_list(&global.server)
                     .iter()
                     .all(|server| context.server.contains(server)) =>
@@ -285,23 +289,23 @@ pub fn resolve_servers_and_credentials(
         _ => Context::default(),
     };
 
-    if !named
+    if !is_context_named
         && global.server.is_empty()
-        && let Some(doubt) = saved.doubt()
+        && let Some(warning) = saved.doubt()
     {
-        ProgressDisplay::new(global.json).print_notice(&doubt);
+        ProgressDisplay::new(global.json).print_notice(&warning);
     }
-    warn_overridden_servers(global, named, &context.server);
+    warn_overridden_servers(global, is_context_named, &context.server);
 
     let Context { server, sources } = merged(global, context)?;
-    let ask = |user: &str| {
-        std::io::stderr().is_terminal().then(|| {
-            rpassword::prompt_password(format!("Password of {user}: "))
-                .ok()
-                .map(Secret)
-        })?
+    let prompt_password = |user: &str| {
+        if !std::io::stderr().is_terminal() {
+            return None;
+        }
+        let password = rpassword::prompt_password(format!("Password of {user}: "));
+        password.ok().map(Secret)
     };
-    let credentials = sources.load(ask).map_err(|error| {
+    let credentials = sources.load(prompt_password).map_err(|error| {
         CliError::usage(error.to_string(), "narad --help lists the login options")
     })?;
     Ok((server, credentials))
@@ -309,7 +313,7 @@ pub fn resolve_servers_and_credentials(
 
 pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) -> CliResult {
     let mut saved = load()?;
-    let changes = !matches!(command, ContextCommand::List);
+    let is_change = !matches!(command, ContextCommand::List);
     match command {
         ContextCommand::List => {}
         ContextCommand::Add { name } => {
@@ -318,8 +322,8 @@ pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) 
             })?;
             saved.current.get_or_insert(name.clone());
             let context = merged(global, Context::default())?;
-            if let Some(old) = saved.contexts.insert(name.clone(), context) {
-                let servers = old.server.join(",");
+            if let Some(replaced_context) = saved.contexts.insert(name.clone(), context) {
+                let servers = replaced_context.server.join(",");
                 let note = format!("this replaces the context {name:?}, which was for {servers}");
                 ProgressDisplay::new(global.json).print_notice(&note);
             }
@@ -337,7 +341,7 @@ pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) 
         }
     }
 
-    if changes {
+    if is_change {
         let path = path()
             .ok_or_else(|| CliError::usage("there is no home directory", "set XDG_CONFIG_HOME"))?;
         let text = toml::to_string(&saved)
@@ -347,6 +351,7 @@ pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) 
     list(&saved, global)
 }
 
+/// Prints the saved contexts, and which one is in use.
 fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
     let warn = |text: &str| ProgressDisplay::new(global.json).print_notice(text);
     let chosen = saved
@@ -360,10 +365,10 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
     let mut out = BufferedStdout::new();
     let mut rows = table_with_headers(&["context", "in use", "server", "user", "certificates"]);
     for (name, Context { server, sources }) in &saved.contexts {
-        let used = if in_use == Some(name) { "yes" } else { "" };
+        let in_use_cell = if in_use == Some(name) { "yes" } else { "" };
         rows.add_row([
             name,
-            used,
+            in_use_cell,
             &server.join(","),
             sources.user.as_deref().unwrap_or_default(),
             &sources

@@ -150,7 +150,7 @@ impl From<WireError> for CliError {
     fn from(error: WireError) -> Self {
         let message = error.to_string();
         let transient = error.is_transient();
-        let told = match error {
+        let cli_error = match error {
             WireError::Fault(fault) => Self::from(fault),
             WireError::Connect { addr, message, .. } => Self::new(
                 "connect",
@@ -173,7 +173,10 @@ impl From<WireError> for CliError {
                 "check that --server names a narad node's --listen address and that the versions match",
             ),
         };
-        Self { transient, ..told }
+        Self {
+            transient,
+            ..cli_error
+        }
     }
 }
 

@@ -121,8 +121,8 @@ struct Import<'a> {
 pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -> CliResult {
     let user = args.from_user.as_deref();
     let timeout = session.options().deadline;
-    let from = ImportSourceClient::new(&args.from, user, args.authorities()?, timeout)?;
-    let mut state = ImportCheckpointFile::open(&args.state, &from.url)?;
+    let source = ImportSourceClient::new(&args.from, user, args.authorities()?, timeout)?;
+    let mut state = ImportCheckpointFile::open(&args.state, &source.url)?;
 
     // This request is made only for the cluster id in its response, so the node that it names does
     // not matter.
@@ -132,26 +132,26 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
     let mut names = Vec::new();
     for topic in &args.topics {
         names.push(match topic.split_once('=') {
-            Some((there, here)) => {
+            Some((source_name, destination_name)) => {
                 state.set_destination_name(
-                    there,
-                    narad_text::names::parse_topic_name(here)?.as_str(),
+                    source_name,
+                    narad_text::names::parse_topic_name(destination_name)?.as_str(),
                 );
-                there.into()
+                source_name.into()
             }
             None => topic.clone(),
         });
     }
     if names.is_empty() {
-        names = from.topic_names().await?;
+        names = source.topic_names().await?;
     }
     state.save()?;
 
     let mut import = Import {
         session,
         args: &args,
-        owners: ImportSourceOwners::new(from.clone(), &args.from_node),
-        from,
+        owners: ImportSourceOwners::new(source.clone(), &args.from_node),
+        from: source,
         state,
         incarnations: cluster.topics.iter().map(|topic| topic.id).collect(),
         filled: BTreeMap::new(),
@@ -164,14 +164,15 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
             import.report.add_skipped_topic(name, error);
         }
     }
+    // All of the source's topics were listed, so any other with a saved position has been deleted.
     if args.topics.is_empty() {
-        import.abandon(|there, _| names.iter().all(|name| name != there));
+        import.abandon(|source_name, _| names.iter().all(|name| name != source_name));
     }
 
-    let finished = import
+    let outcome = import
         .report
         .print_and_check_complete(import.progress, session.json);
-    import.state.save().and(finished)
+    import.state.save().and(outcome)
 }
 
 /// Returns a permanent error for the report. Propagates a transient one, which would stop the other
@@ -184,18 +185,20 @@ fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
 }
 
 impl Import<'_> {
-    async fn topic(&mut self, there: &str) -> CliResult {
-        let name = narad_text::names::parse_topic_name(&self.state.destination_name(there))
+    /// Imports one topic of the source, and creates its destination if that is missing.
+    async fn topic(&mut self, source_name: &str) -> CliResult {
+        let name = narad_text::names::parse_topic_name(&self.state.destination_name(source_name))
             .map_err(|fault| {
-                fault.hint("import it under another name: narad import … -- OLD=NEW")
-            })?;
-        let Some(topic) = self.from.fetch_topic_if_exists(there).await? else {
+            fault.hint("import it under another name: narad import … -- OLD=NEW")
+        })?;
+        let Some(topic) = self.from.fetch_topic_if_exists(source_name).await? else {
             let names = self.from.topic_names().await?;
-            self.abandon(|topic, _| topic == there);
-            return Err(self.from.unknown_topic_error(there, &names));
+            self.abandon(|topic, _| topic == source_name);
+            return Err(self.from.unknown_topic_error(source_name, &names));
         };
+        // A position from an earlier topic of this name belongs to one that has been deleted.
         self.abandon(|name, position| {
-            name == there && !position.is_for_topic_created_at(topic.created_at)
+            name == source_name && !position.is_for_topic_created_at(topic.created_at)
         });
 
         let parent = TopicName::parse(&self.state.destination_name(&topic.parent)).ok();
@@ -203,40 +206,45 @@ impl Import<'_> {
             return Err(CliError::new(
                 "refused",
                 format!("its parent goes into {name} too, which would get their records twice"),
-                format!("give it a name of its own: narad import … -- {there}=NEW"),
+                format!("give it a name of its own: narad import … -- {source_name}=NEW"),
             ));
         }
-        if let Some(other) = self.filled.insert(name.to_string(), there.into())
-            && other != there
+        if let Some(other_source) = self.filled.insert(name.to_string(), source_name.into())
+            && other_source != source_name
         {
             self.progress.print_notice(&format!(
-                "{other:?} and {there:?} of the source are merged into {name}"
+                "{other_source:?} and {source_name:?} of the source are merged into {name}"
             ));
         }
 
-        let here = self.create(&topic, name.as_str()).await?;
+        let destination = self.create(&topic, name.as_str()).await?;
         self.report.topics += 1;
         // A child topic attached now would get copies of its parent's records in addition to its
         // own imported ones.
-        if let Some(parent) = parent.as_ref().filter(|_| !here.attached) {
+        if let Some(parent) = parent.as_ref().filter(|_| !destination.attached) {
             self.advise_attach(&topic, &name, parent);
         }
 
         if self.args.no_records {
             return Ok(());
         }
-        let here = self.opened(&topic, here).await?;
-        if here.attached && parent.is_some_and(|parent| parent.as_str() == here.parent) {
-            return self.leave_to_parent(&topic, &here);
+        let destination = self.opened(&topic, destination).await?;
+        if destination.attached
+            && parent.is_some_and(|parent| parent.as_str() == destination.parent)
+        {
+            return self.leave_to_parent(&topic, &destination);
         }
 
-        let is_new = |index| {
+        let has_no_checkpoint = |index| {
             self.state
-                .partition_checkpoint(&import_checkpoint_key(there, here.id, index))
+                .partition_checkpoint(&import_checkpoint_key(source_name, destination.id, index))
                 .is_none()
         };
-        if (0..topic.partitions).all(is_new)
-            && here.partitions.iter().any(|partition| partition.hwm > 0)
+        if (0..topic.partitions).all(has_no_checkpoint)
+            && destination
+                .partitions
+                .iter()
+                .any(|partition| partition.hwm > 0)
         {
             self.progress.print_notice(&format!(
                 "{name} has records already, and {} has no position for it: all records of the source are added",
@@ -245,7 +253,7 @@ impl Import<'_> {
         }
 
         for partition in &topic.partition_stats {
-            self.partition(&topic, partition, &here).await?;
+            self.partition(&topic, partition, &destination).await?;
         }
         Ok(())
     }
@@ -312,26 +320,33 @@ impl Import<'_> {
 
     /// Waits until the destination partitions are open and hold the records of earlier imports,
     /// which may still be in transit.
-    async fn opened(&self, topic: &ImportSourceTopic, mut here: TopicView) -> CliResult<TopicView> {
-        let until = Instant::now() + OPENING;
-        while Instant::now() < until
-            && (here.partitions.iter().any(|partition| !partition.known)
-                || self.shortened(topic, &here).is_some())
+    async fn opened(
+        &self,
+        topic: &ImportSourceTopic,
+        mut destination: TopicView,
+    ) -> CliResult<TopicView> {
+        let deadline = Instant::now() + OPENING;
+        while Instant::now() < deadline
+            && (destination
+                .partitions
+                .iter()
+                .any(|partition| !partition.known)
+                || self.shortened(topic, &destination).is_some())
         {
             tokio::time::sleep(OPENING_PAUSE).await;
-            here = self.session.describe_topic(&here.name).await?;
+            destination = self.session.describe_topic(&destination.name).await?;
         }
 
-        let Some(short) = self.shortened(topic, &here) else {
-            return Ok(here);
+        let Some(short_partition) = self.shortened(topic, &destination) else {
+            return Ok(destination);
         };
         Err(CliError::new(
             "refused",
             format!(
                 "{}/{} ends at {} here, so it lacks records that {} counts as imported",
-                here.name,
-                short.index,
-                short.hwm,
+                destination.name,
+                short_partition.index,
+                short_partition.hwm,
                 self.args.state.display()
             ),
             "if a node is away, import again when it is back; after a restore or a loss, \
@@ -367,63 +382,69 @@ impl Import<'_> {
         }
     }
 
+    /// Describes the destination topic, after creating it with the source's settings if it is
+    /// missing.
     async fn create(&self, topic: &ImportSourceTopic, name: &str) -> CliResult<TopicView> {
-        let here = match self.session.describe_topic(name).await {
+        let destination = match self.session.describe_topic(name).await {
             Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => {
-                let bound = |value: u64| value.try_into().unwrap_or(u32::MAX);
+                let saturate = |value: u64| value.try_into().unwrap_or(u32::MAX);
                 let settings = TopicSettingsView {
                     visibility_ms: topic.visibility_timeout_ms,
                     retention_ms: topic.retention_ms,
-                    max_leases: bound(topic.max_in_flight_per_partition),
-                    max_acked_ahead: bound(topic.max_acked_ahead_per_partition),
+                    max_leases: saturate(topic.max_in_flight_per_partition),
+                    max_acked_ahead: saturate(topic.max_acked_ahead_per_partition),
                     ..TopicSettingsView::default()
                 };
-                let count = topic.partitions;
+                let partition_count = topic.partitions;
                 let created = self
                     .session
-                    .create_topic(name, count, None, &settings)
+                    .create_topic(name, partition_count, None, &settings)
                     .await;
                 created.map_err(|error| match error {
                     error if error.code() == Some(ErrorCode::Invalid) => CliError {
                         hint: format!(
-                            "narad topic create {name} --partitions {count}, with settings that fit; then import again"
+                            "narad topic create {name} --partitions {partition_count}, with settings that fit; then import again"
                         ),
                         ..error.into()
                     },
                     error => error.into(),
                 })?
             }
-            described => described?,
+            response => response?,
         };
 
-        if here.partitions.len() < topic.partitions as usize {
+        if destination.partitions.len() < topic.partitions as usize {
             return Err(CliError::new(
                 "refused",
                 format!("{name} has fewer partitions here"),
                 format!("narad topic alter {name} --partitions {}", topic.partitions),
             ));
         }
-        Ok(here)
+        Ok(destination)
     }
 
+    /// Imports one partition from its saved position on, and adds the outcome to the report.
     async fn partition(
         &mut self,
         topic: &ImportSourceTopic,
         partition: &ImportSourcePartition,
-        here: &TopicView,
+        destination: &TopicView,
     ) -> CliResult {
         let index = partition.index;
-        let key = import_checkpoint_key(&topic.name, here.id, partition.index);
-        let mut position = self.position(topic, partition, here);
+        let key = import_checkpoint_key(&topic.name, destination.id, partition.index);
+        let mut position = self.position(topic, partition, destination);
         position.abandoned = false;
         position.created_at = topic.created_at;
 
-        let known = here
+        let destination_partition = destination
             .partitions
             .get(index as usize)
             .filter(|partition| partition.known);
-        if let Some(known) = known.filter(|_| position.sent.is_empty()) {
-            position.end_here = known.hwm;
+        // Unconfirmed records are searched for from `end_here` on, so it stays while there are any.
+        if let Some(destination_partition) = destination_partition
+            && position.sent.is_empty()
+        {
+            position.end_here = destination_partition.hwm;
         }
 
         let mut copy = PartitionImport {
@@ -434,7 +455,7 @@ impl Import<'_> {
             partition,
             target: ImportPartitionWriter {
                 session: self.session,
-                topic: here,
+                topic: destination,
                 index,
                 state: &mut self.state,
                 key,
@@ -445,13 +466,13 @@ impl Import<'_> {
             progress: &self.progress,
         };
 
-        let stop = lasting(copy.copy_records().await)?;
+        let permanent_error = lasting(copy.copy_records().await)?;
         let ImportPartitionWriter {
             position, stored, ..
         } = copy.target;
         self.report.records += stored;
         self.report
-            .add_skipped_records(&topic.name, index, &position, stop);
+            .add_skipped_records(&topic.name, index, &position, permanent_error);
         Ok(())
     }
 }

@@ -70,15 +70,23 @@ pub fn run(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -
         ClientCommand::Context(command) => contexts::run_context_command(command, global),
         ClientCommand::Work(args) => work::run_work_command(&args, global),
         ClientCommand::Topic(command) => in_session(global, async |session, interrupt| {
-            let mut inner = interrupt.clone();
+            let mut command_interrupt = interrupt.clone();
             interrupt
-                .run_abortable_command(topic::run_topic_command(session, command, &mut inner))
+                .run_abortable_command(topic::run_topic_command(
+                    session,
+                    command,
+                    &mut command_interrupt,
+                ))
                 .await
         }),
         ClientCommand::Cluster(command) => in_session(global, async |session, interrupt| {
-            let mut inner = interrupt.clone();
+            let mut command_interrupt = interrupt.clone();
             interrupt
-                .run_abortable_command(cluster::run_cluster_command(session, command, &mut inner))
+                .run_abortable_command(cluster::run_cluster_command(
+                    session,
+                    command,
+                    &mut command_interrupt,
+                ))
                 .await
         }),
         ClientCommand::User(command) => in_session(global, async |session, interrupt| {

@@ -76,6 +76,7 @@ impl PeekArgs {
 
 /// Runs `narad peek`.
 pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> CliResult {
+    // These options need what the owners know of each job, and not only its record.
     if args.state().is_some() || args.search.is_some() || args.newest || args.detail {
         return jobs::show_jobs(session, &args).await;
     }
@@ -87,7 +88,7 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
         .partitions
         .retain(|partition| args.partition.is_none_or(|index| index == partition.index));
 
-    let most = args.count.unwrap_or(u64::MAX);
+    let records_max = args.count.unwrap_or(u64::MAX);
     let mut records = 0;
     let mut bytes = 0;
     let mut skipped = 0;
@@ -100,16 +101,16 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
     {
         let mut from = Offset(partition.frontier);
         let to = Offset(partition.hwm);
-        while from < to && records < most {
-            let ask = ReplayRequest {
+        while from < to && records < records_max {
+            let request = ReplayRequest {
                 partition: PartitionIndex(partition.index),
                 from,
                 from_time: WallMs(0),
                 to,
-                max_records: (most - records).min(BATCH.0) as u32,
+                max_records: (records_max - records).min(BATCH.0) as u32,
                 max_bytes: BATCH.1,
             };
-            let batch = session.peek_once_full(&args.topic, ask).await?;
+            let batch = session.peek_once_full(&args.topic, request).await?;
 
             for replayed in &batch.records {
                 if session.json {
@@ -124,6 +125,7 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
             }
 
             skipped += batch.skipped;
+            // A batch that does not advance ends the partition, so that the loop cannot spin.
             from = if batch.next > from { batch.next } else { to };
         }
     }

@@ -86,13 +86,13 @@ pub(crate) async fn run_produce_command(
     crate::topic::check_partition_exists(&topic, args.partition)?;
 
     let info = interrupt.run_abortable_query(session.info()).await?;
-    let record_max = match topic.settings.max_record_bytes {
+    let record_max_bytes = match topic.settings.max_record_bytes {
         0 => info.max_record_bytes,
         limit => limit.min(info.max_record_bytes),
     };
     let key_bytes = args.key.as_ref().map_or(0, String::len);
     let bounds = BatchLimits {
-        record_max: args.line_max_bytes((record_max as usize).saturating_sub(key_bytes)),
+        record_max: args.line_max_bytes((record_max_bytes as usize).saturating_sub(key_bytes)),
         batch_bytes: batch_bytes(args.rate),
         key_bytes,
         extras_bytes,
@@ -116,6 +116,7 @@ pub(crate) async fn run_produce_command(
         &mut tally,
     )
     .await;
+    // The totals are printed even after a failure, since its message may refer to them.
     report(session.json, &tally, began.elapsed())?;
     result
 }
@@ -126,6 +127,8 @@ struct SendLimits {
     in_flight: usize,
 }
 
+/// Reads the input and keeps several batches in flight. After a failure or a signal it reads no
+/// more, and waits for those batches.
 async fn pump(
     session: &CliSession,
     args: &ProduceArgs,
@@ -139,17 +142,17 @@ async fn pump(
     let progress = ProgressDisplay::new(session.json);
     let began = Instant::now();
     let mut batches = source.spawn_reader_thread(bounds);
-    let spreader = session.round_robin_producer(&args.topic);
-    let mut running = FuturesUnordered::new();
+    let round_robin = session.round_robin_producer(&args.topic);
+    let mut requests = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
-    let mut reading = true;
+    let mut is_reading = true;
     let mut read_bytes = 0_u64;
     let mut is_id_used = false;
 
-    while reading || !running.is_empty() {
-        let room = reading && running.len() < in_flight;
-        let early = early(args.rate, read_bytes, began);
-        match next_event(room, early, &mut batches, &mut running, interrupt).await {
+    while is_reading || !requests.is_empty() {
+        let has_room = is_reading && requests.len() < in_flight;
+        let rate_pause = rate_limit_pause(args.rate, read_bytes, began);
+        match next_event(has_room, rate_pause, &mut batches, &mut requests, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.size_bytes(bounds.key_bytes) as u64;
                 let first_line = batch.values.first().filter(|_| batch.first == 1);
@@ -158,34 +161,33 @@ async fn pump(
                 }
 
                 let mut records = Vec::with_capacity(batch.values.len());
-                let read = args.lines_to_records(batch, line_names, &mut records);
-                if let Err(error) = args
-                    .apply_dedup_ids(&mut records, &mut is_id_used)
-                    .and(read)
-                {
+                let parse_outcome = args.lines_to_records(batch, line_names, &mut records);
+                let dedup_outcome = args.apply_dedup_ids(&mut records, &mut is_id_used);
+                if let Err(error) = dedup_outcome.and(parse_outcome) {
                     failure.get_or_insert(error);
-                    reading = false;
+                    is_reading = false;
                 }
 
-                if let Some((last, _)) = records.last() {
-                    tally.last = *last;
-                    let sent = send(session, &spreader, args, records, interrupt.clone());
-                    running.push(sent.boxed_local());
+                // The records before a bad line are still sent.
+                if let Some((last_number, _)) = records.last() {
+                    tally.last = *last_number;
+                    let sent = send(session, &round_robin, args, records, interrupt.clone());
+                    requests.push(sent.boxed_local());
                 }
             }
             Event::Read(Err(error)) => {
                 failure.get_or_insert(error);
-                reading = false;
+                is_reading = false;
             }
-            Event::End => reading = false,
+            Event::End => is_reading = false,
             Event::Interrupted => {
                 failure.get_or_insert(CliError::interrupted(
                     "what is counted above is durable",
                     "go on with the records behind it",
                 ));
-                reading = false;
+                is_reading = false;
             }
-            Event::Sent(sent) => reading &= settle(sent, tally),
+            Event::Sent(sent) => is_reading &= settle(sent, tally),
         }
 
         let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
@@ -199,18 +201,19 @@ async fn pump(
     if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
         return Err(error);
     }
-    if let Some(first) = tally.in_doubt_from
+    // An error of the input is reported in preference to records that a signal has left in doubt.
+    if let Some(first_in_doubt) = tally.in_doubt_from
         && failure
             .as_ref()
             .is_none_or(|failure| failure.code == "interrupted")
     {
         let so_far = format!(
-            "what is counted above is durable; from record {first} on some may not be stored"
+            "what is counted above is durable; from record {first_in_doubt} on some may not be stored"
         );
         return Err(CliError::interrupted(
             &so_far,
             format!(
-                "go on with record {first}; some may be stored twice, unless you gave them dedup ids"
+                "go on with record {first_in_doubt}; some may be stored twice, unless you gave them dedup ids"
             ),
         ));
     }
@@ -263,23 +266,23 @@ enum Event {
 /// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays
 /// the handling of finished requests.
 async fn next_event<F: Future<Output = Sent>>(
-    room: bool,
-    early: Duration,
+    has_room: bool,
+    rate_pause: Duration,
     batches: &mut mpsc::Receiver<CliResult<InputLineBatch>>,
-    running: &mut FuturesUnordered<F>,
+    requests: &mut FuturesUnordered<F>,
     interrupt: &mut Interrupt,
 ) -> Event {
-    let read = async {
-        if !room {
+    let input_event = async {
+        if !has_room {
             return futures::future::pending().await;
         }
-        let next = async {
-            if !early.is_zero() {
-                tokio::time::sleep(early).await;
+        let next_batch = async {
+            if !rate_pause.is_zero() {
+                tokio::time::sleep(rate_pause).await;
             }
             batches.recv().await
         };
-        match interrupt.unless_interrupted(next).await {
+        match interrupt.unless_interrupted(next_batch).await {
             Some(Some(batch)) => Event::Read(batch),
             Some(None) => Event::End,
             None => Event::Interrupted,
@@ -287,16 +290,16 @@ async fn next_event<F: Future<Output = Sent>>(
     };
 
     let sent = async {
-        match running.next().await {
+        match requests.next().await {
             Some(sent) => Event::Sent(sent),
             None => futures::future::pending().await,
         }
     };
-    select(pin!(read), pin!(sent)).await.factor_first().0
+    select(pin!(input_event), pin!(sent)).await.factor_first().0
 }
 
 /// How long to wait before the next batch to stay within the rate limit.
-fn early(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
+fn rate_limit_pause(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
     match rate {
         Some(rate) if rate > 0 => {
             let due = Duration::from_secs_f64(bytes as f64 / rate as f64);
@@ -319,9 +322,11 @@ struct Sent {
     in_doubt_from: Option<u64>,
 }
 
+/// Produces a batch of numbered records, and sends those with transient errors again until the time
+/// is up.
 async fn send(
     session: &CliSession,
-    spreader: &RoundRobinProducer<Tokio>,
+    round_robin: &RoundRobinProducer<Tokio>,
     args: &ProduceArgs,
     mut records: Vec<(u64, Record)>,
     mut interrupt: Interrupt,
@@ -330,29 +335,32 @@ async fn send(
     let began = Instant::now();
     let patience = session.timeout.unwrap_or(GIVE_UP_AFTER);
     let mut pause = PAUSE.0;
-    let mut has_told = false;
-    let mut before = None;
+    let mut has_reported_retry = false;
+    let mut previous_error = None;
 
     loop {
-        let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
+        let batch: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
         let call = match args.partition.map(PartitionIndex) {
-            None => spreader.produce_once(&calls).left_future(),
-            named => session
-                .produce_once_full(&args.topic, &calls, named)
+            None => round_robin.produce_once(&batch).left_future(),
+            partition => session
+                .produce_once_full(&args.topic, &batch, partition)
                 .right_future(),
         };
-        let call = tokio::time::timeout_at((began + patience + LAST_ANSWER).into(), call);
-        let Some(answer) = interrupt.run_with_grace_period(call).await else {
+        let deadline = began + patience + LAST_ANSWER;
+        let call = tokio::time::timeout_at(deadline.into(), call);
+        let Some(response) = interrupt.run_with_grace_period(call).await else {
             break;
         };
 
-        let errors = match answer.unwrap_or_else(|_| Err(unanswered(patience, before))) {
+        let errors = match response.unwrap_or_else(|_| Err(unanswered(patience, previous_error))) {
             Ok(results) => take_results(&mut records, results, &mut sent),
             Err(error) => vec![error; records.len()],
         };
-        let Some(error) = errors.first().cloned() else {
+        if errors.is_empty() {
             return sent;
-        };
+        }
+
+        let error = errors[0].clone();
         if !errors.iter().all(WireError::is_transient) || began.elapsed() + pause >= patience {
             sent.refused = records
                 .iter()
@@ -362,14 +370,16 @@ async fn send(
             return sent;
         }
 
-        if began.elapsed() >= TELL_AFTER && !session.json && !std::mem::replace(&mut has_told, true)
-        {
+        if began.elapsed() >= TELL_AFTER && !session.json && !has_reported_retry {
+            has_reported_retry = true;
             stderr_line!("narad: record {} is sent again: {error}", records[0].0);
         }
         if interrupt.interruptible_sleep(pause).await {
             break;
         }
 
+        // That attempt may have been stored, and only a dedup id keeps a record from being
+        // stored twice.
         if error.outcome_unknown() {
             let without_ids = records
                 .iter()
@@ -377,8 +387,9 @@ async fn send(
             sent.sent_again += without_ids.count() as u64;
         }
         pause = (pause * 2).min(PAUSE.1);
-        before = Some(error);
+        previous_error = Some(error);
     }
+    // Only a signal breaks the loop.
     sent.in_doubt_from = Some(records[0].0);
     sent
 }
@@ -424,6 +435,7 @@ fn take_results(
     errors
 }
 
+/// Prints the totals: as JSON to standard output, or as a sentence to standard error.
 fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     let totals = ThroughputTotals {
         records: tally.records,

@@ -100,15 +100,19 @@ impl RemainingRecordCounts {
 
     /// One message for each reason why partition owners currently withhold records from delivery.
     pub(super) fn withheld_reasons(&self) -> Vec<String> {
-        let kind = match self.scheduled {
+        let delay_kind = match self.scheduled {
             0 => "retry".into(),
-            all if all == self.delayed => "scheduled".into(),
-            some => format!(
+            count if count == self.delayed => "scheduled".into(),
+            count => format!(
                 "{} scheduled, the others for a retry",
-                units::format_count(some)
+                units::format_count(count)
             ),
         };
 
+        let blocked_without_cause = self
+            .blocked_by
+            .values()
+            .fold(self.blocked, |rest, count| rest.saturating_sub(*count));
         let reasons = [
             (
                 self.in_flight,
@@ -116,10 +120,10 @@ impl RemainingRecordCounts {
             ),
             (
                 self.delayed,
-                format!("delayed ({kind}), the last {}", until(self.delayed_for_ms)),
+                format!("delayed ({delay_kind}), the last {}", until(self.delayed_for_ms)),
             ),
             (
-                self.blocked_by.values().fold(self.blocked, |left, named| left.saturating_sub(*named)),
+                blocked_without_cause,
                 "blocked at a node before release 0.10.0, which does not say why".into(),
             ),
             (

@@ -84,15 +84,13 @@ pub(crate) async fn run_replay_command(
         at: args.from.unwrap_or(0),
     };
     let partitions = match args.partition {
-        Some(only) => only..=only,
+        Some(partition) => partition..=partition,
         None => {
-            0..=(interrupt
+            let located = interrupt
                 .run_abortable_query(session.locate(&args.topic))
-                .await?
-                .topic
-                .partitions
-                .len() as u32)
-                .saturating_sub(1)
+                .await?;
+            let partition_count = located.topic.partitions.len() as u32;
+            0..=partition_count.saturating_sub(1)
         }
     };
 
@@ -105,12 +103,9 @@ pub(crate) async fn run_replay_command(
     }
     .await;
 
-    report(
-        session.json,
-        &tally,
-        args.partition.map(|_| tally.at),
-        began.elapsed(),
-    );
+    // A next offset means something only within one partition.
+    let next_offset = args.partition.map(|_| tally.at);
+    report(session.json, &tally, next_offset, began.elapsed());
     result?;
     fail_if_records_skipped(tally.skipped)
 }
@@ -130,6 +125,7 @@ pub(super) fn fail_if_records_skipped(skipped: u64) -> CliResult {
     Ok(())
 }
 
+/// Prints one partition's records from `tally.at` on.
 async fn pump(
     session: &CliSession,
     args: &ReplayArgs,
@@ -145,7 +141,7 @@ async fn pump(
 
     while tally.at < to {
         let max_bytes = u32::try_from(READ_MAX_BYTES).expect("the limit fits");
-        let ask = ReplayRequest {
+        let request = ReplayRequest {
             partition: PartitionIndex(partition),
             from: Offset(tally.at),
             from_time,
@@ -153,7 +149,7 @@ async fn pump(
             max_records: BATCH_RECORDS,
             max_bytes,
         };
-        let call = session.replay_once_full(&args.topic, ask);
+        let call = session.replay_once_full(&args.topic, request);
         let Some(batch) = interrupt.unless_interrupted(call).await else {
             out.flush()?;
             return Err(CliError::interrupted(
@@ -163,13 +159,14 @@ async fn pump(
         };
         let batch = batch?;
 
+        // The time only finds the start. Later requests go on by offset.
         from_time = WallMs(0);
         if tally.at < batch.start.0 {
-            let from = tally.at;
-            let before = batch.start.0.min(to);
+            let gap_start = tally.at;
+            let gap_end = batch.start.0.min(to);
             progress.print_notice(&format!(
-                "offsets {from} to {} are no longer kept (retention, trim or --delete-acked)",
-                before - 1
+                "offsets {gap_start} to {} are no longer kept (retention, trim or --delete-acked)",
+                gap_end - 1
             ));
         }
 
@@ -188,7 +185,7 @@ async fn pump(
 
         tally.printed += batch.records.len() as u64;
         tally.skipped += batch.skipped;
-        let stands = batch.next.0 <= tally.at;
+        let is_stalled = batch.next.0 <= tally.at;
         tally.at = batch.next.0.max(tally.at);
         progress.set_message_if_terminal(format!(
             "{} printed, {}",
@@ -196,7 +193,7 @@ async fn pump(
             units::format_rate(units::average_bytes_per_s(tally.bytes, began.elapsed()))
         ));
 
-        if stands || batch.is_done(Offset(to)) {
+        if is_stalled || batch.is_done(Offset(to)) {
             break;
         }
     }

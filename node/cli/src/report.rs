@@ -33,11 +33,10 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
         session.plan()
     );
 
-    for (id, error) in nodes
-        .iter()
-        .filter_map(|(id, node)| Some((id, node["error"].as_str()?)))
-    {
-        stderr_line!("narad: {id} has added nothing: {error}");
+    for (id, node) in &nodes {
+        if let Some(error) = node["error"].as_str() {
+            stderr_line!("narad: {id} has added nothing: {error}");
+        }
     }
 
     let report = json!({

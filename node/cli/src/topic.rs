@@ -149,6 +149,7 @@ async fn create(
     }
 }
 
+/// Prints that a topic is created, after notes on settings that may surprise.
 fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
     if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
@@ -183,15 +184,16 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
 }
 
 async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
-    let (wanted, change) = args.settings.named();
-    retention::refuse_unaccepted_data_loss(session, &args.name, &wanted, args.accept_loss).await?;
-    if change.contains(&Setting::DedupWindowMs) && wanted.dedup_window_ms == 0 {
+    let (new_settings, changed_settings) = args.settings.named();
+    retention::refuse_unaccepted_data_loss(session, &args.name, &new_settings, args.accept_loss)
+        .await?;
+    if changed_settings.contains(&Setting::DedupWindowMs) && new_settings.dedup_window_ms == 0 {
         ProgressDisplay::new(session.json).print_notice(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
         );
     }
 
-    if wanted.dedup_until_done && args.partitions.is_some() {
+    if new_settings.dedup_until_done && args.partitions.is_some() {
         return Err(CliError::usage(
             "a topic with --dedup-until-done cannot grow",
             "add the partitions first, in a command of its own",
@@ -199,10 +201,10 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
     }
 
     let mut topic = None;
-    if !change.is_empty() {
+    if !changed_settings.is_empty() {
         topic = Some(
             session
-                .alter_topic_with(&args.name, &wanted, &change)
+                .alter_topic_with(&args.name, &new_settings, &changed_settings)
                 .await?,
         );
     }
@@ -268,12 +270,12 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
         topic.name, topic.id
     ))?;
     if !topic.parent.is_empty() {
-        let role = if topic.attached {
+        let parent_note = if topic.attached {
             ""
         } else {
             " (for placement only; narad topic attach has it feed this topic)"
         };
-        out.write_line(format_args!("parent      {}{role}", topic.parent))?;
+        out.write_line(format_args!("parent      {}{parent_note}", topic.parent))?;
     }
 
     settings(topic, out)?;
@@ -298,9 +300,9 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
     }
 
     if topic.dead_letter_missing {
-        let missing = &topic.settings.dead_letter;
+        let dead_letter_topic = &topic.settings.dead_letter;
         out.write_line(wrap_text(&format!(
-            "the dead-letter topic {missing} does not exist, so spent records stay here ({} now): create it, or \
+            "the dead-letter topic {dead_letter_topic} does not exist, so spent records stay here ({} now): create it, or \
              name another with narad topic alter {} --dead-letter",
             Count::sum(topic, |partition| partition.backlog.spent),
             topic.name
@@ -386,36 +388,37 @@ fn warn(topic: &TopicView) {
     }
 }
 
+/// Prints a topic's settings, one a line. Optional ones appear only where they are in use.
 fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
-    let or_default = |value: u64, shown: String, without: &str| {
+    let unless_zero = |value: u64, text: String, text_for_zero: &str| {
         if value == 0 {
-            without.to_owned()
+            text_for_zero.to_owned()
         } else {
-            shown
+            text
         }
     };
 
     let visibility = settings.visibility_ms;
-    let visibility = or_default(visibility, units::format_millis(visibility), "default");
+    let visibility = unless_zero(visibility, units::format_millis(visibility), "default");
     out.write_line(format_args!("visibility  {visibility}"))?;
 
-    let age = or_default(
+    let age = unless_zero(
         settings.retention_ms,
         units::format_millis(settings.retention_ms),
         "any age",
     );
-    let bytes = settings.retention_bytes;
-    let bytes = or_default(
-        bytes,
-        format!("{} a partition", units::format_size(bytes)),
+    let size = settings.retention_bytes;
+    let size = unless_zero(
+        size,
+        format!("{} a partition", units::format_size(size)),
         "any size",
     );
-    out.write_line(format_args!("kept        {age}, {bytes}"))?;
+    out.write_line(format_args!("kept        {age}, {size}"))?;
 
-    let record = u64::from(settings.max_record_bytes);
-    let record = or_default(record, units::format_size(record), "default");
-    out.write_line(format_args!("record max  {record}"))?;
+    let record_max = u64::from(settings.max_record_bytes);
+    let record_max = unless_zero(record_max, units::format_size(record_max), "default");
+    out.write_line(format_args!("record max  {record_max}"))?;
     out.write_line(format_args!(
         "in flight   at most {} a partition",
         units::format_count(settings.max_leases.into())
@@ -441,13 +444,13 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     }
 
     if settings.quota_bytes > 0 {
-        let now = if topic.at_quota {
+        let quota_note = if topic.at_quota {
             " (reached: produce is refused)"
         } else {
             ""
         };
         out.write_line(format_args!(
-            "quota       {}{now}",
+            "quota       {}{quota_note}",
             units::format_size(settings.quota_bytes)
         ))?;
     }
@@ -461,18 +464,18 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     }
 
     if settings.max_deliveries > 0 {
-        let then = if settings.dead_letter.is_empty() {
+        let destination = if settings.dead_letter.is_empty() {
             "nowhere"
         } else {
             &settings.dead_letter
         };
-        let missing = if topic.dead_letter_missing {
+        let missing_note = if topic.dead_letter_missing {
             " (missing)"
         } else {
             ""
         };
         out.write_line(format_args!(
-            "deliveries  {}, then to {then}{missing}",
+            "deliveries  {}, then to {destination}{missing_note}",
             settings.max_deliveries
         ))?;
     }

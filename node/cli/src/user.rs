@@ -77,6 +77,8 @@ fn grant(text: &str) -> Result<String, String> {
 }
 
 impl UserCredentialArgs {
+    /// The secret that the options ask for. A password is prompted for twice on a terminal, or else
+    /// is the first line of standard input.
     fn secret(&self) -> CliResult<NewSecret> {
         if self.token {
             return Ok(NewSecret::Token);
@@ -150,37 +152,41 @@ async fn new_key(
 }
 
 pub(super) async fn run_user_command(session: &CliSession, command: UserCommand) -> CliResult {
-    let shown = |user: UserView| (json!(user), listed(&[user]));
+    let render_user = |user: UserView| (json!(user), listed(&[user]));
     let mut token = Secret::default();
     let (mut value, mut text) = match command {
         UserCommand::List => {
             let users = session.users().await?;
             (json!({ "users": users }), listed(&users))
         }
-        UserCommand::Add { who, grants } if who.access_key => {
-            new_key(session, &who.name, Some(&grants)).await?
+        UserCommand::Add { who: login, grants } if login.access_key => {
+            new_key(session, &login.name, Some(&grants)).await?
         }
-        UserCommand::Passwd(who) if who.access_key => new_key(session, &who.name, None).await?,
-        UserCommand::Add { who, grants } => {
-            let added = session.add_user(&who.name, &grants, &who.secret()?).await?;
-            token = added.1;
-            shown(added.0)
+        UserCommand::Passwd(login) if login.access_key => {
+            new_key(session, &login.name, None).await?
+        }
+        UserCommand::Add { who: login, grants } => {
+            let (user, new_token) = session
+                .add_user(&login.name, &grants, &login.secret()?)
+                .await?;
+            token = new_token;
+            render_user(user)
         }
         UserCommand::Grant(args) => {
-            shown(session.change_grants(&args.name, &args.grants, &[]).await?)
+            render_user(session.change_grants(&args.name, &args.grants, &[]).await?)
         }
         UserCommand::Revoke(args) => {
-            shown(session.change_grants(&args.name, &[], &args.grants).await?)
+            render_user(session.change_grants(&args.name, &[], &args.grants).await?)
         }
-        UserCommand::Passwd(who) => {
-            token = session.set_secret(&who.name, &who.secret()?).await?;
+        UserCommand::Passwd(login) => {
+            token = session.set_secret(&login.name, &login.secret()?).await?;
             (
-                json!({ "name": who.name }),
-                format!("the login of {} is changed", who.name),
+                json!({ "name": login.name }),
+                format!("the login of {} is changed", login.name),
             )
         }
         UserCommand::Quota { name, partitions } => {
-            shown(session.set_quota(&name, partitions).await?)
+            render_user(session.set_quota(&name, partitions).await?)
         }
         UserCommand::Delete { name } => {
             session.delete_user(&name).await?;

@@ -182,7 +182,8 @@ pub(crate) fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResul
     let default = || default_consumer_name(args.command[0].as_ref());
     set_consumer_name(&args.name.clone().unwrap_or_else(default));
     crate::on_tokio(async {
-        match run_until_cancelled(CliSession::open(global), run.wished(Wish::Finish)).await {
+        match run_until_cancelled(CliSession::open(global), run.until_requested(Wish::Finish)).await
+        {
             Some(session) => Box::pin(run.work(&session?, grace)).await,
             None => Err(CliError::interrupted("nothing was changed", "run it again")),
         }
@@ -190,6 +191,7 @@ pub(crate) fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResul
 }
 
 impl Run<'_> {
+    /// Runs the worker until it stops, and prints its totals.
     async fn work(&self, session: &CliSession, grace: Duration) -> CliResult {
         let args = self.args;
         let as_json = session.json;
@@ -202,26 +204,30 @@ impl Run<'_> {
         options.until_empty = args.until_empty;
 
         let stop = async {
-            self.wished(Wish::Finish).await;
+            self.until_requested(Wish::Finish).await;
             let grace = humantime::format_duration(grace);
             let text = format!("stopping; running commands have {grace}, or until another signal");
             note(as_json, &text);
         };
 
-        run_until_cancelled(self.note_settings(session), self.wished(Wish::Finish)).await;
-        let (worked, result) = session
+        run_until_cancelled(
+            self.note_settings(session),
+            self.until_requested(Wish::Finish),
+        )
+        .await;
+        let (stats, result) = session
             .worker(&args.topic, options)
             .warnings(move |text| note(as_json, text))
             .run(async |task| self.job(task, as_json).await, stop)
             .await;
 
         let totals = ThroughputTotals {
-            records: worked.acknowledged
-                + worked.failed
-                + worked.unsettled
-                + worked.given_back
-                + worked.postponed
-                + worked.rejected,
+            records: stats.acknowledged
+                + stats.failed
+                + stats.unsettled
+                + stats.given_back
+                + stats.postponed
+                + stats.rejected,
             bytes: self.bytes.get(),
             took: began.elapsed(),
         };
@@ -229,9 +235,10 @@ impl Run<'_> {
             .map_err(|error| self.explain(error))
             .and_then(|()| self.outcome(totals.records));
 
+        // The remaining records are counted only if the worker has ended by itself.
         let mut remaining = BTreeMap::new();
         if result.is_ok() && *self.wish.borrow() == Wish::Work {
-            let asking = self.topics.names().map(async |name| {
+            let queries = self.topics.names().map(async |name| {
                 let topic = remaining::fetch_topic_with_stats(session, name).await;
                 (
                     name,
@@ -239,14 +246,14 @@ impl Run<'_> {
                 )
             });
             remaining.extend(
-                run_until_cancelled(join_all(asking), self.wished(Wish::Finish))
+                run_until_cancelled(join_all(queries), self.until_requested(Wish::Finish))
                     .await
                     .unwrap_or_default(),
             );
         }
 
         if result.is_ok() || totals.records > 0 {
-            report(as_json, &totals, worked, &remaining);
+            report(as_json, &totals, stats, &remaining);
         }
         session.close().await;
         result
@@ -271,21 +278,22 @@ impl Run<'_> {
         }
     }
 
+    /// Runs the program for one record. `Ok` acknowledges the record.
     async fn job(&self, task: Task, as_json: bool) -> Result<(), Failure> {
         // Leases are extended between two starts. On a busy machine, hundreds in a row would
         // outlast them.
-        let turn = self.starting.lock().await;
+        let start_guard = self.starting.lock().await;
         tokio::task::yield_now().await;
         if *self.wish.borrow() > Wish::Work {
             return Err(Failure::stopped());
         }
 
-        let started = match reader_is_gone() {
+        let spawn_outcome = match reader_is_gone() {
             true => Err(SpawnError::Program(CliError::broken_pipe())),
             false => self.program.spawn_for_job(&task, &self.supervisors),
         };
-        drop(turn);
-        let running = started.map_err(|why| match why {
+        drop(start_guard);
+        let process = spawn_outcome.map_err(|why| match why {
             SpawnError::Record(failure) => failure,
             SpawnError::Program(error) => {
                 self.obstacle.replace(Some(error));
@@ -296,7 +304,8 @@ impl Run<'_> {
         self.bytes.update(|sum| sum + task.record.bytes() as u64);
         let partition = task.lease.partition.0;
         let offset = task.lease.offset.0;
-        let place = format!("{}/{partition}@{offset}", task.topic());
+        let record_name = format!("{}/{partition}@{offset}", task.topic());
+        // The record's memory is not held while its command runs.
         drop(task);
 
         let overdue = async {
@@ -306,19 +315,21 @@ impl Run<'_> {
             tokio::time::sleep(limit).await;
             Failure::timed_out(limit)
         };
-        let end = async {
-            let overdue = run_until_cancelled(overdue, self.wished(Wish::EndCommands)).await;
-            overdue.unwrap_or_else(|| {
+        let termination = async {
+            let timeout =
+                run_until_cancelled(overdue, self.until_requested(Wish::EndCommands)).await;
+            timeout.unwrap_or_else(|| {
                 self.ended.update(|count| count + 1);
                 Failure::stopped()
             })
         };
 
-        let warn = |what: &str| note(as_json, &format!("{place} {what}"));
-        self.judge(running.wait_or_terminate(end, warn).await?)
+        let warn = |text: &str| note(as_json, &format!("{record_name} {text}"));
+        self.judge(process.wait_or_terminate(termination, warn).await?)
             .await
     }
 
+    /// Decides by a command's exit what becomes of its record.
     async fn judge(&self, exit: ChildProcessExit) -> Result<(), Failure> {
         if exit.status.success() {
             return Ok(());
@@ -327,19 +338,25 @@ impl Run<'_> {
         if exit.is_by_stop_signal() {
             // A job that fails during the worker's shutdown is released without counting a
             // delivery.
-            run_until_cancelled(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
+            run_until_cancelled(
+                self.until_requested(Wish::Finish),
+                tokio::time::sleep(SIGNAL_LAG),
+            )
+            .await;
         }
 
-        let is_in = |codes: &[u8]| {
+        let exit_code_is_in = |codes: &[u8]| {
             codes
                 .iter()
                 .any(|code| exit.status.code() == Some((*code).into()))
         };
         let is_stopped = exit.is_by_stop_signal() && *self.wish.borrow() > Wish::Work;
         let failure = match self.program.missing_file_reason() {
-            Some(loss) => Failure::not_started(loss),
-            None if is_in(&self.args.postpone_on) => Failure::postpone(self.args.postpone_for),
-            None if is_in(&self.args.reject_on) && !is_stopped => {
+            Some(reason) => Failure::not_started(reason),
+            None if exit_code_is_in(&self.args.postpone_on) => {
+                Failure::postpone(self.args.postpone_for)
+            }
+            None if exit_code_is_in(&self.args.reject_on) && !is_stopped => {
                 Failure::reject(exit.failure_reason())
             }
             None if exit.is_spawn_failure() => Failure::not_started(exit.failure_reason()),
@@ -387,8 +404,9 @@ impl Run<'_> {
         }
     }
 
-    async fn wished(&self, wish: Wish) {
-        let _ = self.wish.clone().wait_for(|now| *now >= wish).await;
+    /// Waits until signals have requested this kind of shutdown, or a harder one.
+    async fn until_requested(&self, wish: Wish) {
+        let _ = self.wish.clone().wait_for(|current| *current >= wish).await;
     }
 }
 
@@ -398,10 +416,10 @@ fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
     let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put
     // back.
-    let hangup = |action| unsafe { signal(Signal::SIGHUP, action) };
+    let set_hangup_action = |action| unsafe { signal(Signal::SIGHUP, action) };
     // Under nohup, SIGHUP stays ignored.
-    if hangup(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
-        let _ = hangup(SigHandler::SigDfl);
+    if set_hangup_action(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
+        let _ = set_hangup_action(SigHandler::SigDfl);
         signals.add(Signal::SIGHUP);
     }
     signals.thread_block().expect("signals can be blocked");
@@ -409,20 +427,23 @@ fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
     let (sender, wish) = watch::channel(Wish::Work);
     let end_commands = |sender: watch::Sender<Wish>| {
         sender.send_replace(Wish::EndCommands);
+        // The process ends after this time even if the main thread is stuck.
         std::thread::sleep(ENDING + 2 * Duration::from_millis(WORKER_LAST_CALL_MS));
         std::process::exit(1)
     };
 
     std::thread::spawn(move || {
         let _ = signals.wait();
-        let first = Instant::now();
-        let timed = sender.clone();
+        let first_signal = Instant::now();
+        let grace_sender = sender.clone();
         sender.send_replace(Wish::Finish);
         std::thread::spawn(move || {
             std::thread::sleep(grace);
-            end_commands(timed)
+            end_commands(grace_sender)
         });
-        while signals.wait().is_ok() && first.elapsed() < SIGNAL_DEBOUNCE {}
+        // Signals that follow the first at once count as the same one. Only a later one ends the
+        // commands.
+        while signals.wait().is_ok() && first_signal.elapsed() < SIGNAL_DEBOUNCE {}
         end_commands(sender)
     });
     wish
@@ -442,22 +463,23 @@ fn note(as_json: bool, text: &str) {
 fn report(
     as_json: bool,
     totals: &ThroughputTotals,
-    worked: WorkerStats,
+    stats: WorkerStats,
     remaining: &BTreeMap<&str, Option<RemainingRecordCounts>>,
 ) {
-    let has_several = remaining.len() > 1;
+    let has_several_topics = remaining.len() > 1;
 
     if as_json {
         let mut totals = totals.to_json(&[
-            ("acknowledged", worked.acknowledged),
-            ("failed", worked.failed),
-            ("delivered_again", worked.unsettled),
-            ("given_back", worked.given_back),
-            ("postponed", worked.postponed),
-            ("rejected", worked.rejected),
+            ("acknowledged", stats.acknowledged),
+            ("failed", stats.failed),
+            ("delivered_again", stats.unsettled),
+            ("given_back", stats.given_back),
+            ("postponed", stats.postponed),
+            ("rejected", stats.rejected),
         ]);
-        totals["remaining"] = serde_json::json!(remaining.values().next().filter(|_| !has_several));
-        if has_several {
+        totals["remaining"] =
+            serde_json::json!(remaining.values().next().filter(|_| !has_several_topics));
+        if has_several_topics {
             totals["remaining_by_topic"] = serde_json::json!(remaining);
         }
         let _ = writeln!(std::io::stderr(), "{totals}");
@@ -466,49 +488,44 @@ fn report(
 
     let [records, acknowledged, failed, unsettled] = [
         totals.records,
-        worked.acknowledged,
-        worked.failed,
-        worked.unsettled,
+        stats.acknowledged,
+        stats.failed,
+        stats.unsettled,
     ]
     .map(units::format_count);
-    let volume = totals.format_throughput();
+    let throughput = totals.format_throughput();
     let mut text = format!(
-        "{} run, {acknowledged} acknowledged, {failed} failed ({volume})",
+        "{} run, {acknowledged} acknowledged, {failed} failed ({throughput})",
         count_with_noun(records, "record", "records")
     );
 
-    for (count, what) in [
-        (worked.postponed, "postponed"),
-        (worked.rejected, "rejected"),
-    ] {
+    for (count, label) in [(stats.postponed, "postponed"), (stats.rejected, "rejected")] {
         if count > 0 {
-            text.push_str(&format!("; {} {what}", units::format_count(count)));
+            text.push_str(&format!("; {} {label}", units::format_count(count)));
         }
     }
-    if worked.unsettled > 0 {
+    if stats.unsettled > 0 {
         text.push_str(&format!(
             "; {} not settled, and may be delivered again",
             count_with_noun(unsettled, "was", "were")
         ));
     }
-    if worked.given_back > 0 {
-        let count = units::format_count(worked.given_back);
+    if stats.given_back > 0 {
+        let count = units::format_count(stats.given_back);
         text.push_str(&format!(
             "; {count} went back uncounted because of the stop"
         ));
     }
-    note(false, &text);
+    note(as_json, &text);
 
-    for (name, left) in remaining {
-        for line in left.iter().flat_map(RemainingRecordCounts::summary_lines) {
-            note(
-                false,
-                &if has_several {
-                    format!("{name}: {line}")
-                } else {
-                    line
-                },
-            );
+    for (name, counts) in remaining {
+        for line in counts.iter().flat_map(RemainingRecordCounts::summary_lines) {
+            let line = if has_several_topics {
+                format!("{name}: {line}")
+            } else {
+                line
+            };
+            note(as_json, &line);
         }
     }
 }

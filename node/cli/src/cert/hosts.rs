@@ -9,37 +9,37 @@ use std::net::IpAddr;
 use std::path::Path;
 use x509_parser::extensions::GeneralName;
 
-/// The hosts for the certificate that goes to `file`: those that are `named`, or else those that
+/// The hosts for the certificate that goes to `file`: the `named_hosts`, or else those that
 /// the file has.
 pub(super) fn choose(
     file: &Path,
-    named: &[String],
+    named_hosts: &[String],
     is_renewal: bool,
     notes: &mut BTreeSet<String>,
 ) -> Vec<String> {
-    let shown = file.display();
-    let old = read_hosts(file);
-    if old.is_none() && named.is_empty() && is_renewal {
+    let file_name = file.display();
+    let old_hosts = read_hosts(file);
+    if old_hosts.is_none() && named_hosts.is_empty() && is_renewal {
         notes.insert(format!(
-            "the old {shown} could not be read, so no hosts are kept; renew it again with --host"
+            "the old {file_name} could not be read, so no hosts are kept; renew it again with --host"
         ));
     }
 
-    let old = old.unwrap_or_default();
-    let mut hosts = match named {
-        [] => old.clone(),
-        _ => named.to_vec(),
+    let old_hosts = old_hosts.unwrap_or_default();
+    let mut hosts = match named_hosts {
+        [] => old_hosts.clone(),
+        _ => named_hosts.to_vec(),
     };
 
-    let dropped: Vec<&str> = old
+    let dropped_hosts: Vec<&str> = old_hosts
         .iter()
         .map(String::as_str)
         .filter(|old| !hosts.iter().any(|new| is_same_host(old, new)))
         .collect();
-    if !dropped.is_empty() {
+    if !dropped_hosts.is_empty() {
         notes.insert(format!(
-            "{shown} is no longer valid for {}; to keep a host, name it in --host",
-            dropped.join(", ")
+            "{file_name} is no longer valid for {}; to keep a host, name it in --host",
+            dropped_hosts.join(", ")
         ));
     }
 

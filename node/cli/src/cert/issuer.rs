@@ -92,16 +92,19 @@ impl CertificateIssuer {
         })
     }
 
+    /// Loads `ca.key`, and the certificate in `ca.crt` that belongs to it.
     fn read(dir: &Path) -> Result<Self, TlsError> {
         let key_file = File::read(&dir.join(CA_KEY_FILE))?;
-        let private = tls::signing_key(&key_file)?;
+        let private_key = tls::signing_key(&key_file)?;
         let authorities = File::read(&dir.join(CA_FILE))?.certificates()?;
 
-        let public = private.public_key();
+        let public_key = private_key.public_key();
+        // Of several certificates for this key, one that has begun is preferred, and then the
+        // latest expiry.
         let ca = authorities
             .iter()
             .filter_map(|der| certificates::parse_der_certificate(der))
-            .filter(|ca| public.as_deref() == Some(ca.public_key().raw))
+            .filter(|ca| public_key.as_deref() == Some(ca.public_key().raw))
             .max_by_key(|ca| {
                 (
                     certificates::certificate_validity_has_begun(ca),
@@ -111,9 +114,10 @@ impl CertificateIssuer {
             .ok_or_else(|| key_file.error("it belongs to no certificate in ca.crt"))?;
         let &(scheme, algorithm) = ALGORITHMS
             .iter()
-            .find(|(scheme, _)| private.choose_scheme(&[*scheme]).is_some())
+            .find(|(scheme, _)| private_key.choose_scheme(&[*scheme]).is_some())
             .ok_or_else(|| key_file.error("this kind of key cannot sign certificates"))?;
 
+        // New certificates name their issuer by the key identifier that its certificate has.
         let mut identity = CertificateParams::default();
         for extension in ca.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
@@ -121,7 +125,7 @@ impl CertificateIssuer {
             }
         }
         let key = Key {
-            private: private.clone(),
+            private: private_key.clone(),
             public: ca.public_key().subject_public_key.data.to_vec(),
             scheme,
             algorithm,
@@ -142,39 +146,44 @@ impl CertificateIssuer {
         params: &CertificateParams,
         key: &KeyPair,
     ) -> CliResult<CertificateDer<'static>> {
-        let fields = |der: &[u8]| {
+        let decode_fields = |der: &[u8]| {
             yasna::parse_der(der, |reader| {
                 reader.collect_sequence_of(|field| field.read_der())
             })
             .expect("rcgen writes sequences in DER")
         };
-        let sequence = |fields: &[Vec<u8>]| {
+        let encode_sequence = |fields: &[Vec<u8>]| {
             yasna::construct_der(|writer| {
-                writer.write_sequence(|all| {
-                    fields.iter().for_each(|field| all.next().write_der(field))
+                writer.write_sequence(|sequence| {
+                    for field in fields {
+                        sequence.next().write_der(field);
+                    }
                 })
             })
         };
 
-        let draft = fields(params.signed_by(key, &self.signer)?.der());
-        let mut content = fields(&draft[0]);
+        // A certificate has three fields: the content that is signed, the algorithm and the
+        // signature.
+        let draft = decode_fields(params.signed_by(key, &self.signer)?.der());
+        let mut content = decode_fields(&draft[0]);
         content[ISSUER_FIELD].clone_from(&self.name);
-        let content = sequence(&content);
+        let content = encode_sequence(&content);
 
         let signature = rcgen::SigningKey::sign(self.signer.key(), &content)?;
         let signature = yasna::construct_der(|writer| {
             writer.write_bitvec_bytes(&signature, signature.len() * 8)
         });
-        Ok(sequence(&[content, draft[1].clone(), signature]).into())
+        Ok(encode_sequence(&[content, draft[1].clone(), signature]).into())
     }
 
+    /// Makes a key and a certificate for `holder`, unless its peers would refuse that certificate.
     pub(super) fn issue(
         &self,
         holder: &Principal,
         hosts: &[String],
         lifetime: Duration,
     ) -> CliResult<IssuedCertificate> {
-        let (sides, loopback): (&[Side], &[&[&str]]) = match holder {
+        let (sides, loopback_choices): (&[Side], &[&[&str]]) = match holder {
             Principal::Node(_) => (&[Side::Server, Side::Client], &LOOPBACK),
             _ => (&[Side::Client], &[&[]]),
         };
@@ -182,35 +191,41 @@ impl CertificateIssuer {
         let key = KeyPair::generate()?;
         let now = UnixTime::now();
         let mut drafts = Vec::new();
-        for &loopback in loopback {
+        for &loopback in loopback_choices {
             let mut hosts = hosts.to_vec();
             hosts.extend(loopback.iter().map(|host| host.to_string()));
             let leaf = self.sign(&leaf_params(holder, &hosts, lifetime)?, &key)?;
             drafts.push((self.verify(&leaf, sides, now), leaf, loopback));
         }
-        let (verified, leaf, loopback) = drafts
+
+        // The first draft that all peers accept wins, or else the first that passes with `ca.crt`.
+        let (verdict, leaf, loopback) = drafts
             .into_iter()
-            .min_by_key(|(verified, ..)| (verified.is_err(), verified != &Ok(None)))
+            .min_by_key(|(verdict, ..)| {
+                let is_refused = verdict.is_err();
+                let has_objection = verdict != &Ok(None);
+                (is_refused, has_objection)
+            })
             .expect("there is a list of names");
 
-        let refused = |why: String| {
+        let refusal = |why: String| {
             CliError::new(
                 "certificate",
                 format!("the certificate of {holder} would be refused: {why}"),
                 "nothing was changed; use other names or another authority, as security.md describes",
             )
         };
-        let mut notes = Vec::from_iter(
-            verified
-                .map_err(|why| refused(why.to_string()))?
-                .map(|why| {
-                    format!("peers that have only the root of ca.crt will refuse it: {why}")
-                }),
-        );
+        let root_objection = verdict.map_err(|why| refusal(why.to_string()))?;
+        let mut notes = Vec::new();
+        if let Some(why) = root_objection {
+            notes.push(format!(
+                "peers that have only the root of ca.crt will refuse it: {why}"
+            ));
+        }
 
         let chain =
             CertificateChain::build_from_leaf(std::slice::from_ref(&leaf), &self.authorities);
-        chain.check_dates_and_usages(sides[0]).map_err(refused)?;
+        chain.check_dates_and_usages(sides[0]).map_err(refusal)?;
         if sides.contains(&Side::Server) && loopback != LOOPBACK[0] {
             let mut left_out = LOOPBACK[0].to_vec();
             left_out.retain(|host| !loopback.contains(host));
@@ -222,9 +237,9 @@ impl CertificateIssuer {
         if certificates::parse_der_certificate(&leaf)
             .is_some_and(|leaf| chain.expires_at() < certificates::certificate_expiry_s(&leaf))
         {
-            let end = certificates::format_rfc3339(chain.expires_at());
+            let expiry = certificates::format_rfc3339(chain.expires_at());
             notes.push(format!(
-                "the authority expires first, at {end}; replace it before then"
+                "the authority expires first, at {expiry}; replace it before then"
             ));
         }
 

@@ -17,7 +17,7 @@ pub(super) async fn run_confirm_clock_command(
     const LAST_MS: u64 = 253_402_300_799_000;
 
     let members = session.members().await?.members;
-    let unknown = || {
+    let not_a_member = || {
         CliError::new(
             "notMember",
             format!("there is no member {node}"),
@@ -27,7 +27,7 @@ pub(super) async fn run_confirm_clock_command(
     let member = members
         .iter()
         .find(|member| member.id == node)
-        .ok_or_else(unknown)?;
+        .ok_or_else(not_a_member)?;
 
     let time_ms = session
         .confirm_clock(session.address_of(member).await?)

@@ -35,40 +35,43 @@ pub(super) async fn run_decommission_command(
     let progress = ProgressDisplay::new(session.json);
     if !args.cancel {
         // A dry run comes first, so that blockers are reported before the drain starts.
-        let checked = match session.decommission(node, false, true).await {
+        let dry_run = true;
+        let preview = match session.decommission(node, args.cancel, dry_run).await {
+            // A node that has left already counts as success, so the command can be repeated.
             Err(error) if !args.dry_run => {
                 check_decommissioned(node, error)?;
                 return print_already_removed(session, node, out).await;
             }
-            checked => checked?,
+            preview => preview?,
         };
 
         let (limit, since_move_id) = session.copy_limit_since().await?;
         let moves = session.full_moves().await?;
-        let (estimate, estimated_ms) = estimate(&checked, &moves, limit, since_move_id);
+        let (estimate, estimated_ms) = estimate(&preview, &moves, limit, since_move_id);
 
         if args.dry_run {
             if session.json {
-                let mut plan = serde_json::json!(checked);
+                let mut plan = serde_json::json!(preview);
                 plan["estimated_ms"] = estimated_ms.into();
                 return out.write_json_line(&plan);
             }
-            out.write_line(format_plan_with_totals(&checked, &estimate))?;
-            for why in &checked.blocked {
-                out.write_line(format_args!("will not end as things are: {why}"))?;
+            out.write_line(format_plan_with_totals(&preview, &estimate))?;
+            for blocker in &preview.blocked {
+                out.write_line(format_args!("will not end as things are: {blocker}"))?;
             }
             return Ok(());
         }
 
-        for note in &checked.notes {
+        for note in &preview.notes {
             progress.print_notice(note);
         }
         progress.print_notice(&estimate);
-        precheck::confirm_drain_if_blocked(node, &checked.blocked, &args, &progress, interrupt)
+        precheck::confirm_drain_if_blocked(node, &preview.blocked, &args, &progress, interrupt)
             .await?;
     }
 
-    let plan = match session.decommission(node, args.cancel, false).await {
+    let dry_run = false;
+    let plan = match session.decommission(node, args.cancel, dry_run).await {
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
         // An empty node may leave between two requests.
         Err(error) if !args.cancel => {
@@ -130,13 +133,17 @@ fn estimate(
     let text = format_totals(plan);
     let (_, bytes, is_whole) = totals(plan);
 
-    let all = moves.moves.iter().chain(&moves.finished);
-    let comparable = all.filter(|view| view.move_id > since_move_id && view.bytes_per_s > 0);
-    let mut paces: Vec<u64> = comparable.map(|view| view.bytes_per_s).collect();
+    let all_moves = moves.moves.iter().chain(&moves.finished);
+    let comparable_moves =
+        all_moves.filter(|view| view.move_id > since_move_id && view.bytes_per_s > 0);
+    let mut paces: Vec<u64> = comparable_moves.map(|view| view.bytes_per_s).collect();
     paces.sort_unstable();
-    let (pace, why) = match paces.get(paces.len() / 2) {
+    // The median pace counts unless the limit is lower. Without all sizes there is no estimate.
+    let (pace, pace_source) = match paces.get(paces.len() / 2) {
         _ if bytes == 0 && is_whole => return (text, Some(0)),
-        Some(&seen) if is_whole && (limit == 0 || seen <= limit) => (seen, "of the latest moves"),
+        Some(&median_pace) if is_whole && (limit == 0 || median_pace <= limit) => {
+            (median_pace, "of the latest moves")
+        }
         _ if is_whole && limit > 0 => (limit, "that copies are limited to"),
         _ => return (text + "; the time that this takes is not known yet", None),
     };
@@ -144,7 +151,7 @@ fn estimate(
     let ms = u128::from(bytes) * 1_000 / u128::from(pace);
     let ms = u64::try_from(ms.max(1)).unwrap_or(u64::MAX);
     let text = format!(
-        "{text}; about {} one after the other, at the {} {why}",
+        "{text}; about {} one after the other, at the {} {pace_source}",
         units::format_millis(ms),
         units::format_rate(pace)
     );

@@ -27,7 +27,8 @@ pub(super) async fn run_forget_command(
     deaths: Option<u64>,
     out: &mut BufferedStdout,
 ) -> CliResult {
-    let listed = match session.forget(node, false, 0).await {
+    // This first call accepts no loss, and so only lists it.
+    let listed_loss = match session.forget(node, false, 0).await {
         Ok((loss, _)) => loss,
         // An earlier attempt succeeded but its response was lost, so the retry succeeds too.
         Err(error) if accept_loss && given_up(&error) => return already(session, node, out),
@@ -36,24 +37,25 @@ pub(super) async fn run_forget_command(
 
     if !session.json {
         // Print the list first: afterwards it may be the only record of what was lost.
-        out.write_line(text(node, &listed))?;
+        out.write_line(text(node, &listed_loss))?;
         out.flush()?;
     }
 
     if !accept_loss {
         return if session.json {
-            out.write_json_line(&json!({"node": node, "forgotten": false, "loss": listed}))
+            out.write_json_line(&json!({"node": node, "forgotten": false, "loss": listed_loss}))
         } else {
-            out.write_line(offer(node, &listed))
+            out.write_line(offer(node, &listed_loss))
         };
     }
 
-    let seen = deaths.unwrap_or(listed.deaths);
-    let (loss, done) = match session.forget(node, true, seen).await {
-        Err(error) if given_up(&error) => (listed, true),
-        answer => answer?,
+    let accepted_deaths = deaths.unwrap_or(listed_loss.deaths);
+    let (loss, is_forgotten) = match session.forget(node, true, accepted_deaths).await {
+        // It has been given up since its loss was listed.
+        Err(error) if given_up(&error) => (listed_loss, true),
+        response => response?,
     };
-    if !done {
+    if !is_forgotten {
         return Err(CliError::new(
             "unavailable",
             format!("{node} was not given up: the node that was asked did not do it"),
@@ -129,7 +131,7 @@ fn text(node: &str, loss: &LossView) -> String {
     }
     text.push_str(&old_copies(&loss.copies));
 
-    let told = if loss.told {
+    let wal_records = if loss.told {
         count_with_noun(
             units::format_count(loss.undispatched),
             "accepted record",
@@ -138,7 +140,7 @@ fn text(node: &str, loss: &LossView) -> String {
     } else {
         "accepted records, how many is not known".to_owned()
     };
-    text.push_str(&format!("\n  {told} in its ingress WAL"));
+    text.push_str(&format!("\n  {wal_records} in its ingress WAL"));
     if loss.told {
         text.push_str(", as last reported");
     }
@@ -174,12 +176,11 @@ fn old_copies(copies: &[LostCopyView]) -> String {
         "\n  {} old copies that it had not handed over yet",
         copies.len()
     );
-    let rank = |copy: &&LostCopyView| u8::from(copy.end == "completed");
-    let mut sorted: Vec<&LostCopyView> = copies.iter().collect();
-    sorted.sort_by_key(rank);
+    let mut sorted_copies: Vec<&LostCopyView> = copies.iter().collect();
+    sorted_copies.sort_by_key(|copy| copy.end == "completed");
 
-    for copy in sorted {
-        let holds = match copy.end.as_str() {
+    for copy in sorted_copies {
+        let contents = match copy.end.as_str() {
             "promoted" => format!(
                 "confirmed records from offset {} on may be on its disk only: its place was taken while it was \
                  dead",
@@ -191,7 +192,10 @@ fn old_copies(copies: &[LostCopyView]) -> String {
             ),
             _ => "may be the last of what it holds: the owner after it was given up".to_owned(),
         };
-        text.push_str(&format!("\n    {}/{}: {holds}", copy.topic, copy.partition));
+        text.push_str(&format!(
+            "\n    {}/{}: {contents}",
+            copy.topic, copy.partition
+        ));
     }
     text
 }

@@ -36,7 +36,7 @@ pub(super) async fn run_moves_command(
         return wait(session, args.for_seconds, interrupt, out).await;
     }
 
-    let look = async || {
+    let render_moves = async || {
         let view = session.full_moves().await?;
         Ok(if session.json {
             serde_json::to_string(&view).expect("a view is JSON")
@@ -48,9 +48,9 @@ pub(super) async fn run_moves_command(
     };
 
     if !args.watch {
-        return out.write_line(look().await?);
+        return out.write_line(render_moves().await?);
     }
-    screen::poll_and_redraw(session.json, interrupt, out, look).await
+    screen::poll_and_redraw(session.json, interrupt, out, render_moves).await
 }
 
 /// Names the throttle if it holds a running move back. The moves are shown even if it cannot be
@@ -106,8 +106,8 @@ fn history_table(view: &FullMovesView) -> String {
         ">other",
     ];
 
-    let rows = view.finished.iter().map(|ended| {
-        let split = &ended.split;
+    let rows = view.finished.iter().map(|move_view| {
+        let split = &move_view.split;
         let parts = [
             split.settle_us,
             split.drain_us,
@@ -116,11 +116,16 @@ fn history_table(view: &FullMovesView) -> String {
             split.flip_us,
             split.takeover_us,
         ];
-        let other_us = parts.into_iter().fold(ended.freeze_us, u64::saturating_sub);
-        let times = [ended.freeze_us].into_iter().chain(parts).chain([other_us]);
+        let other_us = parts
+            .into_iter()
+            .fold(move_view.freeze_us, u64::saturating_sub);
+        let times = [move_view.freeze_us]
+            .into_iter()
+            .chain(parts)
+            .chain([other_us]);
         let mut row = vec![
-            format!("{}/{}", ended.topic, ended.partition),
-            ended.target.clone(),
+            format!("{}/{}", move_view.topic, move_view.partition),
+            move_view.target.clone(),
         ];
         row.extend(times.map(|us| match us {
             0 => "-".to_owned(),
@@ -136,6 +141,7 @@ fn history_table(view: &FullMovesView) -> String {
     )
 }
 
+/// Waits until no move runs or is planned, for at most `patience`.
 async fn wait(
     session: &CliSession,
     patience: Option<Duration>,
@@ -144,29 +150,29 @@ async fn wait(
 ) -> CliResult {
     let began = Instant::now();
     let progress = ProgressDisplay::new(session.json);
-    let mut quiet = 0;
+    let mut quiet_polls = 0;
 
-    let last = loop {
+    let last_view = loop {
         let view = session.full_moves().await?;
         let plan = session.plan().await?;
         // Moves that wait for the leader to receive disk reports appear only in the total.
-        let planned = plan.steps.len().max(plan.total_steps as usize);
-        if view.moves.is_empty() && planned == 0 {
-            quiet += 1;
-            if quiet >= QUIET_LOOKS {
+        let planned_moves = plan.steps.len().max(plan.total_steps as usize);
+        if view.moves.is_empty() && planned_moves == 0 {
+            quiet_polls += 1;
+            if quiet_polls >= QUIET_LOOKS {
                 break view;
             }
         } else {
-            quiet = 0;
+            quiet_polls = 0;
         }
 
-        progress.set_message(summarize_running_moves(&view, planned));
+        progress.set_message(summarize_running_moves(&view, planned_moves));
         if patience.is_some_and(|patience| began.elapsed() >= patience) {
             return Err(CliError::new(
                 "still_moving",
                 format!(
                     "not at rest yet: {}",
-                    summarize_running_moves(&view, planned)
+                    summarize_running_moves(&view, planned_moves)
                 ),
                 "narad cluster moves shows what each move waits for",
             ));
@@ -177,7 +183,7 @@ async fn wait(
     };
 
     if session.json {
-        out.write_json_line(&last)
+        out.write_json_line(&last_view)
     } else {
         out.write_line("nothing moves and nothing is planned")
     }
@@ -208,7 +214,7 @@ pub(super) fn format_bytes_left<'a>(
 
 /// Summarizes the running partition moves in one line.
 pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
-    let speed: u64 = view
+    let bytes_per_s: u64 = view
         .moves
         .iter()
         .map(|move_view| move_view.bytes_per_s)
@@ -221,18 +227,18 @@ pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> S
             format_bytes_left(view.moves.iter(), view.moves.len())
         );
     }
-    if speed > 0 {
-        text += &format!(" at {}", units::format_rate(speed));
+    if bytes_per_s > 0 {
+        text += &format!(" at {}", units::format_rate(bytes_per_s));
     }
 
-    if let Some(stuck) = view
+    if let Some(failing_move) = view
         .moves
         .iter()
         .find(|move_view| !move_view.last_error.is_empty())
     {
         text.push_str(&format!(
             "; {}/{}: {}",
-            stuck.topic, stuck.partition, stuck.last_error
+            failing_move.topic, failing_move.partition, failing_move.last_error
         ));
     }
     text
@@ -252,10 +258,11 @@ fn overview(view: &FullMovesView) -> String {
     text
 }
 
+/// Formats the table of running moves.
 fn running(moves: &[FullMoveView]) -> String {
     // Show freeze details only while a partition is frozen, which is rare, to keep the table
     // narrow.
-    let frozen = moves.iter().any(|move_view| move_view.frozen_for_us > 0);
+    let is_any_frozen = moves.iter().any(|move_view| move_view.frozen_for_us > 0);
     let mut heads = vec![
         "partition",
         "from",
@@ -269,7 +276,7 @@ fn running(moves: &[FullMoveView]) -> String {
         ">pass",
         ">ETA",
     ];
-    heads.extend(frozen.then_some(">frozen"));
+    heads.extend(is_any_frozen.then_some(">frozen"));
     heads.push("last error");
     let mut rows = table_with_headers(&heads);
 
@@ -281,7 +288,7 @@ fn running(moves: &[FullMoveView]) -> String {
             move_view.phase.clone(),
             move_view
                 .percent()
-                .map_or("-".to_owned(), |p| p.to_string()),
+                .map_or("-".to_owned(), |percent| percent.to_string()),
             units::format_size(move_view.bytes_done),
             move_view
                 .known_bytes_left()
@@ -293,7 +300,7 @@ fn running(moves: &[FullMoveView]) -> String {
                 .eta_ms()
                 .map_or("-".to_owned(), units::format_millis),
         ];
-        if frozen {
+        if is_any_frozen {
             row.push(match move_view.frozen_for_us {
                 0 => "-".to_owned(),
                 us => units::format_millis(us.div_ceil(1_000)),
@@ -305,6 +312,7 @@ fn running(moves: &[FullMoveView]) -> String {
     render_table(&rows)
 }
 
+/// Formats the table of finished moves.
 fn finished(moves: &[FullMoveView]) -> String {
     let heads = [
         "partition",
@@ -359,7 +367,7 @@ fn finished(moves: &[FullMoveView]) -> String {
 
 /// Formats where the time went, as a table to append, for the moves whose bottleneck is known.
 fn copy_times(moves: &[FullMoveView]) -> String {
-    let measured: Vec<_> = moves
+    let measured_moves: Vec<_> = moves
         .iter()
         .filter_map(|move_view| {
             Some((
@@ -369,11 +377,11 @@ fn copy_times(moves: &[FullMoveView]) -> String {
             ))
         })
         .collect();
-    if measured.is_empty() {
+    if measured_moves.is_empty() {
         return String::new();
     }
 
-    let has_old_source = measured
+    let has_old_source = measured_moves
         .iter()
         .any(|(.., times)| times.source_or_link_us > 0);
     let mut parts = Bottleneck::ALL.to_vec();
@@ -383,7 +391,7 @@ fn copy_times(moves: &[FullMoveView]) -> String {
     heads.extend(part_heads.iter().map(String::as_str));
     let mut rows = table_with_headers(&heads);
 
-    for (move_view, bottleneck, times) in measured {
+    for (move_view, bottleneck, times) in measured_moves {
         let mut row = vec![
             format!("{}/{}", move_view.topic, move_view.partition),
             move_view.target.clone(),

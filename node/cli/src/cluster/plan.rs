@@ -46,8 +46,8 @@ pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
         }
     } else {
         let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
-        let now = view.steps.iter().map(|step| (step, "now"));
-        for (step, start) in now.chain(view.later.iter().map(|step| (step, "later"))) {
+        let first_steps = view.steps.iter().map(|step| (step, "now"));
+        for (step, start) in first_steps.chain(view.later.iter().map(|step| (step, "later"))) {
             rows.add_row(vec![
                 format!("{}/{}", step.topic, step.partition),
                 step.from.clone(),

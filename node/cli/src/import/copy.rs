@@ -46,7 +46,10 @@ fn looks_generated(key: &[u8]) -> bool {
 }
 
 impl PartitionImport<'_> {
+    /// Copies the records up to the partition's end at the source, and saves the position at each
+    /// step.
     pub(super) async fn copy_records(&mut self) -> CliResult {
+        // An earlier run has left records of which it does not know whether they arrived.
         if !self.target.position.sent.is_empty() {
             self.target.resolve_unconfirmed_records().await?;
             self.target.save_checkpoint()?;
@@ -72,21 +75,28 @@ impl PartitionImport<'_> {
         self.report.gone += oldest.saturating_sub(position.next);
         position.next = position.next.max(oldest);
 
-        let again = position
+        // A record that has only lost its key is stored, so it is not tried again.
+        let retry_offsets: Vec<u64> = position
             .missing
             .iter()
-            .filter(|(_, why)| **why != ImportSkipReason::Key);
-        let again: Vec<u64> = again.map(|(offset, _)| *offset).collect();
-        let mut offsets = again.into_iter().chain(position.next..end).peekable();
+            .filter(|(_, why)| **why != ImportSkipReason::Key)
+            .map(|(offset, _)| *offset)
+            .collect();
+        let mut offsets = retry_offsets
+            .into_iter()
+            .chain(position.next..end)
+            .peekable();
         let mut owner = self.partition.owner_node.clone();
 
         while offsets.peek().is_some() {
-            let step: Vec<u64> = offsets.by_ref().take(STEP_RECORDS).collect();
-            let (reads, stop) = self.read(&step, &mut owner).await?;
-            self.store(step.into_iter().zip(reads)).await?;
-            stop?;
+            let step_offsets: Vec<u64> = offsets.by_ref().take(STEP_RECORDS).collect();
+            let (reads, read_outcome) = self.read(&step_offsets, &mut owner).await?;
+            self.store(step_offsets.into_iter().zip(reads)).await?;
+            // What was read before an error is stored first.
+            read_outcome?;
 
             let position = &self.target.position;
+            // Earlier skips are all tried again before their number can end the import.
             if position.missing.len() > MISSING_MAX && offsets.peek() >= Some(&position.next) {
                 return Err(CliError::new(
                     "incomplete",
@@ -114,42 +124,47 @@ impl PartitionImport<'_> {
     /// the reading, if any.
     async fn read(
         &mut self,
-        step: &[u64],
+        offsets: &[u64],
         owner: &mut String,
     ) -> CliResult<(Vec<ImportReadOutcome>, CliResult)> {
-        let is_json = |read: &ImportReadOutcome| matches!(read, ImportReadOutcome::Found(record) if record.form == ImportedPayloadFidelity::Json);
+        let is_json = |read: &ImportReadOutcome| match read {
+            ImportReadOutcome::Found(record) => record.form == ImportedPayloadFidelity::Json,
+            ImportReadOutcome::Gone | ImportReadOutcome::Failed => false,
+        };
+
         for _ in 0..MOVES_MAX {
             let route = self.owners.route_to_owner(owner, self.topic).await?;
             let source = match &route {
                 ImportReadRoute::Owner(source) => source,
                 ImportReadRoute::Alone | ImportReadRoute::Forwarded(_) => self.from,
             };
-            let (mut reads, mut stop) = self.read_at(source, step).await;
+            let (mut reads, mut outcome) = self.read_at(source, offsets).await;
 
             match route {
                 ImportReadRoute::Alone => {}
                 // A former owner forwards requests silently, so check that the owner is unchanged.
                 ImportReadRoute::Owner(_) => {
-                    let mut now = self
+                    let mut moved_partitions = self
                         .from
                         .fetch_topic(&self.topic.name)
                         .await?
                         .partition_stats;
-                    now.retain(|stats| {
+                    moved_partitions.retain(|stats| {
                         stats.index == self.partition.index && stats.owner_node != *owner
                     });
-                    if let Some(moved) = now.pop() {
-                        *owner = moved.owner_node;
+                    if let Some(moved_partition) = moved_partitions.pop() {
+                        *owner = moved_partition.owner_node;
                         continue;
                     }
                 }
                 ImportReadRoute::Forwarded(_) if self.args.allow_rewritten_json => {
                     self.report.rewritten += reads.iter().filter(|read| is_json(read)).count();
                 }
+                // A forwarding node rewrites JSON, so the read ends before the first such payload.
                 ImportReadRoute::Forwarded(why) => {
-                    if let Some(first) = reads.iter().position(is_json) {
-                        reads.truncate(first);
-                        stop = Err(CliError::new(
+                    if let Some(first_json) = reads.iter().position(is_json) {
+                        reads.truncate(first_json);
+                        outcome = Err(CliError::new(
                             "source",
                             format!(
                                 "only the owner {owner:?} gives JSON unchanged, and it cannot be read: {why}"
@@ -159,7 +174,7 @@ impl PartitionImport<'_> {
                     }
                 }
             }
-            return Ok((reads, stop));
+            return Ok((reads, outcome));
         }
         Err(self.from.request_error("the partition keeps moving"))
     }
@@ -218,11 +233,11 @@ impl PartitionImport<'_> {
         };
 
         // The source server has the same record size limit, but does not count the key.
-        let most = RECORD_MAX_BYTES as usize;
-        let lost_key =
-            record.bytes() > most && record.key.take_if(|key| looks_generated(key)).is_some();
+        let record_max_bytes = RECORD_MAX_BYTES as usize;
+        let lost_key = record.bytes() > record_max_bytes
+            && record.key.take_if(|key| looks_generated(key)).is_some();
         let limit = match self.target.topic.settings.max_record_bytes {
-            0 => most,
+            0 => record_max_bytes,
             limit => limit as usize,
         };
         if record.bytes() > limit {

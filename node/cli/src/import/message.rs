@@ -41,6 +41,7 @@ impl DecodedSourceRecord {
     }
 }
 
+/// Parses a response in the Go server's exact layout.
 fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
     let (_, rest) = unquote(answer.strip_prefix(br#"{"topic":""#)?)?;
     let (_, rest) = number(rest.strip_prefix(br#","partition":"#)?)?;
@@ -50,9 +51,10 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
         None => (None, rest),
     };
 
+    // The payload may contain commas, so its end is found from behind, at the timestamp.
     let rest = rest.strip_prefix(br#","payload":"#)?;
-    let (payload, last) = rest.split_at(rest.iter().rposition(|&byte| byte == b',')?);
-    let (seconds, end) = number(last.strip_prefix(br#","timestamp":"#)?)?;
+    let (payload, last_field) = rest.split_at(rest.iter().rposition(|&byte| byte == b',')?);
+    let (seconds, end) = number(last_field.strip_prefix(br#","timestamp":"#)?)?;
     if end.trim_ascii_end() != b"}" {
         return None;
     }
@@ -108,7 +110,7 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
 fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut bytes = quoted.iter();
     let mut text = Vec::new();
-    let hex = |bytes: &mut std::slice::Iter<'_, u8>, digits| {
+    let read_hex = |bytes: &mut std::slice::Iter<'_, u8>, digits| {
         (0..digits).try_fold(0, |sum, _| {
             Some(sum << 4 | char::from(*bytes.next()?).to_digit(16)?)
         })
@@ -118,15 +120,15 @@ fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
         match *bytes.next()? {
             b'"' => return Some((text, bytes.as_slice())),
             b'\\' => match *bytes.next()? {
-                b'x' => text.push(hex(&mut bytes, 2)? as u8),
+                b'x' => text.push(read_hex(&mut bytes, 2)? as u8),
                 letter @ (b'u' | b'U') => {
-                    let code = hex(&mut bytes, if letter == b'u' { 4 } else { 8 })?;
+                    let code = read_hex(&mut bytes, if letter == b'u' { 4 } else { 8 })?;
                     text.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
                 }
                 letter => {
                     // These escape letters stand for the ASCII codes from 7 on.
                     let control = b"abtnvfr".iter().position(|&escape| escape == letter);
-                    text.push(control.map_or(letter, |at| 7 + at as u8));
+                    text.push(control.map_or(letter, |index| 7 + index as u8));
                 }
             },
             plain => text.push(plain),

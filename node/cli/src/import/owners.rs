@@ -53,6 +53,8 @@ impl ImportSourceOwners {
         Ok(self.routes[owner].clone())
     }
 
+    /// Finds the route to an owner: at its URL of --from-node, or else at the address that the
+    /// source lists.
     async fn find(&self, owner: &str, topic: &ImportSourceTopic) -> CliResult<ImportReadRoute> {
         if let Some(url) = self.named.get(owner) {
             return self

@@ -100,18 +100,20 @@ impl ImportReport {
         &mut self,
         topic: &str,
         index: u32,
-        at: &PartitionImportCheckpoint,
+        checkpoint: &PartitionImportCheckpoint,
         stop: Option<CliError>,
     ) {
-        let mut rest = at
-            .sent
-            .keys()
-            .next()
-            .map_or(at.next, |&first| first.min(at.next));
-        for (&offset, why) in &at.missing {
+        // The rest of the partition begins at the first record that is unread, unconfirmed or not
+        // stored.
+        let mut resume_offset = checkpoint.next;
+        if let Some(&first_unconfirmed) = checkpoint.sent.keys().next() {
+            resume_offset = resume_offset.min(first_unconfirmed);
+        }
+
+        for (&offset, why) in &checkpoint.missing {
             let (reason, hint) = match why {
                 ImportSkipReason::NotStored => {
-                    rest = rest.min(offset);
+                    resume_offset = resume_offset.min(offset);
                     continue;
                 }
                 ImportSkipReason::Unreadable => (
@@ -136,11 +138,12 @@ impl ImportReport {
 
         self.skipped.extend(stop.map(|error| Skipped {
             partition: Some(index),
-            from_offset: Some(rest),
+            from_offset: Some(resume_offset),
             ..Skipped::new(topic, error.message, error.hint)
         }));
     }
 
+    /// Tells the user in what the imported topics may differ from those of the source.
     fn notes(&self, progress: &ProgressDisplay) {
         if self.topics > 0 {
             progress.print_notice(
@@ -214,14 +217,15 @@ impl ImportReport {
             self.gone
         ))?;
 
-        for alike in self
+        // Neighbours with the same hint share one line for it.
+        for group in self
             .skipped
             .chunk_by(|previous, next| previous.hint == next.hint)
         {
-            for skipped in alike {
+            for skipped in group {
                 out.write_line(format_args!("skipped {skipped}"))?;
             }
-            out.write_line(format_args!("  hint: {}", alike[0].hint))?;
+            out.write_line(format_args!("  hint: {}", group[0].hint))?;
         }
         for command in &self.attach {
             out.write_line(format_args!("after the last import: {command}"))?;

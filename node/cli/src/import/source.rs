@@ -251,14 +251,15 @@ impl ImportSourceClient {
         }
 
         let mut names = Vec::new();
-        let mut token = String::new();
+        let mut page_token = String::new();
+        // The bound only guards against a source whose pages never end.
         for _ in 0..narad_core::defaults::TOPICS_MAX {
-            let query =
-                serde_urlencoded::to_string([("page_token", &token)]).expect("a pair of texts");
+            let query = serde_urlencoded::to_string([("page_token", &page_token)])
+                .expect("a pair of texts");
             let page: Page = self.get(&format!("/v1/topics?{query}")).await?;
             names.extend(page.topics.into_iter().flatten().map(|topic| topic.name));
-            token = page.next_page_token;
-            if token.is_empty() {
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
                 return Ok(names);
             }
         }

@@ -113,8 +113,10 @@ pub(super) struct ImportCheckpointFile {
 }
 
 impl ImportCheckpointFile {
+    /// Locks and reads the checkpoint file of an import from the URL `from`. Without one, the
+    /// import starts afresh.
     pub(super) fn open(path: &Path, from: &str) -> CliResult<Self> {
-        let wrong = |why: String| {
+        let file_error = |why: String| {
             CliError::new(
                 "file",
                 format!("{}: {why}", path.display()),
@@ -131,7 +133,7 @@ impl ImportCheckpointFile {
 
         let saved: Saved = match std::fs::read_to_string(path) {
             Ok(text) => serde_json::from_str(text.trim_start_matches('\u{feff}'))
-                .map_err(|why| wrong(why.to_string()))?,
+                .map_err(|why| file_error(why.to_string()))?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Saved {
                 from: from.into(),
                 ..Saved::default()
@@ -140,7 +142,7 @@ impl ImportCheckpointFile {
         };
         if saved.from != from {
             let why = format!("it belongs to an import from {:?}", saved.from);
-            return Err(wrong(why));
+            return Err(file_error(why));
         }
 
         Ok(Self {

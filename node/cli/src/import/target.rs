@@ -63,7 +63,7 @@ impl ImportPartitionWriter<'_> {
 
     /// Stores at most one call's worth of records, and saves the position.
     pub(super) async fn store_batch(&mut self, mut batch: Vec<RecordToImport>) -> CliResult {
-        let until = Instant::now() + GIVE_UP;
+        let deadline = Instant::now() + GIVE_UP;
         while !batch.is_empty() {
             for item in &mut batch {
                 let record = std::mem::replace(&mut item.record, Record::new([]));
@@ -79,14 +79,17 @@ impl ImportPartitionWriter<'_> {
 
             // Save before sending, so that a run that ends here knows which records to look for.
             self.save_checkpoint()?;
-            let Some(error) = self.send(&batch).await? else {
+            let failure = self.send(&batch).await?;
+            let Some(error) = failure else {
+                // All of the batch is stored.
                 break;
             };
             self.save_checkpoint()?;
-            if !error.is_transient() || Instant::now() >= until {
+            if !error.is_transient() || Instant::now() >= deadline {
                 return Err(error.into());
             }
 
+            // Only the records that are known not to have arrived are sent again.
             tokio::time::sleep(PAUSE).await;
             self.stored += self.resolve_unconfirmed_records().await?;
             let missing = &self.position.missing;
@@ -128,6 +131,7 @@ impl ImportPartitionWriter<'_> {
                     self.stored += 1;
                 }
                 Err(error) if error.outcome_unknown() => {
+                    // The record stays in `sent`, so the partition will be searched for it.
                     failure = Some(error);
                     continue;
                 }
@@ -145,14 +149,22 @@ impl ImportPartitionWriter<'_> {
 
     /// Finds out which of the `sent` records have arrived, and returns how many.
     pub(super) async fn resolve_unconfirmed_records(&mut self) -> CliResult<u64> {
-        let count = self.position.sent.len();
-        let until = Instant::now() + GIVE_UP;
-        let mut first_look = None;
+        let unconfirmed_count = self.position.sent.len();
+        let deadline = Instant::now() + GIVE_UP;
+        let mut first_search = None;
+        // A record counts as lost when searches have missed it for `ARRIVAL`. A failed search
+        // starts that time anew.
         while !self.position.sent.is_empty() {
             match self.look().await {
-                Ok(()) if first_look.get_or_insert_with(Instant::now).elapsed() >= ARRIVAL => break,
-                Ok(()) => {}
-                Err(error) if error.is_transient() && Instant::now() < until => first_look = None,
+                Ok(()) => {
+                    let searching_since = first_search.get_or_insert_with(Instant::now);
+                    if searching_since.elapsed() >= ARRIVAL {
+                        break;
+                    }
+                }
+                Err(error) if error.is_transient() && Instant::now() < deadline => {
+                    first_search = None
+                }
                 Err(error) => {
                     let mut error = CliError::from(error);
                     error.message = format!(
@@ -165,13 +177,13 @@ impl ImportPartitionWriter<'_> {
             tokio::time::sleep(PAUSE).await;
         }
 
-        let lost = std::mem::take(&mut self.position.sent);
-        let arrived = count - lost.len();
-        let lost = lost
+        let lost_records = std::mem::take(&mut self.position.sent);
+        let arrived_count = unconfirmed_count - lost_records.len();
+        let lost_records = lost_records
             .into_keys()
             .map(|offset| (offset, ImportSkipReason::NotStored));
-        self.position.missing.extend(lost);
-        Ok(arrived as u64)
+        self.position.missing.extend(lost_records);
+        Ok(arrived_count as u64)
     }
 
     /// Searches the destination partition, and removes the records found there from the unconfirmed
@@ -195,9 +207,12 @@ impl ImportPartitionWriter<'_> {
         while !position.sent.is_empty()
             && let Some(batch) = replay.next().await?
         {
-            for found in batch.records {
-                let digest = digest(&found.record);
-                if let Some((&offset, _)) = position.sent.iter().find(|(_, sent)| **sent == digest)
+            for replayed in batch.records {
+                let digest = digest(&replayed.record);
+                if let Some((&offset, _)) = position
+                    .sent
+                    .iter()
+                    .find(|(_, sent_digest)| **sent_digest == digest)
                 {
                     position.sent.remove(&offset);
                 }

@@ -53,20 +53,21 @@ impl NextPage {
         Self::Search(search)
     }
 
+    /// Fetches this page, and becomes the one after it.
     async fn fetch(
         &mut self,
         session: &CliSession,
         topic: &str,
         max_records: u32,
     ) -> CliResult<FoundJobs<FullRecord>> {
-        let mut found = FoundJobs::default();
+        let mut results = FoundJobs::default();
 
         match std::mem::replace(self, Self::End) {
             Self::List(mut query) => {
                 query.max_records = max_records;
                 let page = session.full_jobs(topic, query).await?;
-                found.jobs = page.jobs;
-                found.unreached = page.unreached;
+                results.jobs = page.jobs;
+                results.unreached = page.unreached;
 
                 if let Some((partition, offset)) = page.next {
                     query.partition = partition;
@@ -76,9 +77,9 @@ impl NextPage {
             }
             Self::Search(mut search) => {
                 search.max_records = max_records;
-                found = session.find_jobs(topic, &search).await?;
+                results = session.find_jobs(topic, &search).await?;
 
-                search.page_token = found.next_page_token.take();
+                search.page_token = results.next_page_token.take();
                 if search.page_token.is_some() {
                     *self = Self::Search(search);
                 }
@@ -86,20 +87,20 @@ impl NextPage {
             Self::End => {}
         }
 
-        Ok(found)
+        Ok(results)
     }
 }
 
 pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResult {
-    let most = args.count.unwrap_or(u64::MAX);
-    let mut next = NextPage::first(args);
+    let jobs_max = args.count.unwrap_or(u64::MAX);
+    let mut next_page = NextPage::first(args);
     let mut totals = Totals::default();
     let mut out = BufferedStdout::new();
     let mut progress = None;
 
-    while totals.shown < most && !matches!(next, NextPage::End) {
-        let max_records = (most - totals.shown).min(BATCH.0) as u32;
-        let page = next.fetch(session, &args.topic, max_records).await?;
+    while totals.shown < jobs_max && !matches!(next_page, NextPage::End) {
+        let max_records = (jobs_max - totals.shown).min(BATCH.0) as u32;
+        let page = next_page.fetch(session, &args.topic, max_records).await?;
         totals.add(&page);
 
         let mut print = || print_page(&mut out, &page.jobs, args, session.json);
@@ -109,20 +110,22 @@ pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResul
         }
 
         // A search that ends with its first page needs no progress.
-        if args.search.is_some() && totals.shown < most && !matches!(next, NextPage::End) {
+        if args.search.is_some() && totals.shown < jobs_max && !matches!(next_page, NextPage::End) {
             if progress.is_none() {
                 progress = Some(SearchProgress::start(session, args).await);
             }
-            progress.iter().for_each(|progress| progress.show(&totals));
+            if let Some(progress) = &progress {
+                progress.show(&totals);
+            }
         }
     }
 
     drop(progress);
     totals.print(args, session.json);
-    match totals.left_out.is_empty() {
-        true => Ok(()),
-        false => none_failed(&session.describe_topic(&args.topic).await?, args),
+    if totals.left_out.is_empty() {
+        return Ok(());
     }
+    none_failed(&session.describe_topic(&args.topic).await?, args)
 }
 
 fn print_page(

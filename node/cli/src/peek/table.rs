@@ -20,14 +20,14 @@ fn excerpt(bytes: &[u8], most_chars: usize) -> String {
 
 /// Renders jobs that are all in one `state`, or in any.
 pub(super) fn jobs_table(jobs: &[FullJobView<FullRecord>], state: Option<JobState>) -> String {
-    let own: &[_] = match state {
+    let state_heads: &[_] = match state {
         None => &["state"],
         Some(JobState::Waiting) => &[],
         Some(JobState::InFlight) => &[">held", ">ends in", "consumer", "user", "address"],
         Some(JobState::Delayed) => &[">due in"],
     };
-    let first = [">partition", ">offset", ">deliveries"];
-    let heads = [&first, own, &["value", "reason?"]].concat();
+    let first_heads = [">partition", ">offset", ">deliveries"];
+    let heads = [&first_heads, state_heads, &["value", "reason?"]].concat();
 
     let rows = jobs.iter().map(|job| {
         let mut row = vec![

@@ -146,11 +146,11 @@ impl ProduceArgs {
             return None;
         }
 
-        let marked = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
-        let (what, advice) = if let Some(name) = fields::detect_compression(first_line) {
+        let has_byte_order_mark = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
+        let (finding, advice) = if let Some(name) = fields::detect_compression(first_line) {
             (format!("begins like {name}"), "decompress it".into())
-        } else if let Some(wide) = WideEncoding::of(first_line) {
-            (format!("begins like {}", wide.name), wide.advice())
+        } else if let Some(encoding) = WideEncoding::of(first_line) {
+            (format!("begins like {}", encoding.name), encoding.advice())
         } else if first_line.trim_ascii_end().contains(&b'\r') && str::from_utf8(first_line).is_ok()
         {
             (
@@ -158,17 +158,17 @@ impl ProduceArgs {
                 "convert it with mac2unix".into(),
             )
         } else {
-            let what = match (marked, first_line.ends_with(b"\r")) {
+            let finding = match (has_byte_order_mark, first_line.ends_with(b"\r")) {
                 (true, true) => "has a byte order mark and CRLF line ends",
                 (true, false) => "has a byte order mark",
                 (false, true) => "has CRLF line ends",
                 (false, false) => return None,
             };
-            (what.into(), "convert it with dos2unix".into())
+            (finding.into(), "convert it with dos2unix".into())
         };
 
         Some(format!(
-            "the input {what}; lines are stored byte for byte, so {advice} if that is not meant"
+            "the input {finding}; lines are stored byte for byte, so {advice} if that is not meant"
         ))
     }
 
@@ -178,14 +178,14 @@ impl ProduceArgs {
         &self,
         batch: InputLineBatch,
         line_names: LineNames,
-        into: &mut Vec<(u64, Record)>,
+        records: &mut Vec<(u64, Record)>,
     ) -> CliResult {
-        let mut reader = CheckedJsonParser::new(line_names);
+        let mut parser = CheckedJsonParser::new(line_names);
         let extras = self.optional_record_fields()?;
         for (number, line) in (batch.first..).zip(batch.values) {
             if self.is_plain() {
                 let key = self.key.clone().map(String::into_bytes);
-                into.push((
+                records.push((
                     number,
                     Record {
                         key,
@@ -196,6 +196,7 @@ impl ProduceArgs {
                 continue;
             }
 
+            // Files of JSON that were joined can have a byte order mark before any line.
             let line = line
                 .strip_prefix(BYTE_ORDER_MARK)
                 .filter(|_| number == 1 || self.from_json)
@@ -206,7 +207,7 @@ impl ProduceArgs {
 
             let record = match &self.key_separator {
                 Some(separator) => split(line, separator),
-                None => self.parse(line, &mut reader),
+                None => self.parse(line, &mut parser),
             };
             let record = record.map_err(|InputError { message, hint }| {
                 CliError::new(
@@ -217,10 +218,10 @@ impl ProduceArgs {
             })?;
 
             let extras = merge_request_wide_options(record.extras.as_ref(), extras.as_ref());
-            into.push((number, Record { extras, ..record }));
+            records.push((number, Record { extras, ..record }));
         }
 
-        for name in reader.ignored.not_yet_reported("--from-json") {
+        for name in parser.ignored.not_yet_reported("--from-json") {
             stderr_line!("narad: the field {name} of the input is ignored");
         }
         Ok(())

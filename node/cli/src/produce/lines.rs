@@ -153,21 +153,23 @@ fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
 
     let sample = line.iter().chain(ahead).take(text::SAMPLE_BYTES);
     match WideEncoding::of(&sample.copied().collect::<Vec<u8>>()) {
-        Some(wide) if wide.certain => Err(CliError::new(
+        Some(encoding) if encoding.certain => Err(CliError::new(
             "input",
             format!(
                 "the input is {} from line {number} on, and that is not stored",
-                wide.name
+                encoding.name
             ),
             format!(
                 "{}; for binary records use --from-json with value_hex",
-                wide.advice()
+                encoding.advice()
             ),
         )),
         _ => Ok(()),
     }
 }
 
+/// Splits the input into batches of lines, until it ends, a line is refused, or `send` returns
+/// false.
 fn read<R: Read>(
     mut input: BufReader<R>,
     bounds: BatchLimits,
@@ -177,35 +179,41 @@ fn read<R: Read>(
         first: 1,
         ..InputLineBatch::default()
     };
-    let mut line = 0_u64;
-    let mut bytes = 0;
+    let mut line_number = 0_u64;
+    let mut batch_bytes = 0;
 
     loop {
         let mut value = Vec::new();
-        let bound = bounds.record_max as u64 + 2;
-        match input.by_ref().take(bound).read_until(b'\n', &mut value) {
+        // Reading a little beyond the limit shows that a line is too long, without holding all of
+        // it.
+        let read_max_bytes = bounds.record_max as u64 + 2;
+        match input
+            .by_ref()
+            .take(read_max_bytes)
+            .read_until(b'\n', &mut value)
+        {
             Ok(0) => break,
             Ok(_) => {}
             Err(error) => {
                 send(Err(CliError::new(
                     "input",
-                    format!("cannot read the input after line {line}: {error}"),
+                    format!("cannot read the input after line {line_number}: {error}"),
                     "check the file or pipe; what was read before has been sent",
                 )));
                 return;
             }
         }
 
-        line += 1;
-        let mut checked = check_encoding(line, &value, input.buffer());
+        line_number += 1;
+        let mut validity = check_encoding(line_number, &value, input.buffer());
         if value.last() == Some(&b'\n') {
             value.pop();
         }
         if value.len() > bounds.record_max {
-            checked = checked.and(Err(too_long(line, bounds)));
+            validity = validity.and(Err(too_long(line_number, bounds)));
         }
 
-        if let Err(error) = checked {
+        if let Err(error) = validity {
             if !batch.values.is_empty() {
                 send(Ok(batch));
             }
@@ -213,18 +221,21 @@ fn read<R: Read>(
             return;
         }
 
-        bytes += value.len() + bounds.key_bytes + bounds.extras_bytes;
+        batch_bytes += value.len() + bounds.key_bytes + bounds.extras_bytes;
         batch.values.push(value);
         // Send slow input line by line. Keep filling the batch only while another line is already
         // buffered.
-        let more_is_here = input.buffer().contains(&b'\n');
-        if batch.values.len() >= BATCH_RECORDS_MAX || bytes >= bounds.batch_bytes || !more_is_here {
-            let next = InputLineBatch {
-                first: line + 1,
+        let has_buffered_line = input.buffer().contains(&b'\n');
+        if batch.values.len() >= BATCH_RECORDS_MAX
+            || batch_bytes >= bounds.batch_bytes
+            || !has_buffered_line
+        {
+            let next_batch = InputLineBatch {
+                first: line_number + 1,
                 ..InputLineBatch::default()
             };
-            bytes = 0;
-            if !send(Ok(std::mem::replace(&mut batch, next))) {
+            batch_bytes = 0;
+            if !send(Ok(std::mem::replace(&mut batch, next_batch))) {
                 return;
             }
         }
@@ -235,6 +246,7 @@ fn read<R: Read>(
     }
 }
 
+/// Sends `count` generated records of `size` bytes in batches, until `send` returns false.
 fn generate(
     count: u64,
     size: usize,
@@ -252,21 +264,22 @@ fn generate(
         return;
     }
 
-    let record = (size + bounds.key_bytes + bounds.extras_bytes).max(1);
-    let most = BATCH_RECORDS_MAX.min((bounds.batch_bytes / record).max(1)) as u64;
-    let mut at = 0;
-    while at < count {
-        let records = most.min(count - at);
-        let values = (at..at + records)
+    let record_bytes = (size + bounds.key_bytes + bounds.extras_bytes).max(1);
+    let batch_records_max =
+        BATCH_RECORDS_MAX.min((bounds.batch_bytes / record_bytes).max(1)) as u64;
+    let mut sent_count = 0;
+    while sent_count < count {
+        let batch_records = batch_records_max.min(count - sent_count);
+        let values = (sent_count..sent_count + batch_records)
             .map(|number| generated(number, size))
             .collect();
         if !send(Ok(InputLineBatch {
-            first: at + 1,
+            first: sent_count + 1,
             values,
         })) {
             return;
         }
-        at += records;
+        sent_count += batch_records;
     }
 }
 

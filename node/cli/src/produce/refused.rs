@@ -15,20 +15,21 @@ impl RefusedRecords {
     /// sent.
     pub(super) fn into_error(mut self, last: u64) -> Option<CliError> {
         self.0.sort_by_key(|(number, _)| *number);
+        // The records are grouped by their error's message.
         let mut reasons: Vec<(&WireError, Vec<u64>)> = Vec::new();
-        let mut unnamed = 0;
+        let mut unlisted_count = 0;
         for (number, error) in &self.0 {
             match reasons
                 .iter()
-                .position(|(known, _)| known.to_string() == error.to_string())
+                .position(|(reason, _)| reason.to_string() == error.to_string())
             {
-                Some(at) => reasons[at].1.push(*number),
+                Some(index) => reasons[index].1.push(*number),
                 None if reasons.len() < NAMED_MAX.0 => reasons.push((error, vec![*number])),
-                None => unnamed += 1,
+                None => unlisted_count += 1,
             }
         }
 
-        let told = reasons.iter().map(|(error, numbers)| {
+        let sentences = reasons.iter().map(|(error, numbers)| {
             let verb = if error.outcome_unknown() {
                 "may not be stored"
             } else {
@@ -41,15 +42,22 @@ impl RefusedRecords {
             )
         });
 
-        let more = (unnamed > 0).then(|| format!("{unnamed} more for other reasons"));
-        let mut message = told.chain(more).collect::<Vec<_>>().join("; ");
+        let unlisted_note =
+            (unlisted_count > 0).then(|| format!("{unlisted_count} more for other reasons"));
+        let mut message = sentences
+            .chain(unlisted_note)
+            .collect::<Vec<_>>()
+            .join("; ");
         if last > self.0.len() as u64 {
             message +=
                 &format!("; the others up to record {last} are stored, and no later one was sent");
         }
 
-        let first = CliError::from(reasons.first()?.0.clone());
-        Some(CliError { message, ..first })
+        let first_error = CliError::from(reasons.first()?.0.clone());
+        Some(CliError {
+            message,
+            ..first_error
+        })
     }
 }
 

@@ -60,6 +60,8 @@ impl LineByLinePipe {
             self.unread_since.get_or_insert_with(Instant::now);
         }
 
+        // The pipe must be empty before each piece is written, and again before the line counts as
+        // read.
         while emptied(until)? {
             self.was_read |= self.written > 0;
             let rest = &self.line[self.written..];

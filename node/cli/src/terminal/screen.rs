@@ -76,14 +76,17 @@ pub(crate) async fn poll_and_redraw(
     out: &mut BufferedStdout,
     mut look: impl AsyncFnMut() -> CliResult<String>,
 ) -> CliResult {
-    let live = !json && std::io::stdout().is_terminal();
+    let is_live = !json && std::io::stdout().is_terminal();
     let mut screen = TerminalScreen::default();
-    let mut seen: Option<Seen> = None;
+    let mut last_success: Option<Seen> = None;
 
-    while let Some(looked) = interrupt.unless_interrupted(look()).await {
-        let (fresh, text) = match (looked, &seen) {
+    while let Some(response) = interrupt.unless_interrupted(look()).await {
+        // After a first success, a transient error is shown and the watch goes on.
+        let (is_fresh, text) = match (response, &last_success) {
             (Ok(text), _) => (true, text),
-            (Err(error), Some(seen)) if error.transient && live => (false, seen.since(&error)),
+            (Err(error), Some(last_success)) if error.transient && is_live => {
+                (false, last_success.since(&error))
+            }
             (Err(error), Some(_)) if error.transient => {
                 error.print_to_stderr(json);
                 (false, String::new())
@@ -91,15 +94,15 @@ pub(crate) async fn poll_and_redraw(
             (Err(error), _) => return Err(error),
         };
 
-        if live {
-            let sent = screen.redraw_sequence(&text, TerminalSize::of_stdout());
-            out.write_unescaped(sent.as_bytes())?;
-        } else if fresh {
+        if is_live {
+            let sequence = screen.redraw_sequence(&text, TerminalSize::of_stdout());
+            out.write_unescaped(sequence.as_bytes())?;
+        } else if is_fresh {
             out.write_line(&text)?;
         }
-        if fresh {
+        if is_fresh {
             let at = Instant::now();
-            seen = Some(Seen { text, at });
+            last_success = Some(Seen { text, at });
         }
 
         out.flush()?;

@@ -55,14 +55,14 @@ pub(super) fn print_attach_result(
         return out.write_json_line(view);
     }
 
-    let offset = |(index, begin): (u64, &u64)| {
+    let format_offset = |(index, begin): (u64, &u64)| {
         if view.unanswered.contains(&index) {
             "?".to_owned()
         } else {
             begin.to_string()
         }
     };
-    let offsets: Vec<String> = (0..).zip(&view.begins).map(offset).collect();
+    let offsets: Vec<String> = (0..).zip(&view.begins).map(format_offset).collect();
     let begins = if offsets.is_empty() {
         "with the oldest records there".to_owned()
     } else {
@@ -119,8 +119,8 @@ pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
     ]);
 
     for child in children {
-        let more = if child.lag_complete { "" } else { "+" };
-        let time = |ms| {
+        let at_least = if child.lag_complete { "" } else { "+" };
+        let format_time = |ms| {
             if ms == 0 {
                 "-".to_owned()
             } else {
@@ -130,18 +130,18 @@ pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
         rows.add_row(vec![
             child.name.clone(),
             child.epoch.to_string(),
-            time(child.delay_ms),
-            units::format_count(child.lag_records) + more,
-            units::format_size(child.lag_bytes) + more,
-            time(child.lag_ms) + more,
-            units::format_count(child.dropped_records) + more,
-            units::format_count(child.not_due_records) + more,
+            format_time(child.delay_ms),
+            units::format_count(child.lag_records) + at_least,
+            units::format_size(child.lag_bytes) + at_least,
+            format_time(child.lag_ms) + at_least,
+            units::format_count(child.dropped_records) + at_least,
+            units::format_count(child.not_due_records) + at_least,
         ]);
     }
 
-    let complete = children.iter().all(|child| child.lag_complete);
+    let is_complete = children.iter().all(|child| child.lag_complete);
     render_table(&rows)
-        + if complete {
+        + if is_complete {
             ""
         } else {
             "\n+: at least; an owner of the parent did not answer"

@@ -102,25 +102,27 @@ async fn note_relatives(session: &CliSession, name: &str, forget_ids: bool) -> C
     Ok(())
 }
 
+/// Counts what a purge would end, and fails unless the user agrees to it.
 async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) -> CliResult {
-    let view = interrupt
-        .run_abortable_query(session.purge_topic(name, true))
+    let dry_run = true;
+    let preview = interrupt
+        .run_abortable_query(session.purge_topic(name, dry_run))
         .await?;
-    unreached_node_messages(&view.unreached).for_each(|line| stderr_line!("narad: {line}"));
+    unreached_node_messages(&preview.unreached).for_each(|line| stderr_line!("narad: {line}"));
 
     let _ = write!(
         std::io::stderr(),
         "narad: end {} of {name}, also those in flight or delayed? [y/N] ",
-        purged_records(&view)
+        purged_records(&preview)
     );
 
-    let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
-    let said = interrupt
-        .unless_interrupted(read)
+    let input_line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
+    let answer = interrupt
+        .unless_interrupted(input_line)
         .await
         .and_then(Result::ok)
         .flatten();
-    match said.unwrap_or_default().trim().to_lowercase().as_str() {
+    match answer.unwrap_or_default().trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CliError::new(
             "declined",
@@ -155,9 +157,10 @@ pub(super) async fn run_purge_command(
     };
 
     let result = json!({ "topic": name, "dry_run": dry_run, "records": view.records, "unreached": view.unreached });
+    // In text, a real purge that has missed nodes is reported only by the error below.
     if view.unreached.is_empty() || session.json || *dry_run {
-        let ends = if *dry_run { "would end" } else { "has ended" };
-        let ids = if *forget_ids && !dry_run {
+        let verb = if *dry_run { "would end" } else { "has ended" };
+        let ids_note = if *forget_ids && !dry_run {
             "; its dedup ids are free"
         } else {
             ""
@@ -165,7 +168,10 @@ pub(super) async fn run_purge_command(
         print_result(
             session.json,
             &result,
-            format_args!("the purge of {name} {ends} {}{ids}", purged_records(&view)),
+            format_args!(
+                "the purge of {name} {verb} {}{ids_note}",
+                purged_records(&view)
+            ),
         )?;
     }
 
@@ -187,7 +193,7 @@ pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) 
         .cancel_in(name, args.partition, id.as_bytes(), key)
         .await?;
 
-    let when = match outcome {
+    let circumstance = match outcome {
         CancelOutcome::Waiting => "while no worker ran it",
         CancelOutcome::Running => {
             "while it was running: its lease is lost, its worker is not stopped"
@@ -205,7 +211,7 @@ pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) 
     print_result(
         session.json,
         &json!({ "topic": name, "dedup_id": id, "outcome": outcome }),
-        format_args!("job {id:?} of {name} was cancelled {when}"),
+        format_args!("job {id:?} of {name} was cancelled {circumstance}"),
     )
 }
 
@@ -287,11 +293,11 @@ pub(super) async fn run_settle_record_command(
     let mut result =
         json!({ "topic": name, "partition": partition, "offset": offset, "action": action });
     if matches!(action, JobAction::DeadLetter) {
-        let found = children_fed_dead_letters(session, name).await;
-        result["touches"] = json!(announce_children(session, found));
+        let children = children_fed_dead_letters(session, name).await;
+        result["touches"] = json!(announce_children(session, children));
     }
 
-    let is = match action {
+    let new_state = match action {
         JobAction::GiveBack => "is ready again",
         JobAction::DeadLetter => "is in the dead-letter topic",
         JobAction::Discard => "is acked",
@@ -300,7 +306,7 @@ pub(super) async fn run_settle_record_command(
         session.json,
         &result,
         format_args!(
-            "record {offset} of {name}/{partition} {is}; a worker that still runs it is not stopped"
+            "record {offset} of {name}/{partition} {new_state}; a worker that still runs it is not stopped"
         ),
     )
 }
@@ -347,7 +353,7 @@ fn consumers_table(view: &ConsumersView) -> String {
     let mut rows = table_with_headers(&heads);
 
     for consumer in &view.consumers {
-        let oldest = [
+        let oldest_lease_cells = [
             units::format_millis(consumer.oldest_lease_ms),
             consumer.oldest_partition.to_string(),
             consumer.oldest_offset.to_string(),
@@ -358,14 +364,16 @@ fn consumers_table(view: &ConsumersView) -> String {
             &consumer.address,
         ]));
         row.push(units::format_count(consumer.held));
-        row.extend(oldest.map(|cell| if consumer.held > 0 { cell } else { "-".into() }));
+        row.extend(
+            oldest_lease_cells.map(|cell| if consumer.held > 0 { cell } else { "-".into() }),
+        );
 
         // No node has seen a call of a consumer without an address.
-        let calls = [
+        let call_cells = [
             format!("{:.1}", consumer.acks_per_s),
             units::format_millis(consumer.idle_ms),
         ];
-        row.extend(calls.map(|cell| {
+        row.extend(call_cells.map(|cell| {
             if consumer.address.is_empty() {
                 "-".into()
             } else {
@@ -375,11 +383,11 @@ fn consumers_table(view: &ConsumersView) -> String {
         rows.add_row(row);
     }
 
-    let listed = match view.consumers.is_empty() {
+    let table = match view.consumers.is_empty() {
         true => "no consumer holds a record, or has called in the last minute".into(),
         false => render_table(&rows),
     };
-    let lines: Vec<_> = [listed]
+    let lines: Vec<_> = [table]
         .into_iter()
         .chain(unreached_node_messages(&view.unreached))
         .collect();

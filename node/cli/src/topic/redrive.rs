@@ -140,22 +140,29 @@ async fn store(
     session: &CliSession,
     plan: &RedrivePlan<'_>,
     leased: Vec<(RedriveRecordAction, Delivery<Record>)>,
-    moved: &mut [u64],
+    moved_counts: &mut [u64],
 ) -> CliResult {
     let mut producers = BTreeMap::new();
     let mut receipts = Vec::new();
-    let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
-    for (fate, Delivery { record, lease, .. }) in leased {
-        let (topic, partition, record, is_plain) = if let RedriveRecordAction::Move(index) = fate {
-            moved[index] += 1;
+    let mut salvaged_batches: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> =
+        BTreeMap::new();
+    for (action, Delivery { record, lease, .. }) in leased {
+        let (topic, partition, record, is_plain) = if let RedriveRecordAction::Move(index) = action
+        {
+            moved_counts[index] += 1;
             let to = &plan.to[index];
-            let moving = RedriveRecord::new(
+            let redriven = RedriveRecord::new(
                 record,
                 &to.name,
                 to.partitions.len(),
                 plan.skips_child_topic_delay(to),
             );
-            (to, moving.partition, moving.record, !moving.needs_hand_over)
+            (
+                to,
+                redriven.partition,
+                redriven.record,
+                !redriven.needs_hand_over,
+            )
         } else {
             let is_plain = record.origin().is_none();
             // Drop the dedup id, or the copy would be discarded as a duplicate of the original,
@@ -170,24 +177,25 @@ async fn store(
             )
         };
 
+        // A plain produce takes neither dead-letter headers nor records for a delayed child.
         if is_plain {
             let producer = producers
                 .entry(&topic.name)
                 .or_insert_with(|| session.producer(&topic.name, ProducerOptions::default()));
             receipts.push(producer.send_full(record, partition).await?);
         } else {
-            passed_on
+            salvaged_batches
                 .entry((&topic.name, partition))
                 .or_default()
                 .push(record);
         }
     }
 
-    for ((topic, partition), records) in passed_on {
-        let stored = session
+    for ((topic, partition), records) in salvaged_batches {
+        let outcomes = session
             .produce_salvaged_full(topic, &records, partition)
             .await?;
-        stored
+        outcomes
             .into_iter()
             .try_for_each(|outcome| outcome.map(drop))?;
     }
@@ -197,55 +205,62 @@ async fn store(
     Ok(())
 }
 
-/// Executes a redrive plan, and returns the number of records moved to each destination. `held`
-/// collects the leases to release afterwards.
+/// Executes a redrive plan, and returns the number of records moved to each destination.
+/// `held_leases` collects the leases to release afterwards.
 async fn drive(
     session: &CliSession,
     plan: &RedrivePlan<'_>,
-    held: &mut Vec<Lease>,
+    held_leases: &mut Vec<Lease>,
 ) -> CliResult<Vec<u64>> {
     let from = &plan.from.name;
-    let mut moved = vec![0; plan.to.len()];
-    let mut renewed = Instant::now();
+    let mut moved_counts = vec![0; plan.to.len()];
+    let mut renewed_at = Instant::now();
 
-    while moved.iter().sum::<u64>() < plan.wanted {
-        if renewed.elapsed() >= RENEW_EVERY {
-            renewed = Instant::now();
+    while moved_counts.iter().sum::<u64>() < plan.wanted {
+        if renewed_at.elapsed() >= RENEW_EVERY {
+            renewed_at = Instant::now();
             let visibility_ms = BATCH.visibility_ms;
-            for leases in held.chunks(BATCH.max_records as usize) {
+            for leases in held_leases.chunks(BATCH.max_records as usize) {
                 let extend = Settle::Extend { visibility_ms };
                 session.settle_once(from, leases, extend).await?;
             }
         }
 
-        let fate = |delivery: &Delivery<Record>| {
+        let action_for = |delivery: &Delivery<Record>| {
             plan.action_for_record(
                 delivery.lease.partition,
                 delivery.lease.offset,
                 &delivery.record,
             )
         };
-        let (stay, go): (Vec<_>, Vec<_>) = session
-            .consume_to_redrive(from, BATCH)
-            .await?
+        let deliveries = session.consume_to_redrive(from, BATCH).await?;
+        let (to_hold, to_store): (Vec<_>, Vec<_>) = deliveries
             .into_iter()
-            .map(|delivery| (fate(&delivery), delivery))
-            .partition(|(fate, _)| *fate == RedriveRecordAction::Hold);
-        if stay.is_empty() && go.is_empty() {
+            .map(|delivery| (action_for(&delivery), delivery))
+            .partition(|(action, _)| *action == RedriveRecordAction::Hold);
+        if to_hold.is_empty() && to_store.is_empty() {
             break;
         }
 
         // The copies are stored before their originals are acked, so a failure loses no record.
-        held.extend(stay.iter().chain(&go).map(|(_, delivery)| delivery.lease));
-        let first = held.len() - go.len();
-        store(session, plan, go, &mut moved).await?;
-        if first < held.len() {
-            let done = held.split_off(first);
-            let acked = session.settle_once(from, &done, Settle::Ack).await?;
-            acked.into_iter().collect::<Result<(), _>>()?;
+        // Until then the originals' leases count as held, so that a failure gives them back.
+        held_leases.extend(
+            to_hold
+                .iter()
+                .chain(&to_store)
+                .map(|(_, delivery)| delivery.lease),
+        );
+        let first_stored = held_leases.len() - to_store.len();
+        store(session, plan, to_store, &mut moved_counts).await?;
+        if first_stored < held_leases.len() {
+            let stored_leases = held_leases.split_off(first_stored);
+            let outcomes = session
+                .settle_once(from, &stored_leases, Settle::Ack)
+                .await?;
+            outcomes.into_iter().collect::<Result<(), _>>()?;
         }
     }
-    Ok(moved)
+    Ok(moved_counts)
 }
 
 /// Redrives the records that the plan selects, and releases the leases of all other records.
@@ -263,11 +278,11 @@ async fn carry_out(session: &CliSession, plan: &RedrivePlan<'_>) -> CliResult<Ve
 
 /// Fails if any selected records were not moved.
 fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
-    if let Some(refusal) = plan.stuck.as_ref().or(plan
+    let destination_refusal = plan
         .destination_refusals()
         .map(|(refusal, _)| refusal)
-        .next())
-    {
+        .next();
+    if let Some(refusal) = plan.stuck.as_ref().or(destination_refusal) {
         return Err(refusal.clone());
     }
 
@@ -332,8 +347,8 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
         ));
     }
 
-    let touches = plan.describe_side_effects();
-    super::removal::print_side_effects(session, &touches);
+    let side_effects = plan.describe_side_effects();
+    super::removal::print_side_effects(session, &side_effects);
     let (moved, counts, verb) = if args.dry_run {
         let counts = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());
         (plan.expected, counts.collect(), "would go")
@@ -342,8 +357,8 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
         (Count::Exactly(counts.iter().sum()), counts, "went")
     };
 
-    let names = plan.to.iter().map(|topic| &topic.name);
-    let by_topic: BTreeMap<_, _> = names
+    let topic_names = plan.to.iter().map(|topic| &topic.name);
+    let records_by_topic: BTreeMap<_, _> = topic_names
         .zip(counts)
         .filter(|(_, records)| *records > 0)
         .collect();
@@ -353,7 +368,7 @@ pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs)
         session.json,
         &serde_json::json!({
             "to": to, "waiting": waiting, "records": moved.records(), "exact": matches!(moved, Count::Exactly(_)),
-            "dry_run": args.dry_run, "touches": touches, "records_by_topic": by_topic,
+            "dry_run": args.dry_run, "touches": side_effects, "records_by_topic": records_by_topic,
         }),
         format_args!("{moved} of {waiting} records {verb} to {to}"),
     )?;

@@ -67,14 +67,14 @@ async fn announce(
     args: &TopicRemovalArgs,
     preview: impl Future<Output = Result<Vec<TouchView>, WireError>>,
 ) -> CliResult<Option<Vec<TouchView>>> {
-    let asked = if args.dry_run {
+    let response = if args.dry_run {
         preview.await
     } else {
-        let asked = tokio::time::timeout(PREVIEW_PATIENCE, preview).await;
-        asked.unwrap_or_else(|_| Err(WireError::timeout(PREVIEW_PATIENCE)))
+        let response = tokio::time::timeout(PREVIEW_PATIENCE, preview).await;
+        response.unwrap_or_else(|_| Err(WireError::timeout(PREVIEW_PATIENCE)))
     };
 
-    match asked {
+    match response {
         Ok(touches) => {
             print_side_effects(session, &touches);
             Ok(Some(touches))

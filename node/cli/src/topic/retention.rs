@@ -31,26 +31,27 @@ async fn refuse_to_end_backlog(session: &CliSession, name: &str) -> CliResult {
     ))
 }
 
-/// Fails if the `wanted` settings would delete records now and that is not accepted.
+/// Fails if the `new_settings` would delete records now and that is not accepted.
 pub(super) async fn refuse_unaccepted_data_loss(
     session: &CliSession,
     name: &str,
-    wanted: &Settings,
-    accepted: bool,
+    new_settings: &Settings,
+    is_loss_accepted: bool,
 ) -> CliResult {
-    if wanted.feed_only && !accepted {
+    if new_settings.feed_only && !is_loss_accepted {
         refuse_to_end_backlog(session, name).await?;
     }
 
     let retention = Retention {
-        ms: wanted.retention_ms,
-        bytes: wanted.retention_bytes,
+        ms: new_settings.retention_ms,
+        bytes: new_settings.retention_bytes,
     };
     if retention == Retention::default() {
         return Ok(());
     }
 
     let topic = session.preview_retention(name, retention).await?;
+    // 0 means no limit.
     let lowers = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
     if !lowers(retention.ms, topic.settings.retention_ms)
         && !lowers(retention.bytes, topic.settings.retention_bytes)
@@ -58,53 +59,51 @@ pub(super) async fn refuse_unaccepted_data_loss(
         return Ok(());
     }
 
-    let sum = |of: fn(Expiring) -> u64| {
+    let sum = |field: fn(Expiring) -> u64| {
         topic
             .partitions
             .iter()
             .filter_map(|partition| partition.expiring)
-            .map(of)
+            .map(field)
             .fold(0, u64::saturating_add)
     };
-    let silent = topic
+    // A partition without a report counts as a loss, unless it is known to be empty.
+    let unreported_partitions = topic
         .partitions
         .iter()
         .filter(|partition| {
             partition.expiring.is_none() && !(partition.known && partition.start == partition.hwm)
         })
         .count();
-    if sum(|of| of.records) == 0 && silent == 0 {
+    let expiring_records = sum(|expiring| expiring.records);
+    if expiring_records == 0 && unreported_partitions == 0 {
         return Ok(());
     }
 
     let mut loss = format!(
         "this retention deletes {} ({}) now, {} of them unread",
-        count_with_noun(
-            units::format_count(sum(|of| of.records)),
-            "record",
-            "records"
-        ),
-        units::format_size(sum(|of| of.bytes)),
-        units::format_count(sum(|of| of.unread))
+        count_with_noun(units::format_count(expiring_records), "record", "records"),
+        units::format_size(sum(|expiring| expiring.bytes)),
+        units::format_count(sum(|expiring| expiring.unread))
     );
-    if let not_due @ 1.. = sum(|of| of.not_due) {
+    if let not_due @ 1.. = sum(|expiring| expiring.not_due) {
         loss.push_str(&format!(
             " and {} delayed (scheduled)",
             units::format_count(not_due)
         ));
     }
-    if silent > 0 {
+    if unreported_partitions > 0 {
         loss.push_str(&format!(
             ", and perhaps more in {} not report",
             count_with_noun(
-                silent,
+                unreported_partitions,
                 "partition whose owner does",
                 "partitions whose owners do"
             )
         ));
     }
 
-    if !accepted {
+    if !is_loss_accepted {
         return Err(CliError::new(
             "wouldDelete",
             loss,

@@ -40,13 +40,13 @@ pub(super) fn topics_table(topics: &[FullTopicView]) -> String {
 
 fn topic_row(topic: &FullTopicView) -> Vec<String> {
     let partitions = || topic.partitions.iter();
-    let more = if partitions().all(|partition| partition.known) {
+    let unknown_mark = if partitions().all(|partition| partition.known) {
         ""
     } else {
         "+?"
     };
-    let sum = |figure: &dyn Fn(&PartitionView) -> u64| {
-        units::format_count(partitions().map(figure).fold(0, u64::saturating_add)) + more
+    let sum = |field: &dyn Fn(&PartitionView) -> u64| {
+        units::format_count(partitions().map(field).fold(0, u64::saturating_add)) + unknown_mark
     };
 
     let mut row = vec![
@@ -57,7 +57,7 @@ fn topic_row(topic: &FullTopicView) -> Vec<String> {
     row.extend((0..STATES.len()).map(|state| sum(&|partition| count_states(partition)[state])));
     let moving = partitions().filter(|partition| !partition.target.is_empty());
     row.extend([
-        units::format_count(topic.failures) + more,
+        units::format_count(topic.failures) + unknown_mark,
         moving.count().to_string(),
         spread(topic),
         topic.parent.clone(),

@@ -14,15 +14,15 @@ const TRIM_ROUNDS_MAX: usize = 3;
 
 pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> CliResult {
     // Describing the topic waits until a partition that has just moved is open at its new owner.
-    let epochs = async || {
+    let fetch_epochs = async || {
         let topic = session.describe_topic(name).await?;
         CliResult::Ok(Vec::from_iter(
             topic.partitions.iter().map(|partition| partition.epoch),
         ))
     };
 
-    let mut before = epochs().await?;
-    let mut trimmed = Vec::new();
+    let mut epochs = fetch_epochs().await?;
+    let mut outcomes = Vec::new();
     for _ in 0..TRIM_ROUNDS_MAX {
         let nodes = session.locate(name).await?.nodes;
         let calls = nodes.into_iter().map(async |node| {
@@ -36,17 +36,22 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
                 .map_err(|error| prefix_error_with_node(&node.id, error))
         });
 
-        trimmed.retain(Result::is_ok);
-        trimmed.extend(join_all(calls).await);
-        match epochs().await {
-            Ok(now) if now != before => before = now,
+        // What earlier rounds have deleted still counts, but only the last round's errors do.
+        outcomes.retain(Result::is_ok);
+        outcomes.extend(join_all(calls).await);
+        // A new epoch shows that a partition has moved meanwhile, and may have been missed.
+        match fetch_epochs().await {
+            Ok(new_epochs) if new_epochs != epochs => epochs = new_epochs,
             _ => break,
         }
     }
 
-    let (records, bytes) = trimmed.iter().flatten().fold((0, 0), |sum, deleted| {
-        (sum.0 + deleted.0, sum.1 + deleted.1)
-    });
+    let mut records = 0_u64;
+    let mut bytes = 0_u64;
+    for (deleted_records, deleted_bytes) in outcomes.iter().flatten() {
+        records += deleted_records;
+        bytes += deleted_bytes;
+    }
     let text = format!(
         "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
         count_with_noun(
@@ -57,14 +62,14 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
         units::format_size(bytes)
     );
 
-    if trimmed.iter().any(Result::is_ok) {
+    if outcomes.iter().any(Result::is_ok) {
         print_result(
             session.json,
             &json!({ "records": records, "bytes": bytes }),
             text,
         )?;
     }
-    trimmed
+    outcomes
         .into_iter()
         .try_for_each(|outcome| outcome.map(drop))
 }

@@ -47,6 +47,7 @@ pub(super) enum SpawnError {
 }
 
 impl WorkerProgram {
+    /// Starts the program for a job. An error says whether the program or the record is at fault.
     pub(super) fn spawn_for_job(
         &self,
         task: &Task,
@@ -60,12 +61,13 @@ impl WorkerProgram {
             RunningChildProcess::spawn(&call, task, supervisors)
         };
         let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
-        let started = spawn(false).or_else(|error| match errno(&error) {
+        // Text that the kernel cannot run is taken for a shell script without a `#!` line.
+        let outcome = spawn(false).or_else(|error| match errno(&error) {
             Some(Errno::ENOEXEC) if is_text_file(&path) => spawn(true),
             _ => Err(error),
         });
 
-        started.map_err(|error| {
+        outcome.map_err(|error| {
             let hint = match errno(&error) {
                 // The worker itself started with the same arguments and limits, so the record's
                 // variables must have caused the failure.
@@ -174,43 +176,45 @@ fn read_report(mut line: &UnixStream) -> Option<i32> {
 }
 
 impl RunningChildProcess {
+    /// Has a supervisor start the command that `call` describes, and a thread watch it.
     fn spawn(call: &File, task: &Task, supervisors: &Supervisors) -> io::Result<Self> {
         // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may
         // read it late, in part or never.
         let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
         input.write_all_at(&task.record.value, 0)?;
-        let (errors, far_errors) = io::pipe()?;
-        let (line, far_line) = UnixStream::pair()?;
+        let (errors, errors_writer) = io::pipe()?;
+        let (line, supervisor_line) = UnixStream::pair()?;
         let line = Arc::new(line);
 
         // Spawn the monitoring thread first, so that no child process starts without one.
-        let (hand_over, handed) = std::sync::mpsc::channel::<Supervisor>();
-        let (exited, status) = oneshot::channel();
-        let (said, ended) = oneshot::channel();
-        let watched = line.clone();
-        let idle = supervisors.clone();
+        let (supervisor_sender, supervisor_receiver) = std::sync::mpsc::channel::<Supervisor>();
+        let (status_sender, status) = oneshot::channel();
+        let (ended_sender, ended) = oneshot::channel();
+        let watched_line = line.clone();
+        let idle_supervisors = supervisors.clone();
         std::thread::Builder::new().spawn(move || {
-            let Ok(supervisor) = handed.recv() else {
+            let Ok(supervisor) = supervisor_receiver.recv() else {
                 return;
             };
-            let (output, end) = watch(errors, &watched, exited);
-            match end {
-                Some(_) => idle.put_back(supervisor),
+            let (output, last_report) = watch(errors, &watched_line, status_sender);
+            // Only a supervisor that has reported the end of all processes can take another job.
+            match last_report {
+                Some(_) => idle_supervisors.put_back(supervisor),
                 None => drop(supervisor),
             }
 
             // The worker's end waits for the supervisors only if it has the last reference.
-            drop(idle);
-            let _ = said.send((output, end));
+            drop(idle_supervisors);
+            let _ = ended_sender.send((output, last_report));
         })?;
 
         let supervisor = supervisors.order(&[
-            far_line.as_raw_fd(),
+            supervisor_line.as_raw_fd(),
             call.as_raw_fd(),
             input.as_raw_fd(),
-            far_errors.as_raw_fd(),
+            errors_writer.as_raw_fd(),
         ])?;
-        drop((far_line, far_errors));
+        drop((supervisor_line, errors_writer));
 
         // Without a report the supervisor was killed, perhaps by the command.
         if let Some(errno @ 1..) = read_report(&line) {
@@ -218,7 +222,7 @@ impl RunningChildProcess {
             return Err(io::Error::from_raw_os_error(errno));
         }
 
-        let _ = hand_over.send(supervisor);
+        let _ = supervisor_sender.send(supervisor);
         Ok(Self {
             line,
             status,
@@ -233,15 +237,18 @@ impl RunningChildProcess {
         end: impl Future<Output = Failure>,
         warn: impl Fn(&str),
     ) -> Result<ChildProcessExit, Failure> {
-        let mut cut = None;
-        let status = run_until_cancelled(&mut self.status, async { cut = Some(end.await) }).await;
-        if cut.is_some() {
+        let mut termination_failure = None;
+        let status = run_until_cancelled(&mut self.status, async {
+            termination_failure = Some(end.await)
+        })
+        .await;
+        if termination_failure.is_some() {
             end_processes(&self.line);
         }
-        let (output, end) = (&mut self.ended).await?;
+        let (output, last_report) = (&mut self.ended).await?;
 
-        match end {
-            Some(supervisor::ENDED_BY_SIGNALS) if cut.is_none() => {
+        match last_report {
+            Some(supervisor::ENDED_BY_SIGNALS) if termination_failure.is_none() => {
                 warn(
                     "left processes running, which were terminated; let the command wait for them",
                 );
@@ -253,7 +260,9 @@ impl RunningChildProcess {
         }
 
         let Some(status) = status else {
-            return Err(cut.expect("the end has come").with_detail(output.excerpt()));
+            return Err(termination_failure
+                .expect("the end has come")
+                .with_detail(output.excerpt()));
         };
         // The command dies with a supervisor that is killed, and only that can end without a
         // report.
@@ -268,38 +277,31 @@ impl RunningChildProcess {
 fn watch(
     errors: PipeReader,
     line: &UnixStream,
-    exited: oneshot::Sender<ExitStatus>,
+    status_sender: oneshot::Sender<ExitStatus>,
 ) -> (ErrorOutput, Option<i32>) {
     let mut errors = Some(errors);
-    let mut end = None;
+    let mut last_report = None;
     let mut buffer = vec![0; READ_BYTES];
     let mut lines = ErrorLines::default();
-    let mut exited = Some(exited);
+    let mut status_sender = Some(status_sender);
     let mut exit_time = None::<Instant>;
-    let mut is_over = false;
-    let mut last_reads = LAST_READS_MAX;
+    let mut is_line_closed = false;
+    let mut last_reads_left = LAST_READS_MAX;
 
-    while last_reads > 0 {
+    while last_reads_left > 0 {
         let timeout = exit_time.map_or(PollTimeout::NONE, |_| LOOK_MS.into());
-        let sources = [Some(line.as_fd()), errors.as_ref().map(AsFd::as_fd)];
-        let mut fds = Vec::from_iter(
-            sources
-                .into_iter()
-                .flatten()
-                .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
-        );
-        let _ = poll(&mut fds, timeout);
-        let [has_news, has_errors] =
-            [0, 1].map(|at| fds.get(at).and_then(PollFd::any) == Some(true));
+        let [has_report, has_errors] = poll_readable(line, errors.as_ref(), timeout);
 
-        if has_news {
-            match (read_report(line), exited.take()) {
-                (Some(status), Some(exited)) => {
-                    let _ = exited.send(ExitStatus::from_raw(status));
+        if has_report {
+            // The first report is the command's exit status, and the second says how its processes
+            // ended.
+            match (read_report(line), status_sender.take()) {
+                (Some(status), Some(status_sender)) => {
+                    let _ = status_sender.send(ExitStatus::from_raw(status));
                     exit_time = Some(Instant::now());
                 }
-                (Some(report), None) => end = Some(report),
-                (None, _) => is_over = true,
+                (Some(report), None) => last_report = Some(report),
+                (None, _) => is_line_closed = true,
             }
         }
 
@@ -314,20 +316,38 @@ fn watch(
             }
         }
 
-        if exit_time
-            .take_if(|time| errors.is_none() || time.elapsed() >= LINGER)
-            .is_some()
-        {
+        // After the command's exit, the other processes are ended once standard error is closed or
+        // `LINGER` is over.
+        if exit_time.is_some_and(|time| errors.is_none() || time.elapsed() >= LINGER) {
+            exit_time = None;
             lines.freeze();
             end_processes(line);
         }
-        if is_over {
-            last_reads = if has_errors { last_reads - 1 } else { 0 };
+        // After the supervisor has closed the line, only what is left in the pipe is read.
+        if is_line_closed {
+            last_reads_left = if has_errors { last_reads_left - 1 } else { 0 };
         }
     }
 
     if lines.is_mid_line() {
         let _ = io::stderr().write_all(b"\n");
     }
-    (lines.finish(), end)
+    (lines.finish(), last_report)
+}
+
+/// Waits until the supervisor's line or the job's standard error can be read, and says which can.
+fn poll_readable(
+    line: &UnixStream,
+    errors: Option<&PipeReader>,
+    timeout: PollTimeout,
+) -> [bool; 2] {
+    let sources = [Some(line.as_fd()), errors.map(AsFd::as_fd)];
+    let mut fds = Vec::from_iter(
+        sources
+            .into_iter()
+            .flatten()
+            .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
+    );
+    let _ = poll(&mut fds, timeout);
+    [0, 1].map(|index| fds.get(index).and_then(PollFd::any) == Some(true))
 }

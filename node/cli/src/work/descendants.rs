@@ -123,18 +123,18 @@ pub(super) fn for_each_number(directory: &CStr, mut visit: impl FnMut(i32, RawFd
     loop {
         // SAFETY: the kernel writes at most the buffer's length. The C library's `opendir` would
         // allocate.
-        let count =
+        let bytes_read =
             unsafe { libc::syscall(libc::SYS_getdents64, fd, buffer.as_mut_ptr(), buffer.len()) };
-        let Ok(count @ 1..) = usize::try_from(count) else {
+        let Ok(bytes_read @ 1..) = usize::try_from(bytes_read) else {
             return;
         };
 
-        let mut entries = &buffer[..count];
+        let mut entries = &buffer[..bytes_read];
         while !entries.is_empty() {
-            let at = offset_of!(libc::dirent64, d_reclen);
+            let length_offset = offset_of!(libc::dirent64, d_reclen);
+            let length = u16::from_ne_bytes([entries[length_offset], entries[length_offset + 1]]);
             let entry;
-            (entry, entries) =
-                entries.split_at(u16::from_ne_bytes([entries[at], entries[at + 1]]).into());
+            (entry, entries) = entries.split_at(length.into());
             let name =
                 CStr::from_bytes_until_nul(&entry[offset_of!(libc::dirent64, d_name)..]).ok();
             if let Some(number) = name.and_then(|name| name.to_str().ok()?.parse().ok()) {

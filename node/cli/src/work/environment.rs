@@ -37,6 +37,8 @@ pub(super) fn variables_for_job(task: &Task) -> (BTreeMap<OsString, OsString>, u
     (variables, bytes)
 }
 
+/// The variables for a record's key and headers. Those that are too large, or whose name is taken,
+/// are listed in [`OMITTED`].
 fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     let mut headers: Vec<_> = record.extras.headers().collect();
     // A producer's header `narad_reason` must not spoof the variable of the system header
@@ -49,16 +51,17 @@ fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     let key = record.key.as_deref().map(|key| ("KEY".to_owned(), key));
 
     let mut variables = BTreeMap::new();
-    let mut taken = BTreeSet::new();
+    let mut used_names = BTreeSet::new();
     let mut omitted = Vec::new();
     for (name, value) in key.into_iter().chain(headers) {
+        // A variable cannot hold a zero byte.
         let (prefix, value) = if value.contains(&0) {
             let digits = value.iter().map(|byte| format!("{byte:02x}"));
             ("NARAD_HEX", digits.collect::<String>().into_bytes())
         } else {
             ("NARAD", value.to_vec())
         };
-        if taken.insert(name.clone()) && value.len() <= VALUE_MAX_BYTES {
+        if used_names.insert(name.clone()) && value.len() <= VALUE_MAX_BYTES {
             variables.insert(format!("{prefix}_{name}"), OsString::from_vec(value));
         } else {
             omitted.push(format!("NARAD_{name}"));

@@ -79,8 +79,9 @@ impl WorkerProgram {
             && !(name.ends_with("sh") && is_in_path())
     }
 
+    /// Finds the program's file as a shell would, or says why it cannot be run.
     pub(super) fn locate_executable(&self) -> CliResult<PathBuf> {
-        let places: Vec<PathBuf> = if self.name.as_os_str().as_bytes().contains(&b'/') {
+        let candidates: Vec<PathBuf> = if self.name.as_os_str().as_bytes().contains(&b'/') {
             vec![self.name.clone()]
         } else {
             let path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
@@ -88,11 +89,12 @@ impl WorkerProgram {
             dirs.map(|dir| dir.join(&self.name)).collect()
         };
 
-        let runs = |path: &&PathBuf| path.is_file() && access(*path, AccessFlags::X_OK).is_ok();
-        let (why, hint) = match places.iter().find(runs) {
+        let is_executable =
+            |path: &&PathBuf| path.is_file() && access(*path, AccessFlags::X_OK).is_ok();
+        let (why, hint) = match candidates.iter().find(is_executable) {
             Some(path) if is_empty(path) => ("it is an empty file", "deploy it again"),
             Some(path) => return Ok(path.clone()),
-            None if places.iter().any(|path| path.is_file()) => (
+            None if candidates.iter().any(|path| path.is_file()) => (
                 "it is not executable",
                 "chmod +x it, or name its interpreter first",
             ),

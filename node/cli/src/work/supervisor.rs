@@ -131,7 +131,7 @@ fn run(files: [OwnedFd; ORDER_FILES], signals: &SignalFd, worker: Pid) -> bool {
     // A signal that came between jobs was not a command's wish to stop the worker.
     while let Ok(Some(_)) = signals.read_signal() {}
 
-    let started = pipe2(OFlag::O_CLOEXEC).and_then(|leash| {
+    let launch_outcome = pipe2(OFlag::O_CLOEXEC).and_then(|leash| {
         let streams = Streams {
             input: input.as_fd(),
             errors: errors.as_fd(),
@@ -141,9 +141,11 @@ fn run(files: [OwnedFd; ORDER_FILES], signals: &SignalFd, worker: Pid) -> bool {
     });
     drop((call, input, errors));
 
-    let (command, _leash) = match started {
-        Ok(started) => started,
+    // The leash stays open for the whole job, since closing it kills the command's process group.
+    let (command, _leash) = match launch_outcome {
+        Ok(command_and_leash) => command_and_leash,
         Err(errno) => {
+            // A failed start may leave a child to be collected.
             while waitpid(None, None) != Err(Errno::ECHILD) {}
             report(&line, errno as i32);
             return true;
@@ -158,14 +160,14 @@ fn run(files: [OwnedFd; ORDER_FILES], signals: &SignalFd, worker: Pid) -> bool {
         command,
         has_reported: false,
     };
-    let end = if job.wait(None) {
+    let end_code = if job.wait(None) {
         ENDED_ALONE
     } else if job.terminate() {
         ENDED_BY_SIGNALS
     } else {
         return false;
     };
-    report(&line, end);
+    report(&line, end_code);
     true
 }
 

@@ -242,8 +242,9 @@ impl ErrorOutput {
         }
     }
 
+    /// Advances the current trace and the possible one by a line, or begins a new one.
     fn follow_traces(&mut self, line: &str) {
-        if let Some(next) = Trace::beginning(line) {
+        if let Some(new_trace) = Trace::beginning(line) {
             // Python reports errors of destructors while it shuts down.
             let is_ignored = self.last_line.starts_with("Exception ignored ");
             match &mut self.trace {
@@ -252,13 +253,16 @@ impl ErrorOutput {
                     trace.is_uncaught = true;
                 }
                 trace => {
-                    if !trace.as_mut().is_some_and(|trace| trace.absorb(&next)) {
-                        *trace = Some(next);
+                    let is_absorbed = trace.as_mut().is_some_and(|trace| trace.absorb(&new_trace));
+                    if !is_absorbed {
+                        *trace = Some(new_trace);
                     }
                 }
             }
 
-            self.trace.iter_mut().for_each(|trace| trace.keep(line));
+            if let Some(trace) = &mut self.trace {
+                trace.keep(line);
+            }
             self.possible = None;
             return;
         }
@@ -266,6 +270,8 @@ impl ErrorOutput {
         if let Some(trace) = self.possible.take_if(|trace| trace.is_confirmed_by(line)) {
             self.trace = Some(trace);
         }
+        // Each trace reads the line, and is dropped if it can no longer be why the program has
+        // ended.
         self.trace.take_if(|trace| !trace.read(line));
         self.possible.take_if(|trace| !trace.read(line));
 

@@ -197,14 +197,17 @@ impl<'a> Drain<'a> {
                 ));
             }
             Look::Stuck(why) => {
-                let before = self.stuck.filter(|(other, _)| *other == why);
-                self.stuck = Some((why, before.map_or(1, |(_, looks)| looks + 1)));
+                let earlier_looks = match self.stuck {
+                    Some((blocker, looks)) if blocker == why => looks,
+                    _ => 0,
+                };
+                self.stuck = Some((why, earlier_looks + 1));
             }
             Look::Going => self.stuck = None,
         }
 
-        let news = member.holds != self.holds;
-        if news {
+        let have_holds_changed = member.holds != self.holds;
+        if have_holds_changed {
             // The other blockers (deliveries, reclaim, leadership) are still changing.
             self.stuck = None;
             self.holds.clone_from(&member.holds);
@@ -217,18 +220,20 @@ impl<'a> Drain<'a> {
             return Err(held(self.node, &member.held, why.state(), hint));
         }
 
-        let used = member.disk_used_bytes.unwrap_or(u64::MAX);
-        self.least_used = self.least_used.min(used);
-        let seen = trace(member, moves, self.least_used);
+        // Without a known blocker, a drain still fails if it is held and nothing changes for too
+        // long.
+        let used_bytes = member.disk_used_bytes.unwrap_or(u64::MAX);
+        self.least_used = self.least_used.min(used_bytes);
+        let snapshot = trace(member, moves, self.least_used);
         match &self.last {
-            Some((before, since)) if *before == seen => {
+            Some((last_snapshot, since)) if *last_snapshot == snapshot => {
                 if !member.held.is_empty() && now - *since >= STUCK_AFTER {
                     return Err(self.standstill(&member.held));
                 }
             }
-            _ => self.last = Some((seen, now)),
+            _ => self.last = Some((snapshot, now)),
         }
-        Ok(news)
+        Ok(have_holds_changed)
     }
 
     fn standstill(&self, why: &str) -> CliError {
@@ -293,11 +298,12 @@ pub(super) async fn wait_until_node_removed(
     let mut damaged = DamageFoundByMoves::default();
     let mut drain = Drain::of(node);
     let mut forecaster = Forecaster::default();
-    let mut told = Instant::now();
+    let mut last_notice = Instant::now();
 
     loop {
         let view = session.members().await?;
         let member = view.members.iter().find(|member| member.id == node);
+        // Only the leader's view counts, since a node's own may be stale.
         if view.local {
             drain.unconfirmed(Instant::now())?;
             progress.set_message_if_terminal(format!(
@@ -306,16 +312,17 @@ pub(super) async fn wait_until_node_removed(
         } else if let Some(member) = member {
             let moves = session.full_moves().await?;
             damaged.add_moves_off_node(node, &moves);
-            let left = forecaster.forecast(session, member, &moves).await;
-            let text = message(member, &moves, left);
-            let news = drain.look(member, &moves, Instant::now());
-            if matches!(news, Ok(true)) || told.elapsed() >= TELL_EVERY {
-                let fields = json!({"partitions_left": member.owned, "bytes_left": left.bytes, "eta_ms": left.eta_ms});
+            let forecast = forecaster.forecast(session, member, &moves).await;
+            let text = message(member, &moves, forecast);
+            let holds_changed = drain.look(member, &moves, Instant::now());
+            if matches!(holds_changed, Ok(true)) || last_notice.elapsed() >= TELL_EVERY {
+                let fields = json!({"partitions_left": member.owned, "bytes_left": forecast.bytes, "eta_ms": forecast.eta_ms});
                 progress.print_notice_with_fields(&text, fields);
-                told = Instant::now();
+                last_notice = Instant::now();
             }
             progress.set_message_if_terminal(text);
-            news?;
+            // A stuck drain fails only here, after its progress has been shown.
+            holds_changed?;
         } else if confirm_node_removed(session, node).await? {
             return Ok(damaged.with_latest_moves(session, node).await);
         }

@@ -37,12 +37,17 @@ pub(super) async fn confirm_drain_if_blocked(
     progress: &ProgressDisplay,
     interrupt: &mut Interrupt,
 ) -> CliResult {
-    for why in blocked {
-        progress.print_notice(&format!("will not end as things are: {why}"));
+    for blocker in blocked {
+        progress.print_notice(&format!("will not end as things are: {blocker}"));
     }
 
-    let person = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    match step(!blocked.is_empty(), args.if_possible, args.yes, person) {
+    let is_interactive = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    match step(
+        !blocked.is_empty(),
+        args.if_possible,
+        args.yes,
+        is_interactive,
+    ) {
         Step::Start => Ok(()),
         Step::Refuse => Err(not_started(
             node,

@@ -105,25 +105,32 @@ impl DrainPace {
         now: Instant,
     ) -> DrainForecast {
         let bytes = bytes_left(member, plan, moves);
-        let going = bytes.filter(|_| plan.blocked.is_empty());
-        if going.is_none() || limit != self.limit {
+        let movable_bytes = bytes.filter(|_| plan.blocked.is_empty());
+        // Earlier samples say nothing about the pace after a blockage, or under another limit.
+        if movable_bytes.is_none() || limit != self.limit {
             self.samples.clear();
             self.limit = limit;
         }
 
-        let mut own = moves.moves.iter().filter(|view| view.source == member.id);
-        let steps = own
+        let mut outbound_moves = moves.moves.iter().filter(|view| view.source == member.id);
+        let unreported_bytes = outbound_moves
             .clone()
-            .map(|view| view.bytes_left.min(PROGRESS_STEP_BYTES));
-        let step = Duration::from_millis(self.throttled_ms(steps.sum())).min(PROGRESS_STEP_MAX);
-        let are_all_failing =
-            own.clone().count() > 0 && own.all(|view| !view.last_error.is_empty());
+            .map(|view| view.bytes_left.min(PROGRESS_STEP_BYTES))
+            .sum();
+        let report_lag =
+            Duration::from_millis(self.throttled_ms(unreported_bytes)).min(PROGRESS_STEP_MAX);
+        let are_all_failing = outbound_moves.clone().count() > 0
+            && outbound_moves.all(|view| !view.last_error.is_empty());
 
-        let eta_ms = going.and_then(|bytes| {
+        let eta_ms = movable_bytes.and_then(|bytes| {
             let work = bytes.saturating_add(u64::from(member.owned) * self.partition_weight());
-            let has_shrunk = self.samples.back().is_none_or(|&(_, last)| work < last);
-            let eta_ms = self.eta_ms(bytes, work, step, now);
+            let has_shrunk = self
+                .samples
+                .back()
+                .is_none_or(|&(_, last_work)| work < last_work);
+            let eta_ms = self.eta_ms(bytes, work, report_lag, now);
             self.samples.push_back((now, work));
+            // While every move fails, there is a forecast only if the work has shrunk all the same.
             eta_ms.filter(|_| has_shrunk || !are_all_failing)
         });
         DrainForecast { bytes, eta_ms }
@@ -144,9 +151,12 @@ impl DrainPace {
         }
     }
 
-    /// `step` is the time for which the running moves may have copied without reporting it.
-    fn eta_ms(&mut self, bytes: u64, work: u64, step: Duration, now: Instant) -> Option<u64> {
-        let is_older = |&(at, _): &(Instant, u64), age| now - at >= age + step;
+    /// The time left at the pace of the samples. `report_lag` is the time for which the running
+    /// moves may have copied without reporting it.
+    fn eta_ms(&mut self, bytes: u64, work: u64, report_lag: Duration, now: Instant) -> Option<u64> {
+        let is_older =
+            |&(sampled_at, _): &(Instant, u64), age| now - sampled_at >= age + report_lag;
+        // Of the samples that are older than the measured time, only the newest is kept.
         while self
             .samples
             .get(1)
@@ -155,27 +165,30 @@ impl DrainPace {
             self.samples.pop_front();
         }
 
-        let earlier = self
+        // A drain whose work has not shrunk since this sample stands still, and has no forecast.
+        let standstill_sample = self
             .samples
             .iter()
             .rfind(|sample| is_older(sample, STANDSTILL));
-        if earlier.is_some_and(|&(_, before)| before <= work) {
+        if standstill_sample.is_some_and(|&(_, earlier_work)| earlier_work <= work) {
             return None;
         }
 
-        let least_ms = self.throttled_ms(bytes);
-        let oldest = self
+        let throttled_ms = self.throttled_ms(bytes);
+        let oldest_sample = self
             .samples
             .front()
             .filter(|sample| is_older(sample, MEASURE_MIN));
-        match oldest {
-            Some(&(at, before)) if before > work => {
-                let span_ms = u64::try_from((now - at - step).as_millis()).unwrap_or(u64::MAX);
-                Some(scale(work, span_ms, before - work).max(least_ms))
+        match oldest_sample {
+            Some(&(sampled_at, earlier_work)) if earlier_work > work => {
+                let span = now - sampled_at - report_lag;
+                let span_ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+                let work_done = earlier_work - work;
+                Some(scale(work, span_ms, work_done).max(throttled_ms))
             }
             // Without a pace there is only the throttle, which says nothing about many tiny
             // partitions.
-            _ => (Duration::from_millis(least_ms) >= MEASURE_MIN).then_some(least_ms),
+            _ => (Duration::from_millis(throttled_ms) >= MEASURE_MIN).then_some(throttled_ms),
         }
     }
 }

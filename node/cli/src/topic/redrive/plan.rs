@@ -31,7 +31,9 @@ pub(super) enum RedriveRecordAction {
 /// Record counts for a prefix of a dead-letter partition that ends with a record to redrive.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Reach {
+    /// The records that go to a destination.
     moves: u64,
+    /// The records that are leased on the way, and remain in the dead-letter topic.
     stays: u64,
     end: Offset,
 }
@@ -136,6 +138,8 @@ fn refusal<T>(produced: Result<T, WireError>) -> Option<CliError> {
 }
 
 impl<'a> RedrivePlan<'a> {
+    /// Scans the dead-letter topic, and finds out by empty produces which topics would refuse its
+    /// records.
     pub(super) async fn build(
         session: &CliSession,
         args: &'a RedriveArgs,
@@ -162,33 +166,35 @@ impl<'a> RedrivePlan<'a> {
         };
 
         let mut scans = plan.scan_all(session).await?;
-        let mut closed = plan.closed.clone();
+        let mut refusals = plan.closed.clone();
         let mut is_any_open = false;
-        for (index, to) in plan
-            .to
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| plan.shares[*index].moves > 0)
-        {
-            closed[index] = refusal(if plan.skips_child_topic_delay(to) {
-                session.produce_salvaged(&to.name, &[], None).await
+        for (index, destination) in plan.to.iter().enumerate() {
+            if plan.shares[index].moves == 0 {
+                continue;
+            }
+            let probe_outcome = if plan.skips_child_topic_delay(destination) {
+                session.produce_salvaged(&destination.name, &[], None).await
             } else {
-                session.produce_once(&to.name, &[], None).await
-            });
-            is_any_open |= closed[index].is_none();
+                session.produce_once(&destination.name, &[], None).await
+            };
+            refusals[index] = refusal(probe_outcome);
+            is_any_open |= refusals[index].is_none();
         }
         if !is_any_open {
-            plan.refused = closed.into_iter().flatten().next();
-        } else if closed.iter().any(Option::is_some) {
-            plan.closed = closed;
+            plan.refused = refusals.into_iter().flatten().next();
+        } else if refusals.iter().any(Option::is_some) {
+            // The first scan has counted the records of the refusing destinations as moves.
+            plan.closed = refusals;
             scans = plan.scan_all(session).await?;
         }
 
-        let mut no_requeue = None;
+        // Records that stay cannot be requeued if the topic is ordered or refuses the caller's
+        // produce.
+        let mut requeue_refusal = None;
         if plan.from.all_settings.ordered {
             let why =
                 "the order of their keys keeps more than --max-leases records in front of them";
-            no_requeue = Some(CliError::new(
+            requeue_refusal = Some(CliError::new(
                 "incomplete",
                 why,
                 "raise --max-leases, or redrive all",
@@ -196,10 +202,10 @@ impl<'a> RedrivePlan<'a> {
         } else if scans.iter().any(|scan| scan.all.moves > 0)
             && scans.iter().any(|scan| scan.waiting > scan.all.moves)
         {
-            no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
+            requeue_refusal = refusal(session.produce_once(&plan.from.name, &[], None).await);
         }
 
-        plan.decide(&scans, no_requeue);
+        plan.decide(&scans, requeue_refusal);
         Ok(plan)
     }
 
@@ -277,6 +283,7 @@ impl<'a> RedrivePlan<'a> {
         }
     }
 
+    /// Reads a partition's waiting records without leases, and counts what would become of them.
     async fn scan(&mut self, session: &CliSession, partition: &PartitionView) -> CliResult<Scan> {
         let name = &self.from.name;
         let settings = &self.from.settings;
@@ -288,8 +295,9 @@ impl<'a> RedrivePlan<'a> {
             ));
         }
 
-        let room = u64::from(settings.max_leases).saturating_sub(partition.backlog.in_flight);
-        let mut ask = ReplayRequest {
+        let free_leases =
+            u64::from(settings.max_leases).saturating_sub(partition.backlog.in_flight);
+        let mut request = ReplayRequest {
             partition: PartitionIndex(partition.index),
             from: Offset(partition.frontier),
             from_time: WallMs(0),
@@ -301,12 +309,12 @@ impl<'a> RedrivePlan<'a> {
         // For an ordered topic: the keys of the records that are not redriven, and how many records
         // they block.
         let mut held_keys = HashSet::new();
-        let mut behind = 0;
+        let mut blocked_count = 0;
 
-        while ask.from < ask.to {
-            let batch = session.peek_once_full(name, ask).await?;
+        while request.from < request.to {
+            let batch = session.peek_once_full(name, request).await?;
             for replayed in &batch.records {
-                let stays = scan.waiting - scan.all.moves - behind;
+                let staying_before = scan.waiting - scan.all.moves - blocked_count;
                 scan.waiting += 1;
                 let key = replayed
                     .record
@@ -314,8 +322,9 @@ impl<'a> RedrivePlan<'a> {
                     .as_deref()
                     .filter(|_| self.from.all_settings.ordered);
                 let key = key.map(routing::stable_hash);
+                // Every key is held at first, and is released below if its record moves.
                 if key.is_some_and(|key| !held_keys.insert(key)) {
-                    behind += 1;
+                    blocked_count += 1;
                     self.behind_key += u64::from(self.args.wants(&replayed.record));
                     continue;
                 }
@@ -323,81 +332,91 @@ impl<'a> RedrivePlan<'a> {
                 if !self.args.wants(&replayed.record) {
                     continue;
                 }
-                let Some(to) = self.destination(&replayed.record) else {
+                let Some(destination) = self.destination(&replayed.record) else {
                     self.without_destination += 1;
                     continue;
                 };
-                if self.closed[to].is_some() {
-                    self.shares[to].stays += 1;
+                if self.closed[destination].is_some() {
+                    self.shares[destination].stays += 1;
                     continue;
-                } else if !fits(&replayed.record, &self.to[to]) {
-                    self.shares[to].too_large += 1;
+                } else if !fits(&replayed.record, &self.to[destination]) {
+                    self.shares[destination].too_large += 1;
                     self.too_large += 1;
                     continue;
                 }
 
-                key.inspect(|key| _ = held_keys.remove(key));
-                self.shares[to].moves += 1;
+                if let Some(key) = key {
+                    held_keys.remove(&key);
+                }
+                self.shares[destination].moves += 1;
                 scan.all = Reach {
                     moves: scan.all.moves + 1,
-                    stays,
+                    stays: staying_before,
                     end: replayed.offset.plus(1),
                 };
-                if stays == 0 || stays < room {
+                // The record can be reached if those that stay in front of it leave a lease for it.
+                if staying_before == 0 || staying_before < free_leases {
                     scan.held = scan.all;
                 }
             }
 
-            ask.from = if batch.next > ask.from {
+            // A batch that does not advance ends the scan, so that the loop cannot spin.
+            request.from = if batch.next > request.from {
                 batch.next
             } else {
-                ask.to
+                request.to
             };
         }
         Ok(scan)
     }
 
-    fn decide(&mut self, scans: &[Scan], no_requeue: Option<CliError>) {
-        let mut expected = 0;
-        let mut exact = true;
+    /// Sets each partition's bounds, and the number of records that the redrive expects to move.
+    fn decide(&mut self, scans: &[Scan], requeue_refusal: Option<CliError>) {
+        let can_requeue = requeue_refusal.is_none();
+        let mut expected_records = 0;
+        let mut is_exact = true;
         for (scan, partition) in scans.iter().zip(&self.from.partitions) {
             let hwm = Offset(partition.hwm);
-            let mut moves = scan.all.moves;
-            let mut move_below = hwm;
-            let requeue_below = if no_requeue.is_none() && self.from.children.is_empty() {
-                hwm
-            } else if scan.held == scan.all {
-                Offset(0)
-            } else if no_requeue.is_none() {
-                self.requeued += scan.all.stays;
-                scan.all.end
-            } else {
-                moves = scan.held.moves;
-                move_below = scan.held.end;
-                self.stuck.clone_from(&no_requeue);
-                Offset(0)
+            let is_holding_enough = scan.held == scan.all;
+            let mut reachable_records = scan.all.moves;
+            let mut bounds = Bounds {
+                move_below: hwm,
+                requeue_below: Offset(0),
             };
 
-            self.bounds.push(Bounds {
-                move_below,
-                requeue_below,
-            });
+            if can_requeue && self.from.children.is_empty() {
+                // No child would get them again, so the records that are not redriven are requeued.
+                bounds.requeue_below = hwm;
+            } else if is_holding_enough {
+                // They all stay leased until the end, so nothing is requeued.
+            } else if can_requeue {
+                // The children get requeued records again, so that ends at the last one to redrive.
+                bounds.requeue_below = scan.all.end;
+                self.requeued += scan.all.stays;
+            } else {
+                // Without requeuing, the redrive gets only as far as the leases last.
+                bounds.move_below = scan.held.end;
+                reachable_records = scan.held.moves;
+                self.stuck.clone_from(&requeue_refusal);
+            }
+            self.bounds.push(bounds);
 
             let withheld = count_blocked_records(partition)
                 + partition.backlog.delayed
                 + partition.backlog.spent;
             // Partition owners report how many records they withhold from delivery, but not which
             // ones.
-            exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
-            expected += moves.min(scan.waiting.saturating_sub(withheld));
+            is_exact &=
+                withheld == 0 || reachable_records == 0 || reachable_records == scan.waiting;
+            expected_records += reachable_records.min(scan.waiting.saturating_sub(withheld));
             self.waiting += scan.waiting;
             self.wanted += scan.all.moves;
         }
 
         self.expected = match self.refused {
             Some(_) => Count::Exactly(0),
-            None if exact => Count::Exactly(expected),
-            None => Count::AtMost(expected),
+            None if is_exact => Count::Exactly(expected_records),
+            None => Count::AtMost(expected_records),
         };
     }
 
@@ -429,46 +448,56 @@ impl<'a> RedrivePlan<'a> {
         let to = &topic.name;
         let mut touches = Vec::new();
         for child in &topic.children {
-            let when = if child.delay_ms > 0 {
+            let delay_note = if child.delay_ms > 0 {
                 " after its delay"
             } else {
                 ""
             };
             let note = format!(
-                "{}, a child of {to}, gets {} too{when}, even if it has had them before",
+                "{}, a child of {to}, gets {} too{delay_note}, even if it has had them before",
                 child.name,
                 count.of("record"),
             );
             touches.push(TouchView::new(&child.name, Relation::Child, count, note));
         }
 
-        let some = Count::AtMost(count.records());
-        let is_one_topics = self
+        let upper_bound = Count::AtMost(count.records());
+        let filters_by_source = self
             .args
             .header
             .iter()
             .any(|(name, _)| name == header::TOPIC);
-        let others = self
+        let other_sources = self
             .from
             .dead_letter_sources
             .iter()
             .filter(|source| *source != to);
-        touches.extend(
-            others
-                .filter(|_| self.args.to.is_some() && !is_one_topics)
-                .map(|source| {
-                    let note =
-                        format!("{source} sends its dead letters to {from}; those go to {to} too");
-                    TouchView::new(source, Relation::DeadLetterSource, some, note)
-                }),
-        );
+        // With --to, the dead letters of other sources go there too, unless a filter names one
+        // source.
+        if self.args.to.is_some() && !filters_by_source {
+            for source in other_sources {
+                let note =
+                    format!("{source} sends its dead letters to {from}; those go to {to} too");
+                touches.push(TouchView::new(
+                    source,
+                    Relation::DeadLetterSource,
+                    upper_bound,
+                    note,
+                ));
+            }
+        }
 
         if topic.dead_letter_missing {
-            let missing = &topic.settings.dead_letter;
+            let dead_letter_topic = &topic.settings.dead_letter;
             let note = format!(
-                "{missing}, the dead-letter topic of {to}, does not exist; records that fail again wait in {to}"
+                "{dead_letter_topic}, the dead-letter topic of {to}, does not exist; records that fail again wait in {to}"
             );
-            touches.push(TouchView::new(missing, Relation::DeadLetter, some, note));
+            touches.push(TouchView::new(
+                dead_letter_topic,
+                Relation::DeadLetter,
+                upper_bound,
+                note,
+            ));
         }
         touches
     }
@@ -477,8 +506,8 @@ impl<'a> RedrivePlan<'a> {
     fn left_out(&self) -> Vec<TouchView> {
         let from = &self.from.name;
         let to = self.destination_names(|share| share.too_large);
-        let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
-        let unmoved = self.wanted - self.expected.records();
+        let sum = |field: fn(&PartitionView) -> u64| Count::sum(&self.from, field).records();
+        let unreachable_records = self.wanted - self.expected.records();
         let mut reasons = vec![
             (
                 sum(|partition| partition.backlog.in_flight),
@@ -507,28 +536,33 @@ impl<'a> RedrivePlan<'a> {
         ];
 
         let refusal = self.refused.as_ref().or(self.stuck.as_ref());
-        reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
+        reasons.extend(refusal.map(|error| (unreachable_records, error.message.clone())));
         reasons.extend(
             self.destination_refusals()
                 .map(|(error, records)| (records, error.message.clone())),
         );
         reasons.retain(|(records, _)| *records > 0);
 
-        let stay = |(records, why): (u64, String)| {
+        let to_touch = |(records, why): (u64, String)| {
             let count = Count::Exactly(records);
             let note = format!("{from} keeps {}: {why}", count.of("record"));
             TouchView::new(from, Relation::Itself, count, note)
         };
-        let mut touches: Vec<TouchView> = reasons.into_iter().map(stay).collect();
+        let mut touches: Vec<TouchView> = reasons.into_iter().map(to_touch).collect();
 
         if let spent @ 1.. = sum(|partition| partition.backlog.spent) {
             let count = Count::Exactly(spent);
-            let next = &self.from.settings.dead_letter;
+            let dead_letter_topic = &self.from.settings.dead_letter;
             let note = format!(
-                "{from} has {} for its own dead-letter topic {next}; redrive them from there",
+                "{from} has {} for its own dead-letter topic {dead_letter_topic}; redrive them from there",
                 count.of("spent record")
             );
-            touches.push(TouchView::new(next, Relation::DeadLetter, count, note));
+            touches.push(TouchView::new(
+                dead_letter_topic,
+                Relation::DeadLetter,
+                count,
+                note,
+            ));
         }
         touches
     }
