@@ -37,9 +37,9 @@ impl Link<'_> {
         self.is_signed_by(self)
     }
 
-    /// Checks that this certificate may act as a CA. `below` counts the CAs between it and the leaf
-    /// certificate.
-    fn check_issuer(&self, side: Side, below: usize) -> Result<(), String> {
+    /// Checks that this certificate may act as a CA. `authorities_below` counts the CAs between it
+    /// and the leaf certificate.
+    fn check_issuer(&self, side: Side, authorities_below: usize) -> Result<(), String> {
         let certificate = &self.parsed;
         let usage = certificate.key_usage().ok().flatten();
         let purposes = certificate.extended_key_usage().ok().flatten();
@@ -47,12 +47,12 @@ impl Link<'_> {
         // Without basic constraints, OpenSSL decides by key usage or X.509 version whether a
         // certificate is a CA.
         let is_ca = match &constraints {
-            Some(all) => all.value.ca,
+            Some(extension) => extension.value.ca,
             None => usage.is_some() || certificate.version() == X509Version::V1,
         };
-        let path_length = constraints.and_then(|all| all.value.path_len_constraint);
+        let path_length = constraints.and_then(|extension| extension.value.path_len_constraint);
 
-        let why = if certificate_expiry_s(certificate) < now() {
+        let defect = if certificate_expiry_s(certificate) < now() {
             format!(
                 "expired at {}",
                 format_rfc3339(certificate_expiry_s(certificate))
@@ -61,11 +61,13 @@ impl Link<'_> {
             "is not valid yet".into()
         } else if !is_ca {
             "lacks CA:TRUE".into()
-        } else if path_length.is_some_and(|most| below > most as usize) {
+        } else if path_length.is_some_and(|length_max| authorities_below > length_max as usize) {
             "has a path length that forbids the authorities below it".into()
         } else if usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
             "lacks the key usage keyCertSign".into()
-        } else if side == Side::Server && purposes.is_some_and(|all| !all.value.server_auth) {
+        } else if side == Side::Server
+            && purposes.is_some_and(|extension| !extension.value.server_auth)
+        {
             "lacks the extended key usage serverAuth".into()
         } else {
             return Ok(());
@@ -73,7 +75,7 @@ impl Link<'_> {
 
         let name = certificate.subject().to_string();
         let place = if self.trusted { " in ca.crt" } else { "" };
-        Err(format!("the authority {name:?}{place} {why}"))
+        Err(format!("the authority {name:?}{place} {defect}"))
     }
 }
 
@@ -98,12 +100,15 @@ impl<'a> CertificateChain<'a> {
         let issuers = own.iter().skip(1).filter(|der| !authorities.contains(der));
         let issuers: Vec<_> = authorities.iter().chain(issuers).filter_map(link).collect();
 
-        let mut open = vec![leaf.clone()];
-        let mut found = Vec::new();
+        // Each step extends a path by every issuer of its top.
+        let mut partial_paths = vec![leaf.clone()];
+        let mut chains = Vec::new();
         for _ in 0..SEARCH_STEPS_MAX {
-            let Some(path) = open.pop() else { break };
+            let Some(path) = partial_paths.pop() else {
+                break;
+            };
             let top = path.last().filter(|top| !top.is_root());
-            let above = issuers.iter().filter(|issuer| {
+            let next_issuers = issuers.iter().filter(|issuer| {
                 top.is_some_and(|top| top.is_signed_by(issuer))
                     // Skip a root certificate that is not in `ca.crt`, because clients do not trust
                     // it.
@@ -112,24 +117,28 @@ impl<'a> CertificateChain<'a> {
             });
             // OpenSSL takes an issuer from `ca.crt` if there is one, even an expired one for which
             // the holder sends a renewal.
-            let has_trusted = above.clone().any(|issuer| issuer.trusted);
-            let above = above.filter(|issuer| issuer.trusted || !has_trusted);
+            let has_trusted = next_issuers.clone().any(|issuer| issuer.trusted);
+            let next_issuers = next_issuers.filter(|issuer| issuer.trusted || !has_trusted);
 
-            let before = open.len();
-            open.extend(above.map(|issuer| [&path[..], std::slice::from_ref(issuer)].concat()));
-            if open.len() == before
-                && let Some(last) = path.iter().rposition(|link| link.trusted)
+            let paths_before = partial_paths.len();
+            partial_paths.extend(
+                next_issuers.map(|issuer| [&path[..], std::slice::from_ref(issuer)].concat()),
+            );
+            // A path that cannot be extended is a chain, up to its last certificate in `ca.crt`.
+            if partial_paths.len() == paths_before
+                && let Some(last_trusted) = path.iter().rposition(|link| link.trusted)
             {
-                found.push(Self(path[..=last].to_vec()));
+                chains.push(Self(path[..=last_trusted].to_vec()));
             }
         }
 
-        let best = found.into_iter().max_by_key(|chain| {
-            let begun = chain
+        // A chain whose certificates have all begun is preferred, and then the latest expiry.
+        let best = chains.into_iter().max_by_key(|chain| {
+            let has_begun = chain
                 .0
                 .iter()
                 .all(|link| certificate_validity_has_begun(&link.parsed));
-            (begun, chain.expires_at())
+            (has_begun, chain.expires_at())
         });
         best.unwrap_or(Self(leaf))
     }

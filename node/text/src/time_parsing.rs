@@ -97,6 +97,7 @@ fn date(text: &str) -> Option<u64> {
     // Java and Go add the zone's name to its offset.
     let text = text.split_once('[').map_or(text, |(time, _)| time);
     let iso = text.to_ascii_uppercase().replace(',', ".");
+    // A blank may stand for the `T` between day and time. The `T` of a later `UTC` is not that one.
     let iso = match iso.split_once('T').filter(|(day, _)| !day.contains(' ')) {
         Some(_) => iso,
         None => iso.replacen(' ', "T", 1),
@@ -116,11 +117,11 @@ fn date(text: &str) -> Option<u64> {
         "%Y-%m-%dT%H:%M%#z",
         "%Y%m%dT%H%M%S%.f%#z",
     ];
-    let parsed = formats
+    let candidates = formats
         .iter()
         .flat_map(|format| DateTime::parse_from_str(&iso, format));
-    let mut parsed = parsed.chain(DateTime::parse_from_rfc2822(text));
-    let time = parsed.find(|time| YEARS.contains(&time.year()))?;
+    let mut candidates = candidates.chain(DateTime::parse_from_rfc2822(text));
+    let time = candidates.find(|time| YEARS.contains(&time.year()))?;
     Some(u64::try_from(time.timestamp_millis()).unwrap_or(0))
 }
 

@@ -36,7 +36,7 @@ const UNITS: [(&str, u64); 15] = [
 /// # Errors
 /// A sentence for the user when it is no size or does not fit.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || {
+    let not_a_size = || {
         format!(
             "'{}' is not a size; write 4096, 64KiB, 1.5GiB or 2GB",
             truncated_and_redacted(text)
@@ -51,7 +51,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         return number::parse_integer(digits);
     }
 
-    let number = number::normalize_number_text(digits, false)?.ok_or_else(wrong)?;
+    let number = number::normalize_number_text(digits, false)?.ok_or_else(not_a_size)?;
     if let "k" | "m" | "g" | "t" = unit.as_str() {
         let unit = unit.to_uppercase();
         return Err(format!(
@@ -61,16 +61,17 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let (_, factor) = *UNITS
         .iter()
         .find(|(name, _)| *name == unit)
-        .ok_or_else(wrong)?;
+        .ok_or_else(not_a_size)?;
 
+    // A whole number is multiplied exactly, since a float would round a large one.
     if let Ok(whole) = number.parse::<u64>() {
-        return whole.checked_mul(factor).ok_or_else(wrong);
+        return whole.checked_mul(factor).ok_or_else(not_a_size);
     }
-    let fraction: f64 = number.parse().map_err(|_| wrong())?;
+    let fraction: f64 = number.parse().map_err(|_| not_a_size())?;
     let bytes = fraction * factor as f64;
     // 2^63 is exact as a float; beyond it a conversion would saturate silently.
     if !(0.0..9_223_372_036_854_775_808.0).contains(&bytes) {
-        return Err(wrong());
+        return Err(not_a_size());
     }
     Ok(bytes as u64)
 }

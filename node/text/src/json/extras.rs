@@ -131,27 +131,28 @@ impl GivenHeaders<'_> {
             base64: &'a RawValue,
         }
 
-        let kept = self
-            .0
-            .iter()
-            .filter(|(name, json)| json.get() != "null" && !is_dropped(name));
-        let decoded = kept.map(|(name, json)| {
+        let mut decoded_headers = Vec::new();
+        for (name, json) in &self.0 {
+            if json.get() == "null" || is_dropped(name) {
+                continue;
+            }
+
             let value = match serde_json::from_str::<Bytes<'_>>(json.get()) {
+                // Serde reads the struct from a list too, but a list is stored as it is written.
                 Ok(bytes) if json.get().starts_with('{') => {
                     decode_json_to_bytes(bytes.base64, Some(Encoding::Base64))
                 }
                 _ => decode_json_to_bytes(json, None),
             };
-            let hint = r#"write text as a JSON string, and other bytes as {"base64":"…"}"#;
-            let place = || format!("header {}", quote_truncated(name));
-            Ok((
-                name,
-                value.map_err(|why| InputError::new(why, hint).with_location(place()))?,
-            ))
-        });
-        let decoded: Vec<(_, Cow<'_, [u8]>)> = decoded.collect::<Result<_, InputError>>()?;
+            let value = value.map_err(|why| {
+                let hint = r#"write text as a JSON string, and other bytes as {"base64":"…"}"#;
+                InputError::new(why, hint)
+                    .with_location(format!("header {}", quote_truncated(name)))
+            })?;
+            decoded_headers.push((name, value));
+        }
 
-        let headers = decoded
+        let headers = decoded_headers
             .iter()
             .map(|(name, value)| (name.as_bytes(), &**value));
         Ok(Extras::new(fields, headers))

@@ -91,11 +91,11 @@ impl CheckedJsonParser {
         let object = object.map_err(|error| self.explain(&error, "", text))?;
 
         let rest = &text[json.into_iter::<IgnoredAny>().byte_offset()..];
-        let found = match rest
+        let next_char = rest
             .trim_start_matches([' ', '\t', '\r', '\n'])
             .chars()
-            .next()
-        {
+            .next();
+        let trailer = match next_char {
             None => return Ok(object),
             Some(',') => "a comma",
             Some(_) if rest.starts_with('\r') && !rest.contains('\n') => "a line end of CR alone",
@@ -103,39 +103,39 @@ impl CheckedJsonParser {
             Some(_) => "text",
         };
         Err(InputError::new(
-            format!("more follows the object: {found}"),
+            format!("more follows the object: {trailer}"),
             "send one object, with nothing behind it",
         ))
     }
 
     /// Parses a sequence of JSON objects, or arrays of them. Stops as soon as there are more than
-    /// `most` objects.
+    /// `objects_max` objects.
     pub fn parse_objects<'a, T: Deserialize<'a>>(
         &mut self,
         text: &'a str,
-        most: usize,
+        objects_max: usize,
     ) -> Result<Vec<T>, InputError> {
-        let mut all = Vec::new();
+        let mut objects = Vec::new();
         let mut rest = skip_whitespace_and_bom(text);
         while !rest.is_empty() {
             let mut json = serde_json::Deserializer::from_str(rest);
-            let read = if rest.starts_with('[') {
-                json.deserialize_seq(Array(self, &mut all, most))
+            let outcome = if rest.starts_with('[') {
+                json.deserialize_seq(Array(self, &mut objects, objects_max))
             } else {
                 let object = Object(self, PhantomData).deserialize(&mut json);
-                object.map(|object| all.push(object))
+                object.map(|object| objects.push(object))
             };
 
-            if all.len() > most {
+            if objects.len() > objects_max {
                 break;
             }
-            if let Err(error) = read {
-                let misread = self.explain(&error, &text[..text.len() - rest.len()], rest);
-                return Err(misread.with_location(format_args!("object {}", all.len() + 1)));
+            if let Err(error) = outcome {
+                let input_error = self.explain(&error, &text[..text.len() - rest.len()], rest);
+                return Err(input_error.with_location(format_args!("object {}", objects.len() + 1)));
             }
             rest = skip_whitespace_and_bom(&rest[json.into_iter::<IgnoredAny>().byte_offset()..]);
         }
-        Ok(all)
+        Ok(objects)
     }
 
     /// Turns a JSON parse error in `text` into a message for the user. `before` is the input that
@@ -165,16 +165,18 @@ impl CheckedJsonParser {
                 );
             }
             _ => {
+                // Serde counts lines from the start of `text`, so its position is replaced by the
+                // line in the whole input.
                 let line = error.line();
                 let column = error.column();
                 let why = error.to_string();
                 let why = why.trim_end_matches(&format!(" at line {line} column {column}"));
                 let field = self.field.take().map(|name| format!("{name}: "));
-                let place = match before.matches('\n').count() + line {
+                let line_note = match before.matches('\n').count() + line {
                     0 | 1 => String::new(),
                     line => format!(" (line {line})"),
                 };
-                format!("{}{why}{place}", field.unwrap_or_default())
+                format!("{}{why}{line_note}", field.unwrap_or_default())
             }
         };
 
@@ -212,12 +214,13 @@ impl CheckedJsonParser {
             self.ignored.note(name);
         }
 
-        let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
+        // A field that would be refused is let pass if its value asks for nothing.
+        let is_unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
             || is_no_op_value(name, value.trim_matches('"'));
-        let ignorable =
-            unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_JSON_FIELDS_MAX;
+        let is_ignorable =
+            is_unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_JSON_FIELDS_MAX;
         match &self.seen[name] {
-            Some(refusal) if !ignorable => {
+            Some(refusal) if !is_ignorable => {
                 self.refusal = Some(refusal.clone());
                 Err(Error::custom("refused"))
             }

@@ -168,11 +168,13 @@ impl<'a> NewRecord<'a> {
             ("timestamp_ms", self.timestamp_ms),
             ("time_ms", self.time_ms),
         ])?;
+        // In a record that was read, which has an offset, `partition` and `timestamp` only inform.
         if self.offset.is_none() {
-            if self.partition.is_some_and(|named| {
+            let differs_from_request = |line_partition: &RawValue| {
                 partition.is_none()
-                    || parse_integer(named.get().trim_matches('"')).ok() != partition
-            }) {
+                    || parse_integer(line_partition.get().trim_matches('"')).ok() != partition
+            };
+            if self.partition.is_some_and(differs_from_request) {
                 return Err(InputError::new(
                     "\"partition\" is not taken here",
                     "name one partition for all lines, with ?partition= or --partition",
@@ -196,7 +198,7 @@ impl<'a> NewRecord<'a> {
             from_hex("value_hex", self.value_hex.as_deref())?,
         ])?;
 
-        let missing = || {
+        let no_value_error = || {
             InputError::new(
                 "it has no payload, value or value_hex",
                 r#"write a record as {"payload":…}"#,
@@ -205,11 +207,12 @@ impl<'a> NewRecord<'a> {
         Ok(DecodedJsonRecord {
             time: WallMs(time_ms.unwrap_or(0)),
             key,
-            value: value.ok_or_else(missing)?,
+            value: value.ok_or_else(no_value_error)?,
             extras: self.extras()?,
         })
     }
 
+    /// Encodes the line's delay, due time, dedup id and headers.
     fn extras(&self) -> Result<Extras, InputError> {
         let [(_, delay), (_, at)] = [
             from_json("delay", self.delay, None)?,
@@ -225,21 +228,21 @@ impl<'a> NewRecord<'a> {
 
         // A consumed record is re-submitted on purpose, so its old dedup id must not make it a
         // duplicate.
-        let (_, id) = from_json(
+        let (_, dedup_id) = from_json(
             "dedup_id",
             self.dedup_id.filter(|_| self.offset.is_none()),
             None,
         )?;
         let fields = Fields {
-            dedup_id: id.as_deref().filter(|id| !id.is_empty()),
+            dedup_id: dedup_id.as_deref().filter(|id| !id.is_empty()),
             ..fields
         };
 
         // The dead-letter headers of a re-submitted record are informational too, and are dropped.
-        let is_story =
+        let is_dead_letter_header =
             |name: &str| self.offset.is_some() && name.starts_with(RESERVED_HEADER_PREFIX);
         match &self.headers {
-            Some(headers) => headers.encode_as_record_extras(fields, is_story),
+            Some(headers) => headers.encode_as_record_extras(fields, is_dead_letter_header),
             None if fields == Fields::default() => Ok(Extras::default()),
             None => Ok(Extras::new(fields, std::iter::empty())),
         }

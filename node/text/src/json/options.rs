@@ -382,20 +382,21 @@ impl AcceptedFieldNames {
         let properties = || schema["properties"].as_object().into_iter().flatten();
         let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
 
-        let known = |name: &str| KnownRequestOption::new(name, format!("write {name}"));
-        let mut near: Vec<KnownRequestOption> = own.iter().map(|name| known(name)).collect();
+        let own_option = |name: &str| KnownRequestOption::new(name, format!("write {name}"));
+        let mut near: Vec<KnownRequestOption> = own.iter().map(|name| own_option(name)).collect();
         for (name, synonyms) in SYNONYMS {
             if own.iter().any(|own| own == name) {
                 near.extend(synonyms.iter().map(|synonym| KnownRequestOption {
                     spelling: NormalizedName::of_known_name(synonym),
                     slips: false,
-                    ..known(name)
+                    ..own_option(name)
                 }));
             }
         }
 
-        for (marks, names, hint) in FOREIGN {
-            if own.iter().any(|own| marks.contains(&own.as_str())) {
+        // Another queue's options count only in a place that accepts one of their marker names.
+        for (marker_names, names, hint) in FOREIGN {
+            if own.iter().any(|own| marker_names.contains(&own.as_str())) {
                 near.extend(names.iter().map(|name| KnownRequestOption {
                     slips: false,
                     ..KnownRequestOption::new(name, *hint)
@@ -469,35 +470,47 @@ impl AcceptedFieldNames {
 
     /// The error for a name that is not accepted. `None` if it can safely be ignored.
     pub(super) fn error_for_unknown_name(&self, name: &str) -> Option<InputError> {
-        let given = NormalizedName::of_user_input(name);
-        let common = COMMON.contains(&given.lowercase_alphanumerics());
-        let elsewhere = (self.elsewhere)().iter().filter(|_| !common);
-        let all = self.near.iter().map(|known| (false, known));
-        let ranked = all
-            .chain(elsewhere.map(|known| (true, known)))
-            .filter_map(|(far, known)| {
-                let difference = given.classify_misspelling(&known.spelling)?;
-                let slip = difference >= MisspellingKind::Typo;
-                (known.slips || !slip).then_some(((slip, far, difference, known.name.len()), known))
-            });
-        let meant = ranked.min_by_key(|(rank, _)| *rank).map(|(_, known)| known);
-
-        let refused = format!("{} is not taken here", quote_truncated(name));
-        let Some(KnownRequestOption {
-            name: meant, hint, ..
-        }) = meant
-        else {
+        let closest_option = self.closest_known_option(name);
+        let refusal = format!("{} is not taken here", quote_truncated(name));
+        let Some(option) = closest_option else {
+            // A name that resembles no option is refused only where all other names are.
             let hint = || format!("the fields are {}", self.comma_separated());
-            return self.closed.then(|| InputError::new(refused, hint()));
+            return self.closed.then(|| InputError::new(refusal, hint()));
         };
 
-        let message = if self.own.contains(meant) {
-            format!("{refused}; did you mean {meant}?")
-        } else if meant == name {
-            refused
+        let known_name = &option.name;
+        let message = if self.own.contains(known_name) {
+            format!("{refusal}; did you mean {known_name}?")
+        } else if known_name == name {
+            refusal
         } else {
-            format!("{refused}, and neither is {meant}")
+            format!("{refusal}, and neither is {known_name}")
         };
-        Some(InputError::new(message, hint))
+        Some(InputError::new(message, &option.hint))
+    }
+
+    /// The known option that an unknown name most likely stands for.
+    fn closest_known_option(&self, name: &str) -> Option<&KnownRequestOption> {
+        let spelling = NormalizedName::of_user_input(name);
+        let is_common = COMMON.contains(&spelling.lowercase_alphanumerics());
+        let options_elsewhere = (self.elsewhere)().iter().filter(|_| !is_common);
+        let options_here = self.near.iter().map(|option| (option, false));
+        let options = options_here.chain(options_elsewhere.map(|option| (option, true)));
+
+        let matches = options.filter_map(|(option, is_elsewhere)| {
+            let difference = spelling.classify_misspelling(&option.spelling)?;
+            let is_typo = difference >= MisspellingKind::Typo;
+            if is_typo && !option.slips {
+                return None;
+            }
+
+            // The lowest rank wins: first no typo, then an option of this place, then the smaller
+            // difference, then the shorter name.
+            let rank = (is_typo, is_elsewhere, difference, option.name.len());
+            Some((rank, option))
+        });
+        matches
+            .min_by_key(|(rank, _)| *rank)
+            .map(|(_, option)| option)
     }
 }

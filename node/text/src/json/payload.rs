@@ -26,11 +26,12 @@ pub fn decode_json_to_bytes(
     encoding: Option<Encoding>,
 ) -> Result<Cow<'_, [u8]>, String> {
     let json = value.get();
-    let text: Cow<'_, [u8]> = match json
+    let string_content = json
         .strip_prefix('"')
-        .and_then(|rest| rest.strip_suffix('"'))
-    {
+        .and_then(|rest| rest.strip_suffix('"'));
+    let text: Cow<'_, [u8]> = match string_content {
         None => json.as_bytes().into(),
+        // Without escapes, the text is borrowed as it stands.
         Some(plain) if !plain.contains('\\') => plain.as_bytes().into(),
         Some(_) => serde_json::from_str::<String>(json)
             // A lone surrogate is the only possible error in a string that the JSON parser has

@@ -34,19 +34,21 @@ impl NumberOrBoolField {
         })
     }
 
+    /// Parses the field's value from text. An empty text leaves an optional field unset.
     pub fn parse_text(&self, text: &str) -> Result<Value, InputError> {
         let name = &self.name;
-        let wrong = |why: &str, hint| {
+        let invalid = |why: &str, hint| {
             InputError::new(format!("{name}={}: {why}", quote_truncated(text)), hint)
         };
         if self.optional && text.is_empty() {
             return Ok(Value::Null);
         }
 
+        // A field without a range is a boolean.
         let Some(range) = &self.range else {
             let hint = || format!("write {name}=true or {name}=false");
             let value = crate::user_input::parse_boolean(text).map(Value::from);
-            return value.ok_or_else(|| wrong("it is neither true nor false", hint()));
+            return value.ok_or_else(|| invalid("it is neither true nor false", hint()));
         };
 
         let hint = || {
@@ -58,8 +60,8 @@ impl NumberOrBoolField {
         };
         match crate::units::parse_in_unit_of_setting(name, text) {
             Ok(number) if range.contains(&number) => Ok(number.into()),
-            Ok(_) => Err(wrong("it is out of range", hint())),
-            Err(why) => Err(wrong(&why, hint())),
+            Ok(_) => Err(invalid("it is out of range", hint())),
+            Err(why) => Err(invalid(&why, hint())),
         }
     }
 

@@ -22,15 +22,15 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
     };
 
     let mut rest = rewritten.as_deref().unwrap_or(text);
-    let mut all = String::new();
+    let mut normalized = String::new();
+    // Each round takes one number and its unit.
     while !rest.is_empty() {
         let (digits, after) = rest.split_at(number::numeric_prefix_len(rest));
         let after = after.trim_start();
-        let (unit, after) = after.split_at(
-            after
-                .find(|c: char| !c.is_alphabetic())
-                .unwrap_or(after.len()),
-        );
+        let unit_len = after
+            .find(|c: char| !c.is_alphabetic())
+            .unwrap_or(after.len());
+        let (unit, after) = after.split_at(unit_len);
 
         let Some(digits) =
             number::normalize_number_text(digits, false)?.filter(|_| !unit.is_empty())
@@ -44,10 +44,10 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
             ));
         }
 
-        all += &(digits + &unit.to_lowercase().replace(['µ', 'μ'], "u"));
+        normalized += &(digits + &unit.to_lowercase().replace(['µ', 'μ'], "u"));
         rest = after.trim_start_matches([' ', ',']);
     }
-    Ok(all)
+    Ok(normalized)
 }
 
 /// Rewrites the part of an ISO 8601 duration after its `P`. An `m` before the `t` means months.

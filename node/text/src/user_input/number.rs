@@ -42,19 +42,26 @@ pub(crate) fn normalize_number_text(text: &str, is_count: bool) -> Result<Option
     }
 
     let digits = text.strip_prefix('+').unwrap_or(text).replace('_', "");
-    let mark = [',', '.']
+    let separator = [',', '.']
         .into_iter()
-        .find(|mark| is_grouped(&digits, *mark));
-    let digits = match (mark, is_count) {
-        (Some(mark), _) if digits.matches(mark).count() > 1 => digits.replace(mark, ""),
+        .find(|separator| is_grouped(&digits, *separator));
+    let digits = match (separator, is_count) {
+        // A number has only one decimal point, so repeated separators mark thousands.
+        (Some(separator), _) if digits.matches(separator).count() > 1 => {
+            digits.replace(separator, "")
+        }
         (Some(','), true) => digits.replace(',', ""),
-        (Some(mark @ ','), false) | (Some(mark), true) => {
-            let thousands = digits.replace(mark, "");
-            let fraction = digits.replace(mark, ".").parse::<f64>().unwrap_or_default();
+        (Some(separator @ ','), false) | (Some(separator), true) => {
+            let thousands = digits.replace(separator, "");
+            let fraction = digits
+                .replace(separator, ".")
+                .parse::<f64>()
+                .unwrap_or_default();
             return Err(format!(
                 "'{text}' is ambiguous; write {thousands} or {fraction}"
             ));
         }
+        // Any other comma is a decimal point, and a blank is an exponent's + from a query.
         _ => digits.replace(',', ".").replace(' ', "+"),
     };
 
