@@ -117,10 +117,12 @@ impl Answer {
         write!(self.bytes, "{text}").expect("memory takes every write");
     }
 
+    /// Writes a text as a JSON string, or escaped for XML.
     fn escaped(&mut self, text: &str) {
         // Ids, digests and base64 need no escape, and without an early exit the search for one is
         // vectorised.
-        let is_plain = |all, byte: u8| all & (byte >= b' ') & (byte != b'"') & (byte != b'\\');
+        let is_plain =
+            |so_far, byte: u8| so_far & (byte >= b' ') & (byte != b'"') & (byte != b'\\');
         if self.protocol == Protocol::Json && text.bytes().fold(true, is_plain) {
             for part in ["\"", text, "\""] {
                 self.raw(part);
@@ -131,22 +133,22 @@ impl Answer {
             return;
         }
 
-        let mut from = 0;
-        for (at, c) in text.char_indices() {
-            let escape = match c {
+        let mut plain_start = 0;
+        for (index, character) in text.char_indices() {
+            let escape = match character {
                 '&' => "&amp;",
                 '<' => "&lt;",
                 '>' => "&gt;",
                 // A parser would turn it into a line feed.
                 '\r' => "&#xD;",
-                c if is_xml(c) => continue,
+                character if is_xml(character) => continue,
                 _ => "\u{fffd}",
             };
-            self.raw(&text[from..at]);
+            self.raw(&text[plain_start..index]);
             self.raw(escape);
-            from = at + c.len_utf8();
+            plain_start = index + character.len_utf8();
         }
-        self.raw(&text[from..]);
+        self.raw(&text[plain_start..]);
     }
 
     fn comma(&mut self) {
@@ -301,29 +303,31 @@ impl Answer {
         outcomes: &[(&str, Result<T, Error>)],
         fields: impl Fn(&mut Self, &T),
     ) -> Result<(), Error> {
-        let failed = outcomes
+        let failures = outcomes
             .iter()
             .filter_map(|(id, outcome)| Some((id, outcome.as_ref().err()?)));
-        let ours: Vec<_> = failed
+        let server_failures: Vec<_> = failures
             .clone()
             .filter(|(_, error)| !error.kind.is_senders_fault())
             .collect();
-        if let Some((_, first)) = ours.first().filter(|_| ours.len() == outcomes.len()) {
-            return Err((*first).clone());
+        if let Some((_, first_error)) = server_failures.first()
+            && server_failures.len() == outcomes.len()
+        {
+            return Err((*first_error).clone());
         }
 
-        self.has_failed_entry = failed.clone().next().is_some();
-        let done = outcomes
+        self.has_failed_entry = failures.clone().next().is_some();
+        let successes = outcomes
             .iter()
             .filter_map(|(id, outcome)| Some((id, outcome.as_ref().ok()?)));
-        self.list(["Successful", item], done, |entry, (id, value)| {
+        self.list(["Successful", item], successes, |entry, (id, value)| {
             entry.text("Id", id);
             fields(entry, value);
         });
 
         self.list(
             ["Failed", "BatchResultErrorEntry"],
-            failed,
+            failures,
             |entry, (id, error)| {
                 entry.text("Id", id);
                 entry.json_key("SenderFault");

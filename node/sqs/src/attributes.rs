@@ -105,15 +105,15 @@ impl Draft {
     /// # Errors
     /// For a name or an attribute that is not taken.
     pub fn new(name: &str, attributes: &[(&str, &str)], now: WallMs) -> Result<Self> {
-        let said = attributes.iter().find(|(name, _)| *name == "FifoQueue");
-        let is_fifo = said.map_or(Ok(false), |(name, text)| truth(name, text))?;
-        let breach = match (names::is_queue(name), is_fifo, name.ends_with(FIFO_SUFFIX)) {
+        let fifo_attribute = attributes.iter().find(|(name, _)| *name == "FifoQueue");
+        let is_fifo = fifo_attribute.map_or(Ok(false), |(name, text)| truth(name, text))?;
+        let name_defect = match (names::is_queue(name), is_fifo, name.ends_with(FIFO_SUFFIX)) {
             (false, ..) => Some(format!("it {NAME_RULE}")),
             (_, true, false) => Some("FifoQueue is true, so the name must end in .fifo".into()),
             (_, false, true) => Some("it ends in .fifo, so FifoQueue must be true".into()),
             _ => None,
         };
-        if let Some(why) = breach {
+        if let Some(why) = name_defect {
             return Err(Error::invalid("QueueName", name, why));
         }
 
@@ -166,6 +166,7 @@ impl Draft {
         Ok(())
     }
 
+    /// Sets one attribute. Those of FIFO queues are refused for any other.
     fn set_one(&mut self, name: &str, text: &str) -> Result<()> {
         let settings = &mut self.settings;
         let queue = &mut self.queue;
@@ -184,6 +185,7 @@ impl Draft {
                     "a queue keeps the type that it was made with",
                 ));
             }
+            // The type may be repeated, though not changed.
             "FifoQueue" if settings.ordered => {}
             "ContentBasedDeduplication" if settings.ordered => {
                 queue.dedup_by_content = truth(name, text)?
@@ -193,14 +195,13 @@ impl Draft {
             }
             THROUGHPUT if settings.ordered => {
                 let is_per_group = choice(name, text, ["perQueue", "perMessageGroupId"])?;
-                self.keep(
-                    name,
-                    if is_per_group {
-                        "perMessageGroupId"
-                    } else {
-                        ""
-                    },
-                );
+                // The default, `perQueue`, is not stored.
+                let stored_text = if is_per_group {
+                    "perMessageGroupId"
+                } else {
+                    ""
+                };
+                self.keep(name, stored_text);
             }
             "SqsManagedSseEnabled" if truth(name, text)? => {
                 return Err(bad_value(name, NO_ENCRYPTION));
@@ -311,22 +312,20 @@ impl Draft {
     /// # Errors
     /// `QueueNameExists`, with the first that differs.
     pub fn check_same(&self, attributes: &[(&str, &str)], site: &Site<'_>) -> Result<()> {
-        let value = |draft: &Self, name: &str| {
-            let text = draft
-                .attributes(site)
-                .into_iter()
-                .find(|attribute| attribute.0 == name)?
-                .1?;
+        let value_of = |draft: &Self, name: &str| {
+            let mut attributes = draft.attributes(site).into_iter();
+            let text = attributes.find(|attribute| attribute.0 == name)?.1?;
+            // A policy is compared as JSON, so that its layout does not matter.
             Some(serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text)))
         };
 
         for (name, text) in attributes {
-            let mut wanted = self.clone();
-            let is_same = wanted.set_one(name, text).is_ok()
+            let mut changed_draft = self.clone();
+            let is_same = changed_draft.set_one(name, text).is_ok()
                 && if *name == REDRIVE {
-                    wanted.settings == self.settings
+                    changed_draft.settings == self.settings
                 } else {
-                    value(&wanted, name) == value(self, name)
+                    value_of(&changed_draft, name) == value_of(self, name)
                 };
             if !is_same {
                 let message = format!(

@@ -74,6 +74,7 @@ fn unbase64(text: &str) -> Option<Vec<u8>> {
 }
 
 impl<'a> Attribute<'a> {
+    /// Reads a message attribute, and checks its value against its type.
     fn read(name: &'a str, params: Params<'a>) -> Result<Self> {
         let invalid = |why: &str| {
             Kind::InvalidParameterValue
@@ -86,18 +87,19 @@ impl<'a> Attribute<'a> {
         }
 
         let data_type = params.text("DataType")?.unwrap_or_default();
-        let base = base_type(data_type).ok_or_else(|| {
+        let base_name = base_type(data_type).ok_or_else(|| {
             invalid("needs the DataType String, Number or Binary; a dot and a suffix may follow")
         })?;
 
-        let field = if base == "Binary" {
+        let value_field = if base_name == "Binary" {
             "BinaryValue"
         } else {
             "StringValue"
         };
-        let given = params.text(field)?.filter(|text| !text.is_empty());
-        let text = given.ok_or_else(|| invalid(&format!("needs a {field} that is not empty")))?;
-        let value = match base {
+        let text = params.text(value_field)?.filter(|text| !text.is_empty());
+        let text =
+            text.ok_or_else(|| invalid(&format!("needs a {value_field} that is not empty")))?;
+        let value = match base_name {
             "Binary" => unbase64(text)
                 .ok_or_else(|| invalid("has a BinaryValue that is not base64"))?
                 .into(),
@@ -214,14 +216,14 @@ impl<'a> Message<'a> {
         let is_fifo = topic.settings.ordered;
         let queue = topic.queue.as_deref();
         let delay_s = match params.number("DelaySeconds", DELAY_S)? {
-            Some(given @ 1..) if is_fifo => {
+            Some(seconds @ 1..) if is_fifo => {
                 return Err(Error::invalid(
                     "DelaySeconds",
-                    &given.to_string(),
+                    &seconds.to_string(),
                     "a FIFO queue has one delay for all its messages",
                 ));
             }
-            Some(given) if !is_fifo => given,
+            Some(seconds) if !is_fifo => seconds,
             _ => queue.map_or(0, |queue| queue.delay_s),
         };
 
@@ -233,9 +235,11 @@ impl<'a> Message<'a> {
                     "only a FIFO queue takes it",
                 ));
             }
-            None if is_fifo => Some(
-                hex(ring::digest::digest(&ring::digest::SHA256, body.as_bytes()).as_ref()).into(),
-            ),
+            // Without an id, a FIFO queue recognises a repeat by the digest of its body.
+            None if is_fifo => {
+                let body_digest = ring::digest::digest(&ring::digest::SHA256, body.as_bytes());
+                Some(hex(body_digest.as_ref()).into())
+            }
             id => id.map(Cow::from),
         };
 
@@ -277,29 +281,25 @@ impl<'a> Message<'a> {
 
     /// The extras of its record. `trace` is the request's, which counts where the message has none.
     pub fn extras(&self, id: &str, sender: Option<&str>, trace: Option<&str>) -> Extras {
-        let typed = self
+        // Only the types other than a plain `String` are stored.
+        let typed_attributes = self
             .attributes
             .iter()
             .filter(|attribute| attribute.data_type != "String");
-        let types: BTreeMap<_, _> = typed
+        let types: BTreeMap<_, _> = typed_attributes
             .map(|attribute| (attribute.name, &*attribute.data_type))
             .collect();
         let types =
             (!types.is_empty()).then(|| serde_json::to_vec(&types).expect("texts are JSON"));
 
-        let own = [
+        let message_trace = self.trace.as_ref().map(|attribute| &*attribute.value);
+        let system_headers = [
             (header::ID, Some(id.as_bytes())),
             (header::SENDER, sender.map(str::as_bytes)),
-            (
-                header::TRACE,
-                self.trace
-                    .as_ref()
-                    .map(|own| &*own.value)
-                    .or(trace.map(str::as_bytes)),
-            ),
+            (header::TRACE, message_trace.or(trace.map(str::as_bytes))),
             (header::TYPES, types.as_deref()),
         ];
-        let own = own
+        let system_headers = system_headers
             .into_iter()
             .filter_map(|(name, value)| Some((name.as_bytes(), value?)));
 
@@ -308,13 +308,11 @@ impl<'a> Message<'a> {
             dedup_id: self.dedup_id.as_deref().map(str::as_bytes),
             ..Fields::default()
         };
-        Extras::new(
-            fields,
-            self.attributes
-                .iter()
-                .map(|attribute| (attribute.name.as_bytes(), &*attribute.value))
-                .chain(own),
-        )
+        let attribute_headers = self
+            .attributes
+            .iter()
+            .map(|attribute| (attribute.name.as_bytes(), &*attribute.value));
+        Extras::new(fields, attribute_headers.chain(system_headers))
     }
 
     /// Its record, with its [`Self::extras`].
@@ -346,17 +344,18 @@ impl<'a> Message<'a> {
     }
 }
 
+/// Reads a message's attributes, in the order of their names.
 fn read_attributes(params: Params<'_>) -> Result<Vec<Attribute<'_>>> {
-    let given = params.struct_map(ATTRIBUTES)?;
-    if given.len() > ATTRIBUTES_MAX {
+    let entries = params.struct_map(ATTRIBUTES)?;
+    if entries.len() > ATTRIBUTES_MAX {
         let message = format!(
             "A message has at most {ATTRIBUTES_MAX} attributes, not {}.",
-            given.len()
+            entries.len()
         );
         return Err(Kind::InvalidParameterValue.says(message));
     }
 
-    let mut attributes = given
+    let mut attributes = entries
         .into_iter()
         .map(|(name, params)| Attribute::read(name, params))
         .collect::<Result<Vec<_>>>()?;

@@ -129,6 +129,7 @@ impl<'a> Received<'a> {
         message_text(value).map_or_else(|| BASE64_STANDARD.encode(value).into(), Cow::from)
     }
 
+    /// Writes the fields of one message, with the attributes that are wanted.
     fn write(
         &self,
         answer: &mut Answer,
@@ -142,7 +143,7 @@ impl<'a> Received<'a> {
         let id = message_id(topic.name.as_str(), place, self.record);
 
         let mut attributes = self.attributes(wanted);
-        // Base64 is longer than what it stands for.
+        // Base64 is longer than what it encodes, so the length shows that the body is encoded.
         if body.len() != self.record.value.len() {
             attributes.push(Attribute {
                 name: ENCODING,
@@ -158,11 +159,11 @@ impl<'a> Received<'a> {
         answer.text("Body", body);
 
         if !wanted.system.is_empty() {
-            let all = self.system_attributes(&id, topic, site).into_iter();
-            let given = all.filter_map(|(name, value)| {
+            let system_attributes = self.system_attributes(&id, topic, site).into_iter();
+            let wanted_attributes = system_attributes.filter_map(|(name, value)| {
                 Some((name, value.filter(|_| wanted.has_system(name))?))
             });
-            answer.text_map(["Attributes", "Attribute"], "Name", given);
+            answer.text_map(["Attributes", "Attribute"], "Name", wanted_attributes);
         }
 
         answer.optional("MD5OfMessageAttributes", digest(&attributes));
@@ -200,15 +201,17 @@ impl<'a> Received<'a> {
                 && is_message_text(name)
         });
 
+        // Any producer can write the header of types, so a type counts only if it fits the value.
         let mut data_type = |name: &str, value: &[u8]| {
             let is_text = message_text(value).is_some();
-            let fits =
-                |given: &String| base_type(given).is_some_and(|base| is_text || base == "Binary");
-            let plain = if is_text { "String" } else { "Binary" };
+            let fits_value = |stored_type: &String| {
+                base_type(stored_type).is_some_and(|base| is_text || base == "Binary")
+            };
+            let default_type = if is_text { "String" } else { "Binary" };
             types
                 .remove(name)
-                .filter(fits)
-                .map_or(Cow::from(plain), Cow::from)
+                .filter(fits_value)
+                .map_or(Cow::from(default_type), Cow::from)
         };
 
         let attributes = headers.map(|(name, value)| Attribute {
@@ -219,6 +222,7 @@ impl<'a> Received<'a> {
         attributes.collect()
     }
 
+    /// Every system attribute; `None` for one that this message does not have.
     fn system_attributes(
         &self,
         id: &str,
@@ -227,15 +231,20 @@ impl<'a> Received<'a> {
     ) -> [(&'static str, Option<String>); 9] {
         let record = self.record;
         let is_fifo = topic.settings.ordered;
-        let count = self
+        // A dead letter's deliveries from its earlier topic count too.
+        let receive_count = self
             .deliveries
             .saturating_add(number(record, story::DELIVERIES).unwrap_or(0));
-        let due = record.extras.at().unwrap_or(record.time);
-        let first = self.first_delivered.unwrap_or(if self.deliveries == 1 {
+        let due_time = record.extras.at().unwrap_or(record.time);
+        // If the owner does not know when a repeated message was first delivered, its due time
+        // stands in.
+        let first_received = self.first_delivered.unwrap_or(if self.deliveries == 1 {
             self.receipt.received
         } else {
-            due
+            due_time
         });
+        let first_received = first_received.min(self.receipt.received).max(record.time);
+
         let dedup_id = record
             .extras
             .fields()
@@ -250,15 +259,10 @@ impl<'a> Received<'a> {
                 Some(text(record, header::SENDER).unwrap_or("anonymous").into()),
             ),
             ("SentTimestamp", Some(record.time.to_string())),
-            ("ApproximateReceiveCount", Some(count.to_string())),
+            ("ApproximateReceiveCount", Some(receive_count.to_string())),
             (
                 "ApproximateFirstReceiveTimestamp",
-                Some(
-                    first
-                        .min(self.receipt.received)
-                        .max(record.time)
-                        .to_string(),
-                ),
+                Some(first_received.to_string()),
             ),
             (
                 "MessageGroupId",

@@ -87,15 +87,16 @@ impl<'a> Request<'a> {
         };
 
         let addressed = names::in_path(path);
-        let is_elsewhere = |action: &Action| {
+        // A form that is sent to a queue's URL cannot create or list queues.
+        let is_at_wrong_path = |action: &Action| {
             protocol == Protocol::Query
                 && addressed.is_some()
                 && matches!(action, Action::CreateQueue | Action::ListQueues)
         };
-        let known = Action::ALL
+        let known_action = Action::ALL
             .into_iter()
-            .find(|action| action.name() == name && !is_elsewhere(action));
-        let action = known.ok_or_else(|| {
+            .find(|action| action.name() == name && !is_at_wrong_path(action));
+        let action = known_action.ok_or_else(|| {
             Kind::InvalidAction.says(format!(
                 "The action {} is not valid for this endpoint.",
                 shown(name)

@@ -60,12 +60,13 @@ impl<'a> Head<'a> {
             .filter(|segment| !segment.is_empty())
             .map(|segment| encoded(segment.as_bytes()))
             .collect();
-        let slash = if self.path.ends_with('/') && !segments.is_empty() {
+        let trailing_slash = if self.path.ends_with('/') && !segments.is_empty() {
             "/"
         } else {
             ""
         };
 
+        // A signature in the query does not cover itself.
         let query = pairs(self.query.as_bytes()).filter(|pair| *pair[0] != *IN_QUERY.as_bytes());
         let mut query: Vec<_> = query.map(|pair| pair.map(|half| encoded(&half))).collect();
         query.sort_unstable();
@@ -76,7 +77,7 @@ impl<'a> Head<'a> {
             self.method,
             "\n/",
             &segments.join("/"),
-            slash,
+            trailing_slash,
             "\n",
             &query.join("&"),
             "\n",
@@ -85,25 +86,7 @@ impl<'a> Head<'a> {
         }
 
         for name in signed_headers.split(';') {
-            text.extend_from_slice(name.as_bytes());
-            text.push(b':');
-            for (at, (_, value)) in self
-                .headers
-                .iter()
-                .filter(|header| header.0 == name)
-                .enumerate()
-            {
-                text.extend((at > 0).then_some(b','));
-                for (at, word) in value
-                    .split(u8::is_ascii_whitespace)
-                    .filter(|word| !word.is_empty())
-                    .enumerate()
-                {
-                    text.extend((at > 0).then_some(b' '));
-                    text.extend_from_slice(word);
-                }
-            }
-            text.push(b'\n');
+            self.write_canonical_header(name, &mut text);
         }
 
         for part in [
@@ -115,6 +98,29 @@ impl<'a> Head<'a> {
             text.extend_from_slice(part.as_bytes());
         }
         text
+    }
+
+    /// Appends a header's line: its values joined by commas, and their words by single spaces.
+    fn write_canonical_header(&self, name: &str, text: &mut Vec<u8>) {
+        text.extend_from_slice(name.as_bytes());
+        text.push(b':');
+
+        let headers = self.headers.iter().filter(|header| header.0 == name);
+        for (value_index, (_, value)) in headers.enumerate() {
+            if value_index > 0 {
+                text.push(b',');
+            }
+            let words = value
+                .split(u8::is_ascii_whitespace)
+                .filter(|word| !word.is_empty());
+            for (word_index, word) in words.enumerate() {
+                if word_index > 0 {
+                    text.push(b' ');
+                }
+                text.extend_from_slice(word);
+            }
+        }
+        text.push(b'\n');
     }
 }
 
@@ -198,25 +204,26 @@ impl<'a> Signature<'a> {
             .and_then(|header| header.strip_prefix(ALGORITHM))
         {
             let parts: Vec<_> = parts.split(',').flat_map(|part| part.split(' ')).collect();
-            let part = |name| {
+            let field = |name| {
                 let value = parts.iter().find_map(|part| part.strip_prefix(name));
                 value.unwrap_or_default().into()
             };
             return Some(Self {
-                credential: part("Credential="),
-                signed_headers: part("SignedHeaders="),
-                value: part("Signature="),
+                credential: field("Credential="),
+                signed_headers: field("SignedHeaders="),
+                value: field("Signature="),
                 time: head.header("x-amz-date").unwrap_or_default().into(),
                 expires_s: None,
             });
         }
 
-        let part = |name| head.parameter(name).unwrap_or_default();
+        // Without that header, the signature may be in the query, as in a signed URL.
+        let field = |name| head.parameter(name).unwrap_or_default();
         Some(Self {
             value: head.parameter(IN_QUERY)?,
-            credential: part("X-Amz-Credential"),
-            signed_headers: part("X-Amz-SignedHeaders"),
-            time: part("X-Amz-Date"),
+            credential: field("X-Amz-Credential"),
+            signed_headers: field("X-Amz-SignedHeaders"),
+            time: field("X-Amz-Date"),
             expires_s: head.parameter("X-Amz-Expires"),
         })
     }
@@ -245,21 +252,25 @@ impl<'a> Signature<'a> {
     /// When it covers too little, is for another service, or is not of this time.
     pub fn check(&self, head: &Head<'_>, now: WallMs) -> Result<()> {
         let names = || self.signed_headers.split(';');
-        let signs = |name| names().any(|signed| signed == name);
-        let is_whole =
-            signs("host") && (signs("x-amz-target") || head.header("x-amz-target").is_none());
+        let is_signed = |name| names().any(|signed| signed == name);
+        let covers_enough = is_signed("host")
+            && (is_signed("x-amz-target") || head.header("x-amz-target").is_none());
         let time = NaiveDateTime::parse_from_str(&self.time, TIME_FORMAT).ok();
         // Each name stands once, so the canonical request is no longer than the head.
         let Some(time) =
-            time.filter(|_| is_whole && names().is_sorted_by(|name, next| name < next))
+            time.filter(|_| covers_enough && names().is_sorted_by(|name, next| name < next))
         else {
             return Err(Kind::IncompleteSignature.says(
                 "A signature needs X-Amz-Date, and SignedHeaders in sorted order with host and any x-amz-target.",
             ));
         };
 
-        if !matches!(self.scope().split('/').collect::<Vec<_>>()[..], [day, _, "sqs", "aws4_request"] if self.time.get(..8) == Some(day))
-        {
+        let scope_parts: Vec<_> = self.scope().split('/').collect();
+        let is_scope_right = match scope_parts[..] {
+            [day, _region, "sqs", "aws4_request"] => self.time.get(..8) == Some(day),
+            _ => false,
+        };
+        if !is_scope_right {
             return Err(Kind::SignatureDoesNotMatch.says(
                 "The Credential must be for the day of X-Amz-Date, and for the service sqs.",
             ));
@@ -273,13 +284,14 @@ impl<'a> Signature<'a> {
                     .says(format!("X-Amz-Expires is at most {EXPIRES_MAX_S} seconds.")));
             }
         };
-        let signed = u64::try_from(time.and_utc().timestamp_millis()).unwrap_or(0);
-        if (signed.saturating_sub(SKEW_MAX_MS)..=signed + life_ms).contains(&now.0) {
+        let signed_ms = u64::try_from(time.and_utc().timestamp_millis()).unwrap_or(0);
+        let validity_ms = signed_ms.saturating_sub(SKEW_MAX_MS)..=signed_ms + life_ms;
+        if validity_ms.contains(&now.0) {
             return Ok(());
         }
 
         // SDKs correct their clocks when they read these words.
-        let state = if signed < now.0 {
+        let state = if signed_ms < now.0 {
             "expired"
         } else {
             "not yet current"

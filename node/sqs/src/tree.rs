@@ -165,31 +165,33 @@ fn decoded(bytes: &[u8]) -> Cow<'_, [u8]> {
 pub(crate) fn from_forms<'a>(forms: [&'a [u8]; 2]) -> Result<Vec<Field<'a>>> {
     let malformed =
         |why| Kind::MalformedQueryString.says(format!("The parameters cannot be read: {why}."));
-    let mut top = Vec::new();
+    let mut fields = Vec::new();
     for (count, pair) in forms.into_iter().flat_map(pairs).enumerate() {
-        let [Some(name), Some(value)] = pair.map(|bytes| match bytes {
+        let texts = pair.map(|bytes| match bytes {
             Cow::Borrowed(bytes) => str::from_utf8(bytes).ok().map(Cow::Borrowed),
             Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
-        }) else {
+        });
+        let [Some(name), Some(value)] = texts else {
             return Err(malformed("they are not UTF-8".into()));
         };
 
-        // Some clients do not flatten lists and maps.
+        // Some clients do not flatten lists and maps, so their steps `member` and `entry` are
+        // skipped.
         let path = name
             .split('.')
             .enumerate()
-            .filter(|(at, step)| *at == 0 || !["member", "entry"].contains(step));
+            .filter(|(depth, step)| *depth == 0 || !["member", "entry"].contains(step));
         let path: Vec<&str> = path.map(|(_, step)| step).take(DEPTH_MAX + 1).collect();
         if count >= VALUES_MAX || path.len() > DEPTH_MAX {
             return Err(malformed("there are too many".into()));
         }
 
-        let twice = || malformed(format!("{} is given twice", crate::text::shown(&name)));
-        insert(&mut top, &path, value).ok_or_else(twice)?;
+        let given_twice = || malformed(format!("{} is given twice", crate::text::shown(&name)));
+        insert(&mut fields, &path, value).ok_or_else(given_twice)?;
     }
 
-    top.iter_mut().for_each(|field| number(&mut field.value));
-    Ok(top)
+    fields.iter_mut().for_each(|field| number(&mut field.value));
+    Ok(fields)
 }
 
 /// Returns `None` if the place has another value.

@@ -75,7 +75,7 @@ pub(crate) fn allowed_sources(text: &str) -> Result<Option<Vec<String>>> {
     let arns = policy["sourceQueueArns"]
         .as_array()
         .map_or(&[][..], Vec::as_slice);
-    let name = |arn: &Value| {
+    let queue_name = |arn: &Value| {
         Ok(names::in_arn("RedriveAllowPolicy", arn.as_str().unwrap_or_default())?.into())
     };
 
@@ -83,7 +83,7 @@ pub(crate) fn allowed_sources(text: &str) -> Result<Option<Vec<String>>> {
     match (policy["redrivePermission"].as_str(), arns.len()) {
         (Some("allowAll"), 0) => Ok(None),
         (Some("denyAll"), 0) | (Some("byQueue"), 1..=SOURCES_MAX) => {
-            arns.iter().map(name).collect::<Result<_>>().map(Some)
+            arns.iter().map(queue_name).collect::<Result<_>>().map(Some)
         }
         (Some("allowAll" | "denyAll"), _) => Err(invalid("only byQueue takes sourceQueueArns")),
         (Some("byQueue"), _) => Err(invalid("byQueue needs a list of 1 to 10 sourceQueueArns")),
@@ -165,7 +165,7 @@ impl Draft {
         let policy = policy.unwrap_or_else(
             || json!({ "Version": "2008-10-17", "Id": format!("{arn}/SQSDefaultPolicy") }),
         );
-        let mut all = statements(&policy);
+        let mut all_statements = statements(&policy);
 
         let is_action = |name: &str| {
             name == "*"
@@ -173,13 +173,15 @@ impl Draft {
                     .iter()
                     .any(|known| known.name() == name)
         };
-        if accounts.is_empty() || actions.is_empty() {
-            return Err(Error::missing(if accounts.is_empty() {
-                "AWSAccountIds"
-            } else {
-                "Actions"
-            }));
-        } else if !is_name(label) || all.iter().any(|statement| statement["Sid"] == label) {
+        if accounts.is_empty() {
+            return Err(Error::missing("AWSAccountIds"));
+        } else if actions.is_empty() {
+            return Err(Error::missing("Actions"));
+        } else if !is_name(label)
+            || all_statements
+                .iter()
+                .any(|statement| statement["Sid"] == label)
+        {
             return Err(Error::invalid(
                 "Label",
                 label,
@@ -198,14 +200,14 @@ impl Draft {
         let principals = accounts
             .iter()
             .map(|account| format!("arn:aws:iam::{account}:root"));
-        all.push(json!({
+        all_statements.push(json!({
             "Sid": label,
             "Effect": "Allow",
             "Principal": { "AWS": one_or_all(principals.collect()) },
             "Action": one_or_all(actions.iter().map(|action| format!("SQS:{action}")).collect()),
             "Resource": arn,
         }));
-        self.set_statements(policy, all)
+        self.set_statements(policy, all_statements)
     }
 
     /// Removes a statement from the policy.
