@@ -60,31 +60,42 @@ struct Standing {
 }
 
 impl Standing {
+    /// Decides whether the kernel gets an entry. glommio's timers and link are completed at once,
+    /// and a standing request goes in their place if there is none yet.
     fn decide(&mut self, request: Request, user_data: u64) -> Fate {
-        let own = match request {
+        let fate = match request {
             Request::Timer { due_ns } => {
                 let is_covered = self
                     .timers
                     .last()
-                    .is_some_and(|at| *at <= due_ns + SLACK_NS);
-                (!is_covered).then(|| {
+                    .is_some_and(|nearest_ns| *nearest_ns <= due_ns + SLACK_NS);
+                if is_covered {
+                    Fate::Dropped
+                } else {
                     self.timers.push(due_ns);
-                    OWN + due_ns
-                })
+                    Fate::Sent(OWN + due_ns)
+                }
             }
-            Request::CountingTimer => None,
+            Request::CountingTimer => Fate::Dropped,
             Request::Link => {
                 self.link = Some(user_data);
-                (!std::mem::replace(&mut self.is_linked, true)).then_some(OWN)
+                if self.is_linked {
+                    Fate::Dropped
+                } else {
+                    self.is_linked = true;
+                    Fate::Sent(OWN)
+                }
             }
-            Request::Cancel { of } if self.link.take_if(|link| *link == of).is_some() => {
+            // The kernel has never seen glommio's link, and the standing one is to stay.
+            Request::Cancel { of } if self.link == Some(of) => {
+                self.link = None;
                 return Fate::Dropped;
             }
             Request::Cancel { .. } | Request::Other => return Fate::Sent(user_data),
         };
 
         self.completed.push(user_data);
-        own.map_or(Fate::Dropped, Fate::Sent)
+        fate
     }
 
     fn ended(&mut self, user_data: u64) {
@@ -139,15 +150,15 @@ impl Rings {
 
     /// Removes the entries that the kernel need not see, and returns their number.
     fn sift(&mut self, ring: &mut Ring) -> u32 {
-        let mut from = ring.head;
-        let mut to = ring.head;
-        let mut is_chained = false;
-        while from != ring.tail {
-            let mut entry = *ring.entry(from);
-            from = from.wrapping_add(1);
+        let mut read_index = ring.head;
+        let mut write_index = ring.head;
+        let mut is_chained_to_dropped = false;
+        while read_index != ring.tail {
+            let mut entry = *ring.entry(read_index);
+            read_index = read_index.wrapping_add(1);
             // The write behind a counting timer goes with it. It has no `user_data`, so nobody
             // waits for it.
-            if std::mem::take(&mut is_chained) {
+            if std::mem::take(&mut is_chained_to_dropped) {
                 continue;
             }
 
@@ -155,15 +166,15 @@ impl Rings {
             match self.of(ring.fd).decide(request, entry.user_data) {
                 Fate::Sent(user_data) => {
                     entry.user_data = user_data;
-                    *ring.entry(to) = entry;
-                    to = to.wrapping_add(1);
+                    *ring.entry(write_index) = entry;
+                    write_index = write_index.wrapping_add(1);
                 }
-                Fate::Dropped => is_chained = entry.flags & IO_LINK != 0,
+                Fate::Dropped => is_chained_to_dropped = entry.flags & IO_LINK != 0,
             }
         }
 
-        ring.tail = to;
-        from.wrapping_sub(to)
+        ring.tail = write_index;
+        read_index.wrapping_sub(write_index)
     }
 }
 
@@ -200,27 +211,28 @@ pub fn ring_is_made(ring: &Ring) {
 /// As for `real`, which is called with the same ring.
 pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
     // SAFETY: the caller's promise; the reference is not used after the call of `real`.
-    let filled = unsafe { &mut *ring };
-    let dropped = match crate::rings::is_as_asked() {
+    let filled_ring = unsafe { &mut *ring };
+    let dropped_count = match crate::rings::is_as_asked() {
         true => 0,
-        false => RINGS.with_borrow_mut(|rings| rings.sift(filled)) as c_int,
+        false => RINGS.with_borrow_mut(|rings| rings.sift(filled_ring)) as c_int,
     };
 
-    let fd = filled.fd;
-    let unsent = filled.unsent() as c_int;
-    if dropped > 0 && unsent == 0 {
-        if filled.has_unposted() {
+    let fd = filled_ring.fd;
+    let unsent_count = filled_ring.unsent() as c_int;
+    // Every entry was dropped, so there is nothing to submit.
+    if dropped_count > 0 && unsent_count == 0 {
+        if filled_ring.has_unposted() {
             // Any system call has them posted. A task that only computes and yields would make
             // none.
             let _ = nix::unistd::getppid();
         }
-        return dropped;
+        return dropped_count;
     }
 
     SUBMISSIONS.set(SUBMISSIONS.get() + 1);
     // SAFETY: the caller's promise.
-    let sent = unsafe { real(ring) };
-    if sent < unsent {
+    let sent_count = unsafe { real(ring) };
+    if sent_count < unsent_count {
         // A standing request may be among the rest. One too many only ends a sleep early.
         RINGS.with_borrow_mut(|rings| {
             let standing = rings.of(fd);
@@ -230,10 +242,11 @@ pub unsafe fn submit(real: Submit, ring: *mut Ring) -> c_int {
         IS_BEHIND.set(true);
     }
 
-    if dropped == 0 {
-        sent
+    // The dropped entries count as submitted even if the kernel has refused the others.
+    if dropped_count == 0 {
+        sent_count
     } else {
-        dropped + sent.max(0)
+        dropped_count + sent_count.max(0)
     }
 }
 
@@ -255,13 +268,15 @@ pub unsafe fn peek(real: Peek, seen: Seen, ring: *mut Ring, found: *mut *mut Com
         return 0;
     }
 
+    // The completions of standing requests are consumed here, until one for glommio comes or none
+    // is left.
     loop {
         // SAFETY: the caller's promise. After a success `found` points to a completion, which stays
         // until it is seen.
         unsafe {
-            let failure = real(ring, found);
-            if failure != 0 || (**found).user_data < OWN {
-                return failure;
+            let status = real(ring, found);
+            if status != 0 || (**found).user_data < OWN {
+                return status;
             }
             let user_data = (**found).user_data;
             RINGS.with_borrow_mut(|rings| rings.of(fd).ended(user_data));
